@@ -46,7 +46,7 @@ use crate::ingress::certificates::delivery::{self, CertificateDelivery};
 use crate::ingress::certificates::orders::CertificateOrderController;
 use crate::journal::hooks::EventHooks;
 use crate::monitors::disks::DiskMonitor;
-use crate::monitors::modules::ModuleMonitor;
+use crate::monitors::modules::ModuleHealthAnnouncer;
 use crate::net::dns::{DnsHandle, DnsService, DnsSettings};
 use crate::net::interface::{Interface, InterfaceSettings};
 use crate::net::link_policy::LinkPolicy;
@@ -343,7 +343,7 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
         driver.run(TickWatcher::new(agent.ring_context())),
         driver.run(ImageCleaner::new(images.clone())),
         driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
-        driver.run(ModuleMonitor::new(cluster.clone(), home.health_directory())),
+        driver.run(ModuleHealthAnnouncer::new(cluster.clone(), home.health_directory())),
         driver.run(CertificateOrderController::new(
             home,
             cluster.clone(),

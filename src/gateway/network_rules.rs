@@ -175,7 +175,7 @@ fn queries_table(names: &[Vec<u8>], port: u16) -> io::Result<Table> {
 
 /// Restricts `rule` to DNS queries for `name`, ignoring the case of letters.
 fn match_question(mut rule: Rule, name: &[u8]) -> io::Result<Rule> {
-    /// The name follows the headers of UDP and DNS.
+    /// The offset of the queried name in the datagram: it follows 8 bytes of UDP header and 12 of DNS header.
     const NAME_OFFSET: u32 = 8 + 12;
     const REGISTER_BYTES: usize = 16;
     const LOWER_CASE_BIT: u8 = 0x20;

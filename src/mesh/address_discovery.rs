@@ -178,7 +178,7 @@ impl Mesh {
         let Some(message) = message else { return };
         let Some(link) = self.links.get_mut(&peer) else { return };
         if link.punch.try_record_request(now, &message) {
-            link.dial.try_at_once(now, repeated_dial_waves(link.dial_candidates(now)));
+            link.dial.try_now(now, repeated_dial_waves(link.dial_candidates(now)));
             self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
     }

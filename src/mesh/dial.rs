@@ -84,9 +84,11 @@ impl DialState {
         }
     }
 
-    /// Tries `waves` at once. They replace the remaining endpoints of a running attempt. If no attempt is running,
-    /// the next attempt becomes due.
-    pub fn try_at_once(&mut self, now: Moment, waves: Vec<Vec<SocketAddr>>) {
+    /// Replaces the remaining endpoints of the running attempt with `waves`, and makes the first wave due now. A wave
+    /// is a group of endpoints that are tried together.
+    ///
+    /// If no attempt is running, this ignores `waves` and makes the next attempt due.
+    pub fn try_now(&mut self, now: Moment, waves: Vec<Vec<SocketAddr>>) {
         match &mut self.attempt {
             Some(attempt) if !self.has_timed_out => {
                 attempt.remaining = waves.into();
@@ -215,13 +217,13 @@ mod tests {
         let now = Moment::START;
         dial.begin(now, attempt(1), one_per_wave(all.clone()), &settings);
         assert_eq!(dial.step(now, &settings, 0.5), DialStep::Wait);
-        dial.try_at_once(now, vec![all.clone(), all.clone()]);
+        dial.try_now(now, vec![all.clone(), all.clone()]);
         assert_eq!(dial.step(now, &settings, 0.5), DialStep::Try(all.clone()));
         assert_eq!(dial.step(dial.due(), &settings, 0.5), DialStep::Try(all.clone()));
         let later = dial.due();
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Failed);
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Wait);
-        dial.try_at_once(later, vec![all]);
+        dial.try_now(later, vec![all]);
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Begin);
     }
 }

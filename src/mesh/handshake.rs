@@ -378,7 +378,7 @@ impl Mesh {
         }
 
         link.dial_back_source = Some((source, now));
-        link.dial.try_at_once(now, vec![vec![source]]);
+        link.dial.try_now(now, vec![vec![source]]);
         self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 }

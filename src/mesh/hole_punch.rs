@@ -269,7 +269,7 @@ impl Mesh {
             return;
         }
 
-        link.dial.try_at_once(now, repeated_dial_waves(link.dial_candidates(now)));
+        link.dial.try_now(now, repeated_dial_waves(link.dial_candidates(now)));
         if message.purpose == HolePunchKind::Request {
             self.send_rendezvous(now, source, HolePunchKind::Reply);
         }

@@ -50,19 +50,19 @@ const LINE_FORMATS: [LineFormat; 4] = [
 const ENGINE_PREFIX: &str = "Docker does not answer";
 
 /// The controller that announces the health reports in a directory to all members.
-pub(crate) struct ModuleMonitor {
+pub(crate) struct ModuleHealthAnnouncer {
     cluster: Cluster,
     directory: PathBuf,
     announced: Vec<ModuleReport>,
 }
 
-impl ModuleMonitor {
+impl ModuleHealthAnnouncer {
     pub(crate) fn new(cluster: Cluster, directory: PathBuf) -> Self {
         Self { cluster, directory, announced: Vec::new() }
     }
 }
 
-impl Controller for ModuleMonitor {
+impl Controller for ModuleHealthAnnouncer {
     const NAME: &'static str = "module-health";
     const NEEDS_DOCUMENT: bool = false;
     type Input = ();

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use raptor_api::error::format_error_chain;
-use raptor_mesh::tun::address_protection::ContainerPorts;
+use raptor_mesh::tun::address_protection::PortsOpenToContainers;
 use raptor_mesh::tun::device::DeviceError;
 use raptor_mesh::tun::packet::destination_unreachable;
 use raptor_mesh::{
@@ -152,7 +152,7 @@ impl Interface {
         members: impl Iterator<Item = Ipv6Addr>,
         former: impl Iterator<Item = Ipv6Addr>,
         ipv4: &Ipv4Assignments,
-        published: ContainerPorts,
+        published: PortsOpenToContainers,
     ) -> ProtectedIpv4 {
         let Ok(running) = &mut self.running else { return ProtectedIpv4::default() };
         let range = ipv4.range;
@@ -181,7 +181,7 @@ impl Interface {
             members.map(|(at, member)| (at, running.plane.payload_max(member))).collect();
         running.worker.set_ipv4_members(Ipv4Members(table));
 
-        let is_closed = published == ContainerPorts::default();
+        let is_closed = published == PortsOpenToContainers::default();
         let bridges = if is_closed { BTreeSet::new() } else { running.bridges.clone() };
         let foreign = foreign.into_iter().map(IpAddr::V4).collect();
         let settings = ProtectionSettings { range, own, foreign, bridges, ports: published };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use bytes::Bytes;
 use raptor_mesh::gossip::GossipOutput;
-use raptor_mesh::tun::address_protection::ContainerPorts;
+use raptor_mesh::tun::address_protection::PortsOpenToContainers;
 use raptor_mesh::{
     AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
 };
@@ -89,7 +89,7 @@ impl Core {
                 limited.extend(addresses.map(|address| (address, port)));
             }
         }
-        let ports = ContainerPorts { everywhere: published.everywhere, limited };
+        let ports = PortsOpenToContainers { everywhere: published.everywhere, limited };
 
         let before = (self.parts.interface.addresses(), self.missing_ip_family_facts());
         let protected =

@@ -42,6 +42,7 @@ pub(crate) struct RecoveryRateLimiter {
     recent: Vec<Recovery>,
 }
 
+/// One occasion on which a service was recorded as ready again.
 struct Recovery {
     at: Moment,
     rollout: RolloutId,

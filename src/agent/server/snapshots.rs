@@ -19,7 +19,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::server::files::run_detached;
 use crate::server::routes::Routes;
-use crate::volumes::failover::lease_holder::suspend_failover_for_removal;
+use crate::volumes::failover::lease_holder::suspend_failover_for_app_removal;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download};
 use crate::volumes::owner::take_requested_snapshot;
@@ -144,7 +144,7 @@ fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
                 return agent.api.call_member(request.node, &request).await;
             }
             if request.repository.owner == agent.cluster.me() {
-                return suspend_failover_for_removal(&agent, &request.repository.app).await;
+                return suspend_failover_for_app_removal(&agent, &request.repository.app).await;
             }
             run_detached(
                 async move { agent.copies.granted.release(&agent, &request.repository).await },

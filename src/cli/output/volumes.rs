@@ -4,7 +4,7 @@ use raptor_api::snapshots::RepositoryCheck;
 use raptor_client::display::{format_bytes, printable};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::volumes::history::HistoryRow;
-use raptor_client::volumes::offsite::{Recoveries, VolumeBackup};
+use raptor_client::volumes::offsite::{VolumeBackup, VolumeRecoveryReport};
 use raptor_client::volumes::recovery::{RecoveryReport, describe};
 use raptor_client::volumes::restore::SnapshotRestored;
 use raptor_client::volumes::snapshots::{
@@ -176,7 +176,7 @@ impl Report for Vec<VolumeBackup> {
     }
 }
 
-impl Report for Recoveries {
+impl Report for VolumeRecoveryReport {
     fn text(&self, text: &mut ReportText) {
         for line in self.recovered.iter().flat_map(|recovery| describe(&recovery.plan, None)) {
             text.note(line);

@@ -147,14 +147,14 @@ impl SizedMove {
                  see where they run",
             )),
         };
-        self.report_and_await_ready(session, client, moved, interrupt).await
+        self.report_and_await_services(session, client, moved, interrupt).await
     }
 
     /// Reports the result of the move, and waits until the services are ready on their new member.
     ///
     /// # Errors
     /// Fails if the move has failed, or if a service does not become ready.
-    pub async fn report_and_await_ready(
+    pub async fn report_and_await_services(
         &mut self,
         session: &Session,
         client: &ApiClient,

@@ -358,7 +358,7 @@ impl Drained {
         let mut failure = None;
         for (planned, result) in self.data.moves.iter_mut().zip(results) {
             match planned
-                .report_and_await_ready(session, client, result.map_err(Into::into), interrupt)
+                .report_and_await_services(session, client, result.map_err(Into::into), interrupt)
                 .await
             {
                 Ok(()) => self.moved.extend(planned.services()),

@@ -39,7 +39,9 @@ use crate::machines::pool::{with_current_pool, with_quarantined_pool};
 use crate::recovery::backup::{read_credentials, target_access_settings};
 use crate::recovery::survivors;
 use crate::session::Session;
-use crate::volumes::offsite::{Recoveries, recover_all, replicated_volume_groups, volume_targets};
+use crate::volumes::offsite::{
+    VolumeRecoveryReport, recover_all, replicated_volume_groups, volume_targets,
+};
 
 /// The options of `raptor restore`.
 #[derive(Debug, Clone)]
@@ -124,7 +126,7 @@ pub struct Restored {
     /// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a drill.
     pub drill: Option<String>,
     /// The results of recovering the apps' volumes from a backup target.
-    pub apps: Recoveries,
+    pub apps: VolumeRecoveryReport,
 }
 
 /// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in the same
@@ -219,7 +221,7 @@ async fn perform(
 
     let left =
         if options.destroy_old { destroy_old_machines(&session, destination.old).await } else { 0 };
-    let mut apps = Recoveries::default();
+    let mut apps = VolumeRecoveryReport::default();
     if is_new_cluster && !options.drill {
         let document = &backup.archive.content.document;
         apps = recover_apps(&session, &connection.client, document, options, &interrupt).await?;
@@ -276,7 +278,7 @@ async fn recover_apps(
     document: &Value,
     options: &RestoreOptions,
     interrupt: &Interrupt,
-) -> Result<Recoveries, CommandError> {
+) -> Result<VolumeRecoveryReport, CommandError> {
     let targets = volume_targets(document).into_iter();
     let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
         if !replicated_volume_groups(document).is_empty() {
@@ -284,7 +286,7 @@ async fn recover_apps(
                 "warning: none of the backup's targets stores volumes, so the apps have no data",
             );
         }
-        return Ok(Recoveries::default());
+        return Ok(VolumeRecoveryReport::default());
     };
 
     let hint = format!(

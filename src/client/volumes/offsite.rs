@@ -143,7 +143,7 @@ pub async fn plan_volume_backup(
 
 /// The result of recovering all lost volumes from a backup target.
 #[derive(Debug, Default, Serialize)]
-pub struct Recoveries {
+pub struct VolumeRecoveryReport {
     /// The recoveries that succeeded.
     pub recovered: Vec<VolumeRecoveryResult>,
     /// A message for each volume, project directory or image that was not recovered.
@@ -177,12 +177,12 @@ pub(crate) async fn recover_all(
     from: String,
     target: Option<NodeId>,
     interrupt: &Interrupt,
-) -> Result<Recoveries, CommandError> {
+) -> Result<VolumeRecoveryReport, CommandError> {
     let request = FetchAppFiles { target: from.clone() };
     let errors =
         until_interrupted("project directories and images", client.call(&request), interrupt)
             .await?;
-    let mut all = Recoveries { recovered: Vec::new(), errors };
+    let mut all = VolumeRecoveryReport { recovered: Vec::new(), errors };
     for volume in lost_volumes(client).await? {
         let what = format!("{volume} to be unpacked");
         let from = Some(from.clone());
@@ -213,7 +213,7 @@ pub async fn plan_recover_all(
     from: String,
     node: Option<Name>,
     interrupt: Interrupt,
-) -> Result<PlannedChange<'_, VolumePlan, Recoveries>, CommandError> {
+) -> Result<PlannedChange<'_, VolumePlan, VolumeRecoveryReport>, CommandError> {
     let members = connection.client.members().await?;
     let lost = lost_volumes(&connection.client).await?;
     let target =

@@ -658,8 +658,9 @@ impl RelayCandidate<'_> {
         Ok(())
     }
 
-    /// Waits until the machine has received the cluster's document, if the relay is open. Once the relay
-    /// closes, the machine is cut off, and without the document it could not serve any command.
+    /// If the machine is joining through a temporary relay, waits until it has received the cluster's document.
+    ///
+    /// Closing the relay cuts the machine off, and without the document it could not serve any command.
     pub(super) async fn wait_for_document(&self, node: NodeId) -> Result<()> {
         if !self.is_open.load(Ordering::Relaxed) {
             return Ok(());

@@ -9,7 +9,7 @@ use std::net::Ipv6Addr;
 use raptor_model::{FACTS_SIZE_MAX, Facts, SignedFacts};
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::member_list::MemberTable;
+use crate::gossip::member_list::PrehashedMap;
 use crate::gossip::packet::{GossipPacket, PACKET_SIZE_MAX};
 
 /// The number of bytes available for broadcasts in a packet, after the header and the list's length.
@@ -145,7 +145,7 @@ struct StoredFacts {
 /// The newest verified facts of each member.
 #[derive(Debug, Default)]
 pub(super) struct FactsTable {
-    held: MemberTable<Ipv6Addr, StoredFacts>,
+    held: PrehashedMap<Ipv6Addr, StoredFacts>,
 }
 
 impl FactsTable {

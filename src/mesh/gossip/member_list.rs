@@ -30,8 +30,8 @@ pub(super) struct MemberListChange {
 /// All members except this member, keyed by mesh address.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
-    entries: MemberTable<Ipv6Addr, ListedMember>,
-    addresses: MemberTable<NodeId, Ipv6Addr>,
+    entries: PrehashedMap<Ipv6Addr, ListedMember>,
+    addresses: PrehashedMap<NodeId, Ipv6Addr>,
     /// The addresses of the members with each status, unordered, so that random members can be picked quickly.
     by_status: [Vec<Ipv6Addr>; Status::ALL.len()],
 }
@@ -154,7 +154,7 @@ impl MemberList {
 
 /// A hash map for keys that are already hashes: the addresses and keys of members. Every packet needs several
 /// lookups. The order of iteration depends only on insertions and removals, so simulations are reproducible.
-pub(super) type MemberTable<K, V> = IndexMap<K, V, BuildHasherDefault<LastBytesHasher>>;
+pub(super) type PrehashedMap<K, V> = IndexMap<K, V, BuildHasherDefault<LastBytesHasher>>;
 
 /// A hasher that uses the last eight bytes of a key as its hash. An attacker with many keys that share these bytes
 /// could make lookups linear, but would have to get all of the keys admitted first.

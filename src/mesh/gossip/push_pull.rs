@@ -14,7 +14,7 @@ use sha2::{Digest, Sha512};
 
 use crate::gossip::broadcast::{Broadcast, EncodedFacts, FactsTable};
 use crate::gossip::core::Gossip;
-use crate::gossip::member_list::{MemberList, MemberTable};
+use crate::gossip::member_list::{MemberList, PrehashedMap};
 use crate::gossip::swim::{MemberIdentity, Swim};
 
 /// The maximum number of updates from an exchange that are gossiped onwards. More updates mean that this member
@@ -363,7 +363,7 @@ fn known(
 /// no protection: a member that wants to hide one can simply claim that there is none.
 #[derive(Debug, Default)]
 pub(super) struct StateDigest {
-    hashes: MemberTable<Ipv6Addr, u128>,
+    hashes: PrehashedMap<Ipv6Addr, u128>,
     sum: u128,
     touched: BTreeSet<Ipv6Addr>,
 }

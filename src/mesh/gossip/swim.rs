@@ -14,7 +14,7 @@ use foca::{
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::member_list::MemberTable;
+use crate::gossip::member_list::PrehashedMap;
 use crate::gossip::packet::{SWIM_SIZE_MAX, SwimPacket};
 
 /// The packets, timers and notifications that foca has produced since they were last taken.
@@ -62,7 +62,7 @@ impl Runtime<MemberIdentity> for SwimOutput {
 pub(super) struct Swim {
     foca: Foca<MemberIdentity, PaddedCodec, SmallRng, NoCustomBroadcast>,
     effects: SwimOutput,
-    table: MemberTable<Ipv6Addr, Member<MemberIdentity>>,
+    table: PrehashedMap<Ipv6Addr, Member<MemberIdentity>>,
 }
 
 impl Swim {
@@ -70,7 +70,7 @@ impl Swim {
         Self {
             foca: Foca::new(me, config, random, PaddedCodec),
             effects: SwimOutput::default(),
-            table: MemberTable::default(),
+            table: PrehashedMap::default(),
         }
     }
 

@@ -46,13 +46,13 @@ pub struct ProtectionSettings {
     /// The names of the bridge interfaces that containers are attached to.
     pub bridges: BTreeSet<String>,
     /// The ports of members that containers may connect to.
-    pub ports: ContainerPorts,
+    pub ports: PortsOpenToContainers,
 }
 
 /// The ports of members that containers may connect to. Each port is a pair of an IP protocol number and a port
 /// number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ContainerPorts {
+pub struct PortsOpenToContainers {
     /// The ports that are allowed at every member's address.
     pub everywhere: BTreeSet<(u8, u16)>,
     /// The ports that are allowed only at a particular address.

@@ -332,7 +332,7 @@ impl MergedTree {
     /// section.
     ///
     /// For [`ChangedPaths::Everything`], the result has only the keys that still exist.
-    pub(super) fn changed_keys<'a>(
+    pub(super) fn possibly_changed_keys<'a>(
         &'a self,
         section: &str,
         changes: &'a ChangedPaths,

@@ -140,7 +140,7 @@ impl Parser<'_> {
         }
 
         let section_path = FieldPath::root().join(section);
-        for name in self.tree.changed_keys(section, changes) {
+        for name in self.tree.possibly_changed_keys(section, changes) {
             let key = parse_key::<Key>(name);
             if let Ok(key) = &key {
                 records.remove(key);
@@ -175,7 +175,9 @@ impl Parser<'_> {
         let mut names = BTreeSet::new();
         for section in [APPS_SECTION, VOLUME_HISTORIES_SECTION] {
             let Some(changes) = self.changes.child(section) else { continue };
-            names.extend(self.tree.changed_keys(section, changes).into_iter().map(str::to_owned));
+            names.extend(
+                self.tree.possibly_changed_keys(section, changes).into_iter().map(str::to_owned),
+            );
             if *changes == ChangedPaths::Everything {
                 names.extend(apps.keys().cloned());
             }

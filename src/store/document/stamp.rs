@@ -70,7 +70,7 @@ fn update_section(
         stamps.clear();
     }
 
-    for key in tree.changed_keys(section, changes) {
+    for key in tree.possibly_changed_keys(section, changes) {
         stamps.remove(key);
         let Some(record) = tree.find(&[section, key]) else { continue };
 

@@ -165,7 +165,7 @@ async fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 /// # Errors
 ///
 /// Fails if no grantor releases the lease.
-pub(crate) async fn suspend_failover_for_removal(
+pub(crate) async fn suspend_failover_for_app_removal(
     agent: &VolumeContext,
     app: &str,
 ) -> Result<(), AgentError> {

@@ -180,7 +180,7 @@ mod tests {
     use insta::assert_snapshot;
 
     use super::*;
-    use crate::tun::address_protection::ContainerPorts;
+    use crate::tun::address_protection::PortsOpenToContainers;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -203,7 +203,7 @@ mod tests {
         let settings = ProtectionSettings {
             own: Some("198.19.0.1".parse().unwrap()),
             bridges: ["br-0123456789ab".to_owned(), "docker0".to_owned()].into(),
-            ports: ContainerPorts {
+            ports: PortsOpenToContainers {
                 everywhere: [(TCP, 80), (UDP, 53)].into(),
                 limited: [(ip("198.19.0.2"), (TCP, 5432)), (ip("fc00::2"), (UDP, 514))].into(),
             },

@@ -542,7 +542,8 @@ impl<'v> PlanBuilder<'v> {
         self.kept.insert(index);
     }
 
-    /// Returns how many of the machines whose removal this plan cancels count for `rule`.
+    /// Returns the number of machines that count towards `rule`, and that this plan keeps by cancelling their
+    /// removal.
     pub(super) fn cancelled_removal_count(&self, rule: &ScalingRule) -> usize {
         self.kept.iter().filter(|index| rule.counts(&self.inventory[**index])).count()
     }

@@ -136,7 +136,7 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     let plan = shop.deploy(&["--dry-run"]).success();
     let plan = plan.stdout_contains(&format!("stops the container {name}-web-1"));
     plan.stdout_contains(&format!("uses {} on local-", data.display()));
-    shop.deploy(&[]).run().status(1).stderr_contains("needs confirmation");
+    shop.deploy(&[]).run().status(1).stderr_contains("there is no terminal on which to ask");
     assert_eq!(project.state(), "true always");
 
     shop.deploy(&["--yes"])
