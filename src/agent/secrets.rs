@@ -48,6 +48,8 @@ pub struct Vault {
 pub(crate) enum AppSecretError {
     #[error(transparent)]
     Refused(SecretAccessError),
+    #[error("the secret {name} does not exist (create it with `raptor secret set {name}`)")]
+    Missing { name: String },
     #[error("secret {name}: {error}")]
     Unreadable { name: String, error: SecretReadError },
 }
@@ -124,8 +126,10 @@ impl Vault {
         if let Some(reason) = access_denial_reason(&records, name, app) {
             return Err(AppSecretError::Refused(reason));
         }
-        self.decrypt_from_records(&records, name)
-            .map_err(|error| AppSecretError::Unreadable { name: name.to_owned(), error })
+        self.decrypt_from_records(&records, name).map_err(|error| match error {
+            SecretReadError::Unknown => AppSecretError::Missing { name: name.to_owned() },
+            error => AppSecretError::Unreadable { name: name.to_owned(), error },
+        })
     }
 
     /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member cannot decrypt them,

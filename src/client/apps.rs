@@ -177,25 +177,33 @@ impl ServiceSelector {
 
         let services =
             apps.iter().flat_map(|app| app.services.iter().map(move |service| (app, service)));
-        let mut found = services.filter(|(_, service)| service.service == self.first);
-        match (found.next(), found.next()) {
-            (Some((app, service)), None) if self.service.is_none() => Ok((app, Some(service))),
-            (Some((first, _)), Some((second, _))) if self.service.is_none() => {
+        let mut found = Vec::new();
+        if self.service.is_none() {
+            found.extend(services.filter(|(_, service)| service.service == self.first));
+        }
+        match found.as_slice() {
+            [] => Err(self.unknown_name_error(apps)),
+            [(app, service)] => Ok((app, Some(service))),
+            several => {
+                let names: Vec<String> =
+                    several.iter().map(|(app, _)| format!("{}/{}", app.app, self.first)).collect();
                 let error =
                     CommandError::user(format!("several apps have a service {:?}", self.first));
-                Err(error.with_hint(format!(
-                    "write {}/{name} or {}/{name}",
-                    first.app,
-                    second.app,
-                    name = self.first
-                )))
-            }
-            _ => {
-                let known = apps.iter().map(|app| app.app.as_str());
-                let hint = "run `raptor services` to list the apps";
-                Err(CommandError::unknown_name("app", &self.first, known, hint))
+                Err(error.with_hint(format!("write {}", names.join(" or "))))
             }
         }
+    }
+
+    /// Returns the error for a selector that matches nothing, with a suggestion if it looks like a typo.
+    fn unknown_name_error(&self, apps: &[AppStatus]) -> CommandError {
+        let mut known: Vec<&str> = apps.iter().map(|app| app.app.as_str()).collect();
+        // A name without a slash may also mean a service.
+        if self.service.is_none() {
+            let services = apps.iter().flat_map(|app| &app.services);
+            known.extend(services.map(|service| service.service.as_str()));
+        }
+        let hint = "run `raptor services` to list the apps and their services";
+        CommandError::unknown_name("app", &self.first, known, hint)
     }
 
     /// Looks up the selected service in `apps`. The name of an app selects its only service.

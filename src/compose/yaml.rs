@@ -189,7 +189,7 @@ fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
             line: line(error.marker().line()),
             column: error.marker().col(),
             reason: format!("not valid YAML: {}", error.info()),
-            advice: "Check the indentation (spaces, not tabs), quotes and colons on this line and the one before",
+            advice: "Check the indentation (spaces, not tabs), quotes and colons on and around this line",
         })?;
         builder.add(event, span)?;
     }

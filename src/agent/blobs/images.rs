@@ -1100,8 +1100,11 @@ impl Images {
         let Some(me) = members.iter().find(|member| member.id == self.shared.me) else {
             return unavailable(cause);
         };
-        let others =
-            if members.len() > 1 { ", and no other member could take the image" } else { "" };
+        let others = if members.len() > 1 {
+            ", and no other member could load the image instead"
+        } else {
+            ""
+        };
         let (problem, remedy) = describe_engine_problem(cause, &me.compute_type);
         AgentError::Conflict(format!("{} {problem}{others}; {remedy}", me.name))
     }

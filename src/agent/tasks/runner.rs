@@ -128,7 +128,7 @@ impl TaskRunner {
     /// The runtime may have a task with the same volume that the coordinator does not know, so the placeholder never
     /// starts. It exits once the runtime has responded, and the coordinator then plans again.
     pub(crate) async fn run_placeholder(self) {
-        self.update(|task| "waits for its runtime to respond".clone_into(&mut task.stage));
+        self.update(|task| "waiting for its runtime to respond".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
             drop(self.report_failure(reason.to_string()).await);
         }
@@ -312,7 +312,7 @@ impl TaskRunner {
             return Ok(());
         }
         let projects = &self.context.preparer.projects;
-        self.update(|task| "puts its files in place".clone_into(&mut task.stage));
+        self.update(|task| "preparing its files".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
         let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
         let TaskFiles { sources, notices } = files?;

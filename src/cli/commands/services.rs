@@ -336,7 +336,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     Ok(Outcome::ENDED)
 }
 
-/// Explains why there are no log lines. Returns `None` if a task exists and has simply written nothing.
+/// Explains why there are no log lines. Returns `None` if the tasks have no problem and have simply written nothing.
 fn explain_empty_log(
     app: &AppStatus,
     service: Option<&ServiceReport>,
@@ -346,12 +346,23 @@ fn explain_empty_log(
         Some(service) => format!("{}/{}", app.app, service.service),
         None => app.app.clone(),
     };
+    let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
+
+    // Hints about a failing service lead to its logs, which are empty if its command could not even start.
+    let mut tasks = services.iter().flat_map(|service| &service.tasks);
+    if let Some(task) = tasks.find(|task| !task.problem.is_empty()) {
+        return Some(format!(
+            "found no logs for {name}; {}: {}",
+            task.id,
+            printable(&task.problem)
+        ));
+    }
+
     if previous {
         return Some(format!(
             "found no logs from removed tasks of {name}; they are kept for a day"
         ));
     }
-    let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
     if let Some(member) = services.iter().flat_map(|service| &service.unreachable_nodes).next() {
         return Some(format!(
             "found no logs for {name}; {member} may have some, but is unreachable"
@@ -454,6 +465,25 @@ mod tests {
         let note_with = |ready| extra_tasks_note(&service(ready, &json!(null)));
         assert_eq!(note_with(1), None);
         assert_eq!(note_with(3).as_deref(), Some("2 extra tasks will be stopped"));
+    }
+
+    #[test]
+    fn logs_of_a_task_that_cannot_start_show_its_problem() {
+        let mut web = json!(service(0, &json!(null)));
+        web["tasks"] = json!([{
+            "id": "shop.web.1.1", "node": "a", "state": "starting", "is_container": false,
+            "revision": "a", "restarts": 0, "started_at": null, "problem": "cannot start pyhton3",
+        }]);
+        let app = json!({
+            "app": "shop", "revision": "a", "desired": "a", "state": "ready", "error": null, "nodes": [],
+            "log": [], "services": [web],
+        });
+        let app: AppStatus = serde_json::from_value(app).unwrap();
+
+        for previous in [false, true] {
+            let explanation = explain_empty_log(&app, None, previous).unwrap();
+            assert!(explanation.ends_with("shop.web.1.1: cannot start pyhton3"), "{explanation}");
+        }
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl User {
         if run_as(Some(self), || directory.working_directory().metadata()).is_err() {
             return Err(self.error(
                 outermost,
-                "a parent directory is not accessible; move raptor's home directory, or",
+                "a parent directory is not accessible; run `chmod o+x` on it, move raptor's home directory, or",
             ));
         }
         for key in spec.service.mounts.iter().filter_map(Mount::volume) {

@@ -245,7 +245,7 @@ fn head(created_ms: u64) -> ArchiveHeader {
 fn archive(created_ms: u64) -> Vec<u8> {
     let head = serde_json::to_vec(&head(created_ms)).unwrap();
     let length = u32::try_from(head.len()).unwrap().to_le_bytes();
-    [&b"raptBKUP"[..], &3u32.to_le_bytes(), &length, &head, &vec![7; 100_000]].concat()
+    [&b"raptBKUP"[..], &4u32.to_le_bytes(), &length, &head, &vec![7; 100_000]].concat()
 }
 
 /// Writes three backups and keeps two, then finds the latest, even without the index.

@@ -39,7 +39,7 @@ impl TaskRunner {
                 return Err(StartError::MountConflict(conflict).into());
             }
             self.update(|task| {
-                "waits for an old task that shares its paths".clone_into(&mut task.stage);
+                "waiting for an old task that shares its paths".clone_into(&mut task.stage);
             });
             self.unless_stopped(sleep(CONFLICT_POLL_INTERVAL)).await?;
         }

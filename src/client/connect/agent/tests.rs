@@ -51,7 +51,9 @@ async fn error_without_a_cluster_suggests_spawn() {
     let home = tempfile::tempdir().unwrap();
     let error = open(&Session::new(home.path())).await.unwrap_err().render(false);
     assert!(
-        error.starts_with("error: there is no cluster yet\n  hint: run `raptor spawn`"),
+        error.starts_with(
+            "error: there is no cluster yet\n  hint: run `raptor slave USER@HOST` or `raptor spawn`"
+        ),
         "{error}"
     );
     let error =

@@ -21,7 +21,7 @@ const CONCURRENT_STARTS_MAX: usize = 8;
 /// A task stops counting as starting after this time, so that broken tasks cannot block the others.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
-const REASON: &str = "waits for its turn, because several members have failed";
+const REASON: &str = "waiting for its turn, because several members have failed";
 
 /// The recent events that determine whether rescheduling is rate-limited, and which starts count towards the limit.
 #[derive(Debug, Default)]
