@@ -48,7 +48,9 @@ pub struct Vault {
 pub(crate) enum AppSecretError {
     #[error(transparent)]
     Refused(SecretAccessError),
-    #[error("the secret {name} does not exist (create it with `raptor secret set {name}`)")]
+    #[error(
+        "the secret {name} does not exist (if it is external, run `raptor secret set {name}`; otherwise deploy again)"
+    )]
     Missing { name: String },
     #[error("secret {name}: {error}")]
     Unreadable { name: String, error: SecretReadError },

@@ -133,7 +133,7 @@ impl ProjectDirectories {
             return Ok(Manifest::default());
         }
 
-        let path = self.wait_for_blob(digest, "downloading the project files", stage).await?;
+        let path = self.wait_for_blob(digest, "waiting for the project files", stage).await?;
         let key = app.files_key.as_deref().map(|name| vault.decrypt_for_app(&app.name, name));
         let key = key.transpose().map_err(FilesUnavailableError::Key)?;
 
@@ -150,7 +150,7 @@ impl ProjectDirectories {
         let packs = packs_of(&manifest, &mounts);
         for (index, pack) in packs.iter().enumerate() {
             let text =
-                format!("downloading the project files, part {} of {}", index + 1, packs.len());
+                format!("waiting for the project files, part {} of {}", index + 1, packs.len());
             self.wait_for_blob(pack, &text, stage).await?;
         }
         Ok(manifest)
