@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 
 LINUX_TARGETS=(x86_64-unknown-linux-gnu aarch64-unknown-linux-gnu armv7-unknown-linux-gnueabihf)
 
-# These settings make the binary smaller, but they double the build time and need about 4 GB of memory.
+# These settings make the binary smaller, but they double the build time and need about 8 GB of memory.
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # The link-time pass runs at this level for all crates, including those that forward traffic.
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=s

@@ -170,7 +170,7 @@ impl Bans {
             match save(&self.home, view.cluster, entries) {
                 Ok(()) => progress.saved = Some(revision),
                 Err(error) => {
-                    problems.push(BanFault::NotSaved { cause: format_error_chain(&error) })
+                    problems.push(BanFault::NotSaved { cause: format_error_chain(&error) });
                 }
             }
         }

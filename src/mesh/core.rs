@@ -448,7 +448,7 @@ impl Mesh {
             match event {
                 PlaneEvent::SessionWanted(peer) => self.request_session(now, peer),
                 PlaneEvent::SessionUsed { peer, index } => {
-                    self.handle_first_session_packet(now, peer, index)
+                    self.handle_first_session_packet(now, peer, index);
                 }
                 PlaneEvent::SessionUnknown { peer, neighbour } => {
                     self.handle_unknown_session(now, peer, neighbour);

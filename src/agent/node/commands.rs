@@ -82,7 +82,7 @@ impl Core {
             Command::SetFact(fact, reply) => {
                 match fact {
                     Fact::Drives { scopes, is_complete } => {
-                        self.set_driver_scopes(scopes, is_complete)
+                        self.set_driver_scopes(scopes, is_complete);
                     }
                     Fact::LacksConsent { compute_type, lacks } => {
                         self.set_lacks_consent(compute_type, lacks);
@@ -149,7 +149,7 @@ impl Core {
                 send_reply(reply, outcome.map_err(|error| invalid(&error)));
             }
             Command::Push { source, batches, reply } => {
-                self.handle_pushed_updates(source, batches, reply)
+                self.handle_pushed_updates(source, batches, reply);
             }
             Command::Apply { source, batches, reply } => self.apply_updates(source, batches, reply),
             compare => self.handle_compare(compare),

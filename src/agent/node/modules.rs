@@ -72,7 +72,7 @@ impl Core {
                     });
                 }
                 ModuleReportLevel::Problem | ModuleReportLevel::Warning => {
-                    problems.push(report.to_problem(&members, role))
+                    problems.push(report.to_problem(&members, role));
                 }
                 ModuleReportLevel::Ok | ModuleReportLevel::Data => {}
             }

@@ -117,7 +117,7 @@ impl TaskRunner {
             Err(StepAbort::Stopped) => {}
             // The task was never created, and the runtime may not be installed, so a stop must not call the runtime.
             Err(StepAbort::Failed(error)) => {
-                drop(self.report_failure(format_error_chain(&error)).await)
+                drop(self.report_failure(format_error_chain(&error)).await);
             }
         }
         self.context.preparer.remove_task_files(&self.id).await;

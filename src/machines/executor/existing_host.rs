@@ -397,7 +397,7 @@ impl JoiningMachine<'_> {
                 return Err(copied_member_error(member, &self.job.title(), self.needs_sudo));
             }
             None => {
-                check_not_disk_copy(member, name, recorded, self.batch.executor.settings().force)?
+                check_not_disk_copy(member, name, recorded, self.batch.executor.settings().force)?;
             }
         }
 

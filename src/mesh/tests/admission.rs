@@ -22,7 +22,7 @@ fn joining(loss_percent: u32, request: &[u8]) -> NetworkSimulation {
     let host = sim.machines[0].id;
     let endpoints = vec![sim.machines[0].endpoint];
     sim.with_mesh(1, |mesh| {
-        mesh.request_join(now, &key(TICKET), host, endpoints, request.to_vec())
+        mesh.request_join(now, &key(TICKET), host, endpoints, request.to_vec());
     });
     sim
 }

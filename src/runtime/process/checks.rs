@@ -83,7 +83,7 @@ impl Checks {
             ready(ports.any(|port| listens(self.group, self.user.as_ref(), port)))
         };
         monitor_ports(is_accepting, is_listening, |health| {
-            self.notify(CheckUpdate::Health(health))
+            self.notify(CheckUpdate::Health(health));
         })
         .await;
     }
@@ -102,7 +102,7 @@ impl Checks {
         };
         if !self.needs_only_port() {
             monitor(HealthSchedule::new(check), test, |health| {
-                self.notify(CheckUpdate::Health(health))
+                self.notify(CheckUpdate::Health(health));
             })
             .await;
         } else if self.spec.service.readiness_port().is_none() {

@@ -200,7 +200,7 @@ pub fn mount_existing_data(
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
         match &mount.source {
             MountSource::Project { path, .. } => {
-                written.push(resolve_lexically(&takeover.directory, path))
+                written.push(resolve_lexically(&takeover.directory, path));
             }
             MountSource::HostPath { path } => written.push(path.clone()),
             _ => {}
