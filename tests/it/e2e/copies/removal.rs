@@ -197,7 +197,7 @@ fn standby_of_a_deleted_volume_is_removed_by_no_rule_and_no_command() {
     sandbox.raptor(["scale", "1", "--yes"]).success();
     wait_until(2 * LIMIT, "the rule's refusal in `status`", || {
         let status = sandbox.raptor_at(&app.owner, ["status"]).run().stdout;
-        if status.contains("give up the copy of shop_data") { Ok(()) } else { Err(status) }
+        if status.contains("would lose the copy of shop_data") { Ok(()) } else { Err(status) }
     });
 
     sandbox.raptor(["plan"]).success().stdout_contains("1 more marked for removal: 1 too many");
