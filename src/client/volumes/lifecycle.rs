@@ -55,7 +55,7 @@ pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
 ///
 /// # Errors
 ///
-/// Fails if the volume is unknown, ambiguous, in use or on an unreachable member.
+/// Fails if the volume is unknown, ambiguous or on an unreachable member.
 pub async fn remove(
     session: &Session,
     connection: Connection,
@@ -96,14 +96,6 @@ pub async fn remove(
     }
 
     let volume = find(&volumes, &name, node.as_ref())?.clone();
-    // The agent checks this too, but the user should not be asked to confirm a deletion that will fail.
-    if let Some(app) = volume.apps.first() {
-        let users = volume.apps.join(", ");
-        return Err(CommandError::user(format!("the volume {name} is used by {users}")).with_hint(format!(
-            "remove the volume from the Compose file and deploy, or remove the app with `raptor service rm {app}`"
-        )));
-    }
-
     let apps = all_app_records(&client.app_sections().await?);
     let members = client.members().await?;
     if may_have_unsaved_fork(&apps, &members, &volume) {

@@ -152,10 +152,8 @@ fn volumes_go_with_their_app_if_asked() {
     let sandbox = &shop.sandbox;
     let create = ["volume", "create", "other", "--driver", "directory", "-o", "json"];
     assert_eq!(sandbox.raptor(create).success().stdout_json()["created"], "other");
-    let refused = sandbox.raptor(["volume", "rm", "shop_data"]).run().status(1);
-    refused
-        .stderr_contains("the volume shop_data is used by shop")
-        .stderr_contains("raptor service rm shop");
+    let refused = sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).run().status(1);
+    refused.stderr_contains("the volume shop_data is used by shop");
     let planned = sandbox.raptor(["service", "rm", "shop", "--volumes", "--dry-run"]).success();
     planned.stdout_contains("remove app shop\ndelete its data: shop_data (");
     let asked = sandbox.raptor(["service", "rm", "shop", "--volumes"]).run().status(1);
