@@ -9,7 +9,7 @@ inputs:
     description: Lifetime of the machines, in case the job is killed
     default: 1h
   url:
-    description: Folder of a release on a web server, from which its install.sh installs raptor
+    description: Directory of a release on a web server, from which its install.sh installs raptor
   program:
     description: Path of a raptor to use instead of a release
 

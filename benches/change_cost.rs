@@ -1,7 +1,7 @@
-//! The CPU time that all agents together spend on one change, less their idle use. It should follow the size of the
-//! change, not the number of services.
+//! Measures the CPU time that all agents together spend on one change, minus their idle use. It
+//! should depend on the size of the change, not on the number of services.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, json};
-use support::process::processor_time;
+use support::process::cpu_time;
 use support::user::{LocalMachine, User};
 use support::{run, time};
 
@@ -23,9 +23,10 @@ const WINDOW: Duration = Duration::from_secs(20);
 const WRITE_COUNT: u32 = 16;
 const UPDATE_COUNT: u32 = 2;
 
-/// Returns the CPU time of `agents` during one [`WINDOW`] that begins with `work`, less `idle` for each window.
-fn cpu_time(agents: &[u32], idle: Duration, work: impl FnOnce()) -> Duration {
-    let total = || agents.iter().map(|pid| processor_time(*pid)).sum::<Duration>();
+/// Returns the CPU time of `agents` during one [`WINDOW`] that begins with `work`, minus `idle` for
+/// each window.
+fn cpu_time_above_idle(agents: &[u32], idle: Duration, work: impl FnOnce()) -> Duration {
+    let total = || agents.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
     let before = total();
     let started = Instant::now();
 
@@ -60,15 +61,15 @@ fn measure(member_count: usize, service_count: u32) {
     let first_deploy = time(|| deploy(&user, service_count, 0));
     sleep(SETTLING_TIME);
 
-    let idle = cpu_time(&agents, Duration::ZERO, || {});
-    let writes = cpu_time(&agents, idle, || {
+    let idle = cpu_time_above_idle(&agents, Duration::ZERO, || {});
+    let writes = cpu_time_above_idle(&agents, idle, || {
         for value in 0..WRITE_COUNT {
             run(&mut user.raptor(&["config", "set", "user.note", &value.to_string()]));
             // Without a pause, the agents could handle several writes at once.
             sleep(Duration::from_millis(500));
         }
     });
-    let updates = cpu_time(&agents, idle, || {
+    let updates = cpu_time_above_idle(&agents, idle, || {
         for version in 1..=UPDATE_COUNT {
             deploy(&user, service_count, version);
         }

@@ -1,7 +1,8 @@
-//! The processor time of one packet, without sockets and devices: encrypted and signed at one end, forwarded
-//! by a relay, checked and decrypted at the other end. The baseline is the cipher alone on the same bytes.
+//! Measures the CPU time of one packet, without sockets and devices. The sender encrypts and signs
+//! the packet, a relay forwards it, and the receiver verifies and decrypts it. The baseline is the
+//! cipher alone on the same bytes.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -21,7 +22,7 @@ use support::Samples;
 
 const SUITES: [Suite; 2] = [Suite::Aes256Gcm, Suite::ChaCha20Poly1305];
 const PAYLOADS: [usize; 2] = [1_357, 64];
-/// Other members with routes and sessions, so that the tables have a realistic size.
+/// The number of members with routes and sessions, which gives the tables a realistic size.
 const MEMBERS: u16 = 1_000;
 const BATCH: usize = 64;
 const ROUNDS: usize = 2_000;
@@ -34,7 +35,7 @@ fn main() {
     );
     for suite in SUITES {
         for length in PAYLOADS {
-            let planes = row(suite);
+            let planes = planes_in_a_row(suite);
             let mut datagrams = Vec::new();
             let mut pass =
                 |stage: Stage| Samples::of(REPEATS, || run(&planes, &mut datagrams, length, stage));
@@ -42,7 +43,12 @@ fn main() {
             print(name, "seal", length, &pass(Stage::Seal));
             print(name, "pass on", length, &pass(Stage::PassOn));
             print(name, "open", length, &pass(Stage::Open));
-            print(name, "baseline", length, &Samples::of(REPEATS, || floor(suite, length)));
+            print(
+                name,
+                "baseline",
+                length,
+                &Samples::of(REPEATS, || time_cipher_alone(suite, length)),
+            );
         }
     }
 }
@@ -58,7 +64,9 @@ fn print(suite: &str, stage: &str, length: usize, samples: &Samples) {
     let seconds =
         samples.median().as_secs_f64() / f64::from(u32::try_from(ROUNDS * BATCH).unwrap());
     let bits = f64::from(u32::try_from(length * 8).unwrap());
-    let (nanos, rate, gigabits) = (seconds * 1e9, 1e-6 / seconds, bits / seconds / 1e9);
+    let nanos = seconds * 1e9;
+    let rate = 1e-6 / seconds;
+    let gigabits = bits / seconds / 1e9;
     println!(
         "{suite:<12} {stage:<7} {length:>7}  {nanos:>6.0} ns  {rate:>7.2} M  {gigabits:>4.1} Gbit/s"
     );
@@ -87,9 +95,10 @@ fn link(from: &DataPlane, to: &DataPlane, numbers: (u16, u16)) {
     from.set_link(to.own_address(), Some(outbound), [Arc::new(receiver)]);
 }
 
-/// Machines 1, 2 and 3 in a row.
-fn row(suite: Suite) -> [DataPlane; 3] {
-    let (rekey_after, reject_after) = (Duration::from_secs(120), Duration::from_secs(180));
+/// Creates the data planes of machines 1, 2 and 3, which are linked in a row.
+fn planes_in_a_row(suite: Suite) -> [DataPlane; 3] {
+    let rekey_after = Duration::from_secs(120);
+    let reject_after = Duration::from_secs(180);
     let planes = [1, 2, 3].map(|number| DataPlane::new(address(number), rekey_after, reject_after));
     let [one, two, three] = &planes;
     link(one, two, (1, 2));
@@ -162,8 +171,8 @@ fn run(
     took
 }
 
-/// The cipher alone.
-fn floor(suite: Suite, length: usize) -> Duration {
+/// Returns the time that the cipher alone takes for the same number of packets.
+fn time_cipher_alone(suite: Suite, length: usize) -> Duration {
     let key = suite.derive_key(&[7; 32], b"floor").unwrap();
     let mut bytes = vec![0u8; length + 1];
     let start = Instant::now();

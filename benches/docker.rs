@@ -1,5 +1,6 @@
-//! Creates three docker machines and waits until all are alive. The baseline is three `docker run` of the
-//! same image until SSH answers, plus copying the binary to them. The aim is at most 1.5 times the baseline.
+//! Creates three Docker machines and waits until all are alive. The baseline is three `docker run`
+//! of the same image until SSH is reachable, plus copying the binary to them. The aim is at most
+//! 1.5 times the baseline.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
@@ -14,21 +15,21 @@ const COUNT: usize = 5;
 const MACHINES: usize = 3;
 
 fn main() {
-    let mut floor = Vec::new();
+    let mut baseline = Vec::new();
     let mut samples = Vec::new();
-    // Alternate, so that other load on the computer affects both.
+    // Alternate, so that other load on the host affects both.
     for _ in 0..COUNT {
         let mut hosts = Hosts::prepare();
-        floor.push(time(|| {
+        baseline.push(time(|| {
             hosts.boot(MACHINES);
             hosts.copy_to_each();
         }));
         drop(hosts);
         samples.push(spawn());
     }
-    let floor = Samples::from(floor);
-    let floor = ("docker run, ssh, copy", &floor);
-    print_beside("spawn --count 3 (docker)", &Samples::from(samples), floor, Aim::Ratio(1.5));
+    let baseline = Samples::from(baseline);
+    let baseline = ("docker run, ssh, copy", &baseline);
+    print_beside("spawn --count 3 (docker)", &Samples::from(samples), baseline, Aim::Ratio(1.5));
 }
 
 fn spawn() -> Duration {

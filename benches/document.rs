@@ -1,4 +1,5 @@
-//! The replicated document at its limits, beside the aims: `cargo bench --bench document`.
+//! Measures the replicated document at its limits, and compares the results with the aims. Run it
+//! with `cargo bench --bench document`.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
@@ -12,18 +13,19 @@ use raptor_store::document::{
 };
 use serde_json::{Value, json};
 
-/// A child that opens the store in this folder and prints its memory.
-const OPEN: &str = "DOCUMENT_BENCH_OPEN";
+/// If this environment variable is set, the process only opens the store in that directory and
+/// prints its memory usage.
+const OPEN_STORE_VARIABLE: &str = "DOCUMENT_BENCH_OPEN";
 
-/// Writes that share a flush.
-const GROUP: u64 = 100;
+/// The number of writes that share a flush.
+const WRITES_PER_FLUSH: u64 = 100;
 
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Failure> {
-    if let Some(directory) = std::env::var_os(OPEN) {
+    if let Some(directory) = std::env::var_os(OPEN_STORE_VARIABLE) {
         let opened = open(Path::new(&directory))?;
-        println!("{}", resident()?);
+        println!("{}", resident_bytes()?);
         drop(opened);
         return Ok(());
     }
@@ -58,25 +60,26 @@ fn now() -> Timestamp {
     SystemTime::now().into()
 }
 
-/// Memory of this process in bytes.
-fn resident() -> Result<u64, Failure> {
+/// Returns the resident memory of this process in bytes.
+fn resident_bytes() -> Result<u64, Failure> {
     let pages = std::fs::read_to_string("/proc/self/statm")?;
     Ok(pages.split(' ').nth(1).ok_or("no memory figure")?.parse::<u64>()? * 4096)
 }
 
-/// Processor time of this thread, which does not depend on what else the machine does.
-fn busy() -> Result<Duration, Failure> {
+/// Returns the CPU time of this thread, which does not depend on other load on the host.
+fn thread_cpu_time() -> Result<Duration, Failure> {
     let nanos = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(Duration::from_nanos(nanos.split(' ').next().ok_or("no time")?.parse()?))
 }
 
-/// Memory of a new process that has opened `directory`.
+/// Returns the resident memory of a new process that has opened `directory`.
 fn resident_after_open(directory: &Path) -> Result<u64, Failure> {
-    let output = Command::new(std::env::current_exe()?).env(OPEN, directory).output()?;
+    let output =
+        Command::new(std::env::current_exe()?).env(OPEN_STORE_VARIABLE, directory).output()?;
     Ok(String::from_utf8(output.stdout)?.trim().parse()?)
 }
 
-fn disk(directory: &Path) -> Result<u64, Failure> {
+fn disk_usage(directory: &Path) -> Result<u64, Failure> {
     std::fs::read_dir(directory)?.map(|file| Ok(file?.metadata()?.len())).sum()
 }
 
@@ -89,7 +92,7 @@ fn set(path: &str, value: impl Into<Value>) -> Result<FieldChange, Failure> {
 }
 
 /// Stores and applies a group of writes.
-fn keep(opened: &mut OpenedStore, group: &[Batch]) -> Result<(), Failure> {
+fn store_and_apply(opened: &mut OpenedStore, group: &[Batch]) -> Result<(), Failure> {
     let writes: Vec<Vec<Batch>> = group.iter().map(|batch| vec![batch.clone()]).collect();
     opened.store.append(&writes)?;
     opened.document.commit(group);
@@ -101,41 +104,43 @@ fn keep(opened: &mut OpenedStore, group: &[Batch]) -> Result<(), Failure> {
 
 fn counters() -> Result<(), Failure> {
     let count: u64 = std::env::var("WRITES").map_or(Ok(1_000_000), |count| count.parse())?;
-    let (directory, key) = (tempfile::tempdir()?, key());
+    let directory = tempfile::tempdir()?;
+    let key = key();
     let mut opened = open(directory.path())?;
     let mut round = |range: std::ops::Range<u64>| -> Result<Duration, Failure> {
         let mut took = Duration::ZERO;
-        for first in range.step_by(usize::try_from(GROUP)?) {
-            let start = busy()?;
+        for first in range.step_by(usize::try_from(WRITES_PER_FLUSH)?) {
+            let start = thread_cpu_time()?;
             let mut group = Vec::new();
-            for index in first..first + GROUP {
+            for index in first..first + WRITES_PER_FLUSH {
                 let change = set(&format!("config.counter{}", index % 100), index)?;
                 group.extend(opened.document.write(&key, now(), "count", &[change])?);
             }
-            took += busy()?.saturating_sub(start);
-            // The disk's speed is not ours.
-            keep(&mut opened, &group)?;
+            took += thread_cpu_time()?.saturating_sub(start);
+            // Storing is not measured, because it depends on the speed of the disk.
+            store_and_apply(&mut opened, &group)?;
         }
         Ok(took)
     };
     round(0..1_000)?;
     let early = round(1_000..11_000)?;
-    let (disk_before, memory_before) = (disk(directory.path())?, resident()?);
+    let disk_before = disk_usage(directory.path())?;
+    let memory_before = resident_bytes()?;
     round(11_000..count)?;
     let late = round(count..count + 10_000)?;
     let slower = late.as_secs_f64() / early.as_secs_f64();
     show(
         &format!("{count} writes to 100 keys: disk grew by"),
-        &megabytes(disk(directory.path())?.saturating_sub(disk_before)),
+        &megabytes(disk_usage(directory.path())?.saturating_sub(disk_before)),
         "< 5 MB",
     );
-    show("memory grew by", &megabytes(resident()?.saturating_sub(memory_before)), "< 3 MB");
+    show("memory grew by", &megabytes(resident_bytes()?.saturating_sub(memory_before)), "< 3 MB");
     show("time of a write after them, beside the first", &format!("{slower:.2} x"), "<= 1.2 x");
     show("time of a write", &format!("{:.0} us", early.as_secs_f64() * 100.0), "");
     Ok(())
 }
 
-/// A document with `count` entries, each written alone.
+/// Creates a document with `count` entries, each from a separate write.
 fn entries(count: u64) -> Result<(SecretKey, Document), Failure> {
     let key = key();
     let mut document = Document::new(genesis()?, key.node_id());
@@ -147,7 +152,7 @@ fn entries(count: u64) -> Result<(SecretKey, Document), Failure> {
     Ok((key, document))
 }
 
-/// One exchange. Returns the bytes besides the batches.
+/// Synchronises `client` with `server` once. Returns the bytes exchanged, without the batches.
 fn exchange(
     client: &mut Document,
     server: &Document,
@@ -156,14 +161,14 @@ fn exchange(
     let offer = client.build_sync_offer(now());
     let summary = server.build_sync_summary(&offer, now(), 1)?;
     let request = client.build_sync_request(&summary)?;
-    let answer = server.respond_to_sync(&request.message)?;
+    let response = server.respond_to_sync(&request.message)?;
     let mut incoming = BatchReceiver::default();
-    for frame in encode_batch_frames(&answer.batches) {
+    for frame in encode_batch_frames(&response.batches) {
         incoming.add(&frame)?;
     }
     let received = client.receive(incoming.into_batches(), now());
     keep(client, received.batches)?;
-    Ok(offer.len() + summary.len() + request.message.len() + answer.wanted.len())
+    Ok(offer.len() + summary.len() + request.message.len() + response.wanted.len())
 }
 
 fn newcomer() -> Result<(), Failure> {
@@ -184,7 +189,8 @@ fn newcomer() -> Result<(), Failure> {
 
 fn machines() -> Result<(), Failure> {
     let key = key();
-    let (empty, full) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let empty = tempfile::tempdir()?;
+    let full = tempfile::tempdir()?;
     open(empty.path())?;
     let mut opened = open(full.path())?;
     for index in 0..10_100u64 {
@@ -204,7 +210,7 @@ fn machines() -> Result<(), Failure> {
     let grown =
         resident_after_open(full.path())?.saturating_sub(resident_after_open(empty.path())?);
     show("10,000 machines and 100 members: memory", &megabytes(grown), "< 15 MB");
-    show("their disk", &megabytes(disk(full.path())?), "");
+    show("their disk", &megabytes(disk_usage(full.path())?), "");
     Ok(())
 }
 

@@ -1,7 +1,8 @@
-//! Requests through the gateway on one core, beside nginx, Caddy and no proxy at all. The task behind it
-//! and the load (`wrk`) share the other core. Programs that are not installed are left out.
+//! Measures requests through the gateway on one core, and compares it with nginx, Caddy and no
+//! proxy at all. The task behind the proxy and the load generator (`wrk`) share the other core.
+//! Proxies that are not installed are skipped.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -24,10 +25,10 @@ use support::{RAPTOR, run, until, verdict};
 
 const LIMIT: Duration = Duration::from_secs(10);
 const SECONDS: &str = "4s";
-/// Rounds, in turns, because other work on the computer changes.
+/// The number of rounds. The proxies take turns, because other load on the host varies.
 const ROUNDS: usize = 3;
 
-/// A program that passes requests on to the task.
+/// A proxy that forwards requests to the task, and its results.
 struct Proxy {
     name: &'static str,
     address: SocketAddr,
@@ -64,20 +65,22 @@ fn print(proxies: &[Proxy]) {
         "{:<20} {:>10}  {:>14}  {:>9}  {:>10}",
         "", "requests/s", "added latency", "idle", "after"
     );
-    let floor = median(&proxies[0].latencies);
-    let rate = |name| proxies.iter().find(|it| it.name == name).map(|it| median(&it.requests));
+    let baseline = median(&proxies[0].latencies);
+    let rate =
+        |name| proxies.iter().find(|proxy| proxy.name == name).map(|proxy| median(&proxy.requests));
     for proxy in proxies {
-        let added = median(&proxy.latencies) - floor;
+        let added = median(&proxy.latencies) - baseline;
         let own = |memory: Memory| format!("{:.1} MB", memory.own);
         let idle = proxy.idle.map(own).unwrap_or_default();
         let after = proxy.process.as_ref().map(|process| own(Memory::of(process.id())));
-        let (name, requests) = (proxy.name, median(&proxy.requests));
+        let name = proxy.name;
+        let requests = median(&proxy.requests);
         println!(
             "{name:<20} {requests:>10.0}  {added:>11.0} us  {idle:>9}  {:>10}",
             after.unwrap_or_default()
         );
     }
-    let added = median(&proxies[1].latencies) - floor;
+    let added = median(&proxies[1].latencies) - baseline;
     println!("{}", verdict(added < 150.0, "added latency 150 us"));
     println!("{}", verdict(proxies[1].idle.unwrap().own < 4.0, "idle 4 MB"));
     if let (Some(raptor), Some(caddy)) = (rate("raptor"), rate("caddy")) {
@@ -108,7 +111,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Answers every request with a short text, on the second core.
+/// Starts a server on the second core that responds to every request with a short text.
 fn start_task() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -131,7 +134,7 @@ fn start_task() -> SocketAddr {
     address
 }
 
-/// On the first core, without output.
+/// Prepares a command that runs on the first core and discards its output.
 fn on_first_core(program: &Path) -> Command {
     let mut command = Command::new("taskset");
     command.args(["-c", "0"]).arg(program).stdout(Stdio::null()).stderr(Stdio::null());
@@ -161,8 +164,9 @@ fn raptor(directory: &Path, task: SocketAddr) -> Proxy {
 }
 
 fn nginx(directory: &Path, task: SocketAddr) -> Option<Proxy> {
-    let program = find("nginx")?;
-    let (address, file) = (free_address(), directory.join("nginx.conf"));
+    let program = find_in_path("nginx")?;
+    let address = free_address();
+    let file = directory.join("nginx.conf");
     let directory = directory.display();
     let text = format!(
         "daemon off; master_process off; pid {directory}/nginx.pid; error_log /dev/null;
@@ -184,8 +188,9 @@ fn nginx(directory: &Path, task: SocketAddr) -> Option<Proxy> {
 }
 
 fn caddy(directory: &Path, task: SocketAddr) -> Option<Proxy> {
-    let program = find("caddy")?;
-    let (address, file) = (free_address(), directory.join("Caddyfile"));
+    let program = find_in_path("caddy")?;
+    let address = free_address();
+    let file = directory.join("Caddyfile");
     let text = format!(
         "{{\n admin off\n auto_https off\n}}\nhttp://:{} {{\n reverse_proxy {task}\n}}\n",
         address.port()
@@ -201,18 +206,18 @@ fn caddy(directory: &Path, task: SocketAddr) -> Option<Proxy> {
     Some(Proxy::new("caddy", address, Some(process)))
 }
 
-fn find(program: &str) -> Option<std::path::PathBuf> {
+fn find_in_path(program: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH")?;
     let found = std::env::split_paths(&path)
         .map(|directory| directory.join(program))
-        .find(|it| it.is_file());
+        .find(|file| file.is_file());
     if found.is_none() {
         println!("{program} is not installed");
     }
     found
 }
 
-/// Requests per second, and the median latency in microseconds.
+/// Runs `wrk`. Returns the requests per second, and the median latency in microseconds.
 fn wrk(address: SocketAddr, connections: u32) -> (f64, f64) {
     let connections = connections.to_string();
     let mut command = Command::new("taskset");

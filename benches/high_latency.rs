@@ -1,10 +1,12 @@
-//! `slave` of ten hosts with a round-trip time of 50 ms. The baseline is ten plain connections that copy the
-//! same binary. The aim is at most 1.3 times its duration and 1.2 times its processor time on the client.
-//! Ansible and pyinfra are measured too if they are installed; they copy the binary and run three commands.
-//! Ansible needs python3 in the hosts' image.
+//! Measures `slave` of ten hosts with a round-trip time of 50 ms. The baseline is ten plain
+//! connections that copy the same binary. The aim is at most 1.3 times the baseline's duration, and
+//! 1.2 times its CPU time on the client.
+//!
+//! Ansible and pyinfra are measured too if they are installed. They copy the binary and run three
+//! commands. Ansible needs python3 in the hosts' image.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -23,67 +25,71 @@ use support::{Aim, RAPTOR, Samples, in_parallel, print, print_beside, run, time}
 const COUNT: usize = 3;
 const MACHINES: usize = 10;
 
-/// One-way delay.
+/// The delay in each direction.
 const DELAY: Duration = Duration::from_millis(25);
 
-/// Most pieces in transit. Further ones wait.
+/// The most chunks that may be in transit. Further chunks wait.
 const PIECES_MAX: usize = 256;
 
-/// The duration and the client's processor time.
-struct Taken {
+/// The duration of each run, and the CPU time that it took on the client.
+struct Timings {
     wall: Vec<Duration>,
-    processor: Vec<Duration>,
+    cpu: Vec<Duration>,
 }
 
-impl Taken {
+impl Timings {
     fn new() -> Self {
-        Self { wall: Vec::new(), processor: Vec::new() }
+        Self { wall: Vec::new(), cpu: Vec::new() }
     }
 
     fn add(&mut self, work: impl FnOnce()) {
-        let before = processor_of_children();
+        let before = cpu_time_of_children();
         self.wall.push(time(work));
-        self.processor.push(processor_of_children().saturating_sub(before));
+        self.cpu.push(cpu_time_of_children().saturating_sub(before));
     }
 
     fn print(self, name: &str) {
         print(name, &Samples::from(self.wall));
-        print("  its processor time", &Samples::from(self.processor));
+        print("  its processor time", &Samples::from(self.cpu));
     }
 }
 
 fn main() {
-    let (mut floor, mut raptor) = (Taken::new(), Taken::new());
-    let (mut ansible, mut pyinfra) = (Taken::new(), Taken::new());
+    let mut baseline = Timings::new();
+    let mut raptor = Timings::new();
+    let mut ansible = Timings::new();
+    let mut pyinfra = Timings::new();
     for _ in 0..COUNT {
         let mut hosts = Hosts::prepare();
         hosts.boot(MACHINES);
         let ports: Vec<u16> = hosts.addresses.iter().map(|address| relay(address)).collect();
-        floor.add(|| in_parallel(&ports, |port| copy(&hosts, *port)));
+        baseline.add(|| in_parallel(&ports, |port| copy(&hosts, *port)));
         raptor.add(|| slave(&hosts, &ports));
-        if is_there("ansible-playbook") {
-            ansible.add(|| play(&hosts, &ports));
+        if is_installed("ansible-playbook") {
+            ansible.add(|| run_ansible(&hosts, &ports));
         }
-        if is_there("pyinfra") {
-            pyinfra.add(|| deploy(&hosts, &ports));
+        if is_installed("pyinfra") {
+            pyinfra.add(|| run_pyinfra(&hosts, &ports));
         }
     }
     let bare = "10 bare connections that copy";
-    let (wall, processor) = (Samples::from(floor.wall), Samples::from(floor.processor));
+    let wall = Samples::from(baseline.wall);
+    let cpu = Samples::from(baseline.cpu);
     print_beside("slave of 10, 50 ms", &Samples::from(raptor.wall), (bare, &wall), Aim::Ratio(1.3));
-    let used = Samples::from(raptor.processor);
-    print_beside("  its processor time", &used, (bare, &processor), Aim::Ratio(1.2));
-    for (name, taken) in [("ansible", ansible), ("pyinfra", pyinfra)] {
-        if taken.wall.is_empty() {
+    let used = Samples::from(raptor.cpu);
+    print_beside("  its processor time", &used, (bare, &cpu), Aim::Ratio(1.2));
+    for (name, timings) in [("ansible", ansible), ("pyinfra", pyinfra)] {
+        if timings.wall.is_empty() {
             println!("{name:<36} is not installed");
         } else {
-            taken.print(name);
+            timings.print(name);
         }
     }
 }
 
-/// The user and system time of all finished child processes and their children (`proc_pid_stat(5)`).
-fn processor_of_children() -> Duration {
+/// Returns the user and system time of all finished child processes and their children
+/// (`proc_pid_stat(5)`).
+fn cpu_time_of_children() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap();
     let fields = stat.rsplit_once(") ").unwrap().1;
     let ticks = |index: usize| -> u64 { fields.split(' ').nth(index).unwrap().parse().unwrap() };
@@ -91,14 +97,14 @@ fn processor_of_children() -> Duration {
     Duration::from_millis((ticks(13) + ticks(14)) * 10)
 }
 
-fn is_there(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     let mut command = Command::new(program);
     command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Opens a local port that forwards to the sshd at `address` with the delay. Its threads end with this
-/// program.
+/// Opens a local port that forwards to the sshd at `address` with the delay. Its threads run until
+/// the benchmark exits.
 fn relay(address: &str) -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -147,7 +153,7 @@ fn deliver(pieces: &Receiver<(Instant, Vec<u8>)>, mut to: TcpStream) {
     let _ = to.shutdown(Shutdown::Write);
 }
 
-/// One handshake, one copy.
+/// Copies the binary to a host over a single SSH connection.
 fn copy(hosts: &Hosts, port: u16) {
     let command = hosts.ssh("127.0.0.1", "cat >/tmp/copy && chmod 755 /tmp/copy");
     let mut with_port = Command::new("ssh");
@@ -171,7 +177,7 @@ fn slave(hosts: &Hosts, ports: &[u16]) {
     std::mem::forget(user);
 }
 
-fn play(hosts: &Hosts, ports: &[u16]) {
+fn run_ansible(hosts: &Hosts, ports: &[u16]) {
     let directory = tempfile::tempdir().unwrap();
     let lines = ports.iter().map(|port| {
         format!(
@@ -195,7 +201,7 @@ fn play(hosts: &Hosts, ports: &[u16]) {
     run(command.arg("-i").arg(&inventory).arg(&playbook));
 }
 
-fn deploy(hosts: &Hosts, ports: &[u16]) {
+fn run_pyinfra(hosts: &Hosts, ports: &[u16]) {
     let directory = tempfile::tempdir().unwrap();
     let key = hosts.key().display().to_string();
     let hosts = ports.iter().map(|port| {

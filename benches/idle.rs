@@ -1,11 +1,11 @@
-//! An idle agent among three members, over a minute. The aim is less than 12 MB of resident memory and 0.2 %
-//! of a processor. The baseline is a program that only waits.
+//! Measures an idle agent among three members for a minute. The aim is less than 12 MB of resident
+//! memory and 0.2 % of a CPU. The baseline is a process that only waits.
 //!
-//! Resident memory includes the mapped pages of the program file. Their number depends on how the kernel
-//! reads files, and all agents on a computer share them. So the agent's own memory and its proportional share
-//! are printed too.
+//! Resident memory includes the mapped pages of the binary. Their number depends on how the kernel
+//! reads files, and all agents on a host share them. So the agent's own memory and its proportional
+//! share are printed too.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -13,20 +13,21 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use support::process::{Memory, processor_time, wakeups};
+use support::process::{Memory, cpu_time, wakeups};
 use support::user::User;
 use support::verdict;
 
 const MEMBERS: usize = 3;
 const WINDOW: Duration = Duration::from_secs(60);
-/// In its first seconds the cluster is not idle: its members connect.
+/// How long to wait before measuring. A new cluster is not idle, because its members are
+/// connecting.
 const SETTLE: Duration = Duration::from_secs(15);
 
 fn main() {
     let user = User::new();
     let machines = user.spawn_local(MEMBERS);
-    let mut floor = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-    let mut watched = vec![("baseline: cat".to_owned(), floor.id())];
+    let mut baseline = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+    let mut watched = vec![("baseline: cat".to_owned(), baseline.id())];
     for machine in &machines {
         let processes = machine.processes();
         let [supervisor, agent] = processes[..] else { panic!("{processes:?}") };
@@ -34,12 +35,12 @@ fn main() {
         watched.push((format!("  its supervisor {}", machine.name()), supervisor));
     }
     thread::sleep(SETTLE);
-    let look = |(_, pid): &(String, u32)| (processor_time(*pid), wakeups(*pid));
-    let before: Vec<_> = watched.iter().map(look).collect();
+    let sample = |(_, pid): &(String, u32)| (cpu_time(*pid), wakeups(*pid));
+    let before: Vec<_> = watched.iter().map(sample).collect();
     thread::sleep(WINDOW);
     println!("{:<28}  resident   its own   share  processor  wakeups", "");
     for (process, (time_before, wakeups_before)) in watched.iter().zip(before) {
-        let (time, wakeups) = look(process);
+        let (time, wakeups) = sample(process);
         let spent = time.saturating_sub(time_before);
         let percent = 100.0 * spent.as_secs_f64() / WINDOW.as_secs_f64();
         let wakeups = (wakeups - wakeups_before) / WINDOW.as_secs();
@@ -55,6 +56,6 @@ fn main() {
             process.0
         );
     }
-    floor.kill().unwrap();
-    floor.wait().unwrap();
+    baseline.kill().unwrap();
+    baseline.wait().unwrap();
 }

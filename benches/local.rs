@@ -1,5 +1,5 @@
-//! Creates local machines and waits until all are alive. The aim is 2 s for three and 5 s for ten. The
-//! baseline is as many starts of the binary, one after the other.
+//! Creates local machines and waits until all are alive. The aim is 2 s for three and 5 s for ten.
+//! The baseline is starting the binary once for each machine, in sequence.
 
 mod support;
 
@@ -13,7 +13,7 @@ const COUNT: usize = 7;
 
 fn main() {
     for (machines, limit_s) in [(3, 2), (10, 5)] {
-        let floor = Samples::of(COUNT, || {
+        let baseline = Samples::of(COUNT, || {
             time(|| (0..machines).for_each(|_| drop(run(Command::new(&*RAPTOR).arg("version")))))
         });
         let samples = Samples::of(COUNT, || {
@@ -25,6 +25,6 @@ fn main() {
         });
         let aim = Aim::Median(Duration::from_secs(limit_s));
         let name = format!("spawn --count {machines} (local)");
-        print_beside(&name, &samples, (&format!("{machines} x raptor version"), &floor), aim);
+        print_beside(&name, &samples, (&format!("{machines} x raptor version"), &baseline), aim);
     }
 }

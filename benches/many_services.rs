@@ -1,7 +1,8 @@
-//! 300 process services on 100 `local` members: a deploy, an update of one service, and the death of ten members.
-//! The benchmark counts processes, and reads false deaths from the agents' logs. `-- --half` takes 50 members.
+//! Measures 300 process services on 100 `local` members: a deploy, an update of one service, and
+//! the death of ten members. The benchmark counts processes, and reads false deaths from the
+//! agents' logs. `-- --half` uses 50 members.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, json};
 use support::process::{kill, processes_with};
 use support::user::{LocalMachine, User};
-use support::{is_asked, time, until};
+use support::{has_option, time, until};
 
 const SERVICES: usize = 300;
 const DEATHS: usize = 10;
@@ -110,7 +111,7 @@ fn deploy(user: &User, title: &str, version: u32) {
 
 fn main() {
     let user = User::new();
-    let member_count = if is_asked("--half") { 50 } else { 100 };
+    let member_count = if has_option("--half") { 50 } else { 100 };
     let began = Instant::now();
     let machines = user.spawn_local(member_count);
     println!("spawn of {member_count} members: {:.1?}", began.elapsed());

@@ -1,11 +1,11 @@
-//! Ten local members. Measures how long a `config set` takes to reach all members (99th percentile under 1
-//! s), the same for a note (500 ms), and how long all others take to report a killed member as failed (median
-//! under 6 s). With `-- --long` it also checks for ten minutes that no living member is reported as failed
-//! while every core is busy.
+//! Ten local members. Measures how long a `config set` takes to reach all members (99th percentile
+//! under 1 s), the same for a note (500 ms), and how long all others take to report a killed member
+//! as failed (median under 6 s). With `-- --long` it also checks for ten minutes that no living
+//! member is reported as failed while every core is busy.
 //!
 //! The baselines are one `config get`, and one query of every other member's list.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -13,9 +13,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use support::process::{Load, kill, processor_time};
+use support::process::{Load, cpu_time, kill};
 use support::user::{LocalMachine, User};
-use support::{Aim, Samples, in_parallel, is_asked, print_beside, run, time, until, verdict};
+use support::{Aim, Samples, has_option, in_parallel, print_beside, run, time, until, verdict};
 
 const MEMBERS: usize = 10;
 const WRITES: usize = 120;
@@ -26,7 +26,7 @@ const LONG: Duration = Duration::from_secs(600);
 fn main() {
     let user = User::new();
     let machines = user.spawn_local(MEMBERS);
-    if is_asked("--long") {
+    if has_option("--long") {
         return endurance(&machines);
     }
     propagation(&user, &machines);
@@ -34,7 +34,7 @@ fn main() {
     detection(&machines);
 }
 
-/// From the start of the command until all ten members return the value.
+/// Measures the time from the start of `config set` until all ten members return the value.
 fn propagation(user: &User, machines: &[LocalMachine]) {
     let mut writes = 0;
     let samples = Samples::of(WRITES, || {
@@ -50,14 +50,15 @@ fn propagation(user: &User, machines: &[LocalMachine]) {
             });
         })
     });
-    let floor = Samples::of(WRITES, || {
+    let baseline = Samples::of(WRITES, || {
         time(|| drop(run(&mut user.raptor(&["config", "get", "mesh.link_timeout_ms"]))))
     });
     let aim = Aim::P99(Duration::from_secs(1));
-    print_beside("config set, readable on 10", &samples, ("config get", &floor), aim);
+    print_beside("config set, readable on 10", &samples, ("config get", &baseline), aim);
 }
 
-/// From the request to one member, a different one each time, until all ten return the note.
+/// Measures the time from posting a note to one member, a different one each time, until all ten
+/// return it.
 fn notes(machines: &[LocalMachine]) {
     let read_on_all = |id: &str| {
         in_parallel(machines, |machine| {
@@ -77,12 +78,13 @@ fn notes(machines: &[LocalMachine]) {
             read_on_all(&id);
         })
     });
-    let floor = Samples::of(WRITES, || time(|| read_on_all(&WRITES.to_string())));
+    let baseline = Samples::of(WRITES, || time(|| read_on_all(&WRITES.to_string())));
     let aim = Aim::P99(Duration::from_millis(500));
-    print_beside("note, readable on 10", &samples, ("read it on 10", &floor), aim);
+    print_beside("note, readable on 10", &samples, ("read it on 10", &baseline), aim);
 }
 
-/// A different member is killed each time.
+/// Measures the time until all others report a killed member as failed. A different member is
+/// killed each time.
 fn detection(machines: &[LocalMachine]) {
     let mut round = 0;
     let deaths = Samples::of(DEATHS, || {
@@ -106,14 +108,15 @@ fn detection(machines: &[LocalMachine]) {
         });
         took
     });
-    let floor = Samples::of(DEATHS, || {
+    let baseline = Samples::of(DEATHS, || {
         time(|| in_parallel(machines, |machine| assert!(machine.api().alive() > 0)))
     });
     let aim = Aim::Median(Duration::from_secs(6));
-    print_beside("kill -9 to failed on 9", &deaths, ("every member's table", &floor), aim);
+    print_beside("kill -9 to failed on 9", &deaths, ("every member's table", &baseline), aim);
 }
 
-/// The logs contain every change of a status, even between two queries.
+/// Counts wrong suspicions and failures while every core is busy. It reads the logs, because they
+/// contain every status change, even between two queries.
 fn endurance(machines: &[LocalMachine]) {
     let before: Vec<usize> = machines.iter().map(|machine| machine.log().len()).collect();
     let agents: Vec<u32> = machines.iter().map(LocalMachine::agent).collect();
@@ -123,7 +126,8 @@ fn endurance(machines: &[LocalMachine]) {
         thread::sleep(Duration::from_secs(1));
     }
     drop(load);
-    let (mut suspected, mut failed) = (0, 0);
+    let mut suspected = 0;
+    let mut failed = 0;
     for (machine, before) in machines.iter().zip(before) {
         assert_eq!(machine.api().alive(), MEMBERS, "as {} sees it", machine.name());
         let log = machine.log();
@@ -133,7 +137,7 @@ fn endurance(machines: &[LocalMachine]) {
     }
     let now: Vec<u32> = machines.iter().map(LocalMachine::agent).collect();
     assert_eq!(agents, now, "an agent was restarted");
-    let busy: Duration = now.iter().map(|pid| processor_time(*pid)).sum();
+    let busy: Duration = now.iter().map(|pid| cpu_time(*pid)).sum();
     println!(
         "{:?} with every core busy: {failed} wrong failures, {suspected} suspicions; the ten \
          agents used {busy:.1?} of processor time   {}",

@@ -1,5 +1,6 @@
-//! How long one member needs to plan: for a fleet of 10,000 machines, healthy or with a tenth failed, and for
-//! 1,000 services on 100 members, new or all running. The baseline is reading the same fleet once.
+//! Measures how long one member needs to plan: for a fleet of 10,000 machines, healthy or with a
+//! tenth failed, and for 1,000 services on 100 members, new or all running. The baseline is copying
+//! the same fleet once.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(
@@ -15,7 +16,7 @@ use raptor_model::{
     FleetLimits, Lifecycle, MachineRecord, NodeId, RequestId, Role, ScalingRule, SecretKey, Status,
     Timestamp,
 };
-use raptor_planner::computers::Computers;
+use raptor_planner::computers::HostGroups;
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
@@ -26,7 +27,7 @@ const MACHINES: u32 = 10_000;
 const ROUNDS: usize = 11;
 const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
 
-/// Generating a key takes milliseconds, so all cores share the work.
+/// Generates the ids of all machines. A key takes milliseconds, so all cores share the work.
 fn nodes() -> Vec<NodeId> {
     let threads =
         u32::try_from(std::thread::available_parallelism().map_or(1, usize::from)).unwrap();
@@ -104,7 +105,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         default_compute_type: "cloud".to_owned(),
         default_server_type: "headless".to_owned(),
         sources: SourceSettings::default(),
-        computers: Computers::default(),
+        host_groups: HostGroups::default(),
         members_with_tasks: BTreeSet::new(),
         running_jobs: BTreeSet::new(),
         machines,
@@ -122,7 +123,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
     }
 }
 
-/// A hundred apps with ten services each, on the first hundred of `nodes`.
+/// Returns a hundred apps with ten services each, and the first hundred of `nodes` as members.
 fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     let member = |(number, node): (usize, &NodeId)| {
         let member = MemberView {
@@ -162,7 +163,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     (vec![app; 100], nodes.iter().take(100).enumerate().map(member).collect())
 }
 
-/// The app with all the tasks that its plan starts.
+/// Returns the app with all the tasks that its plan starts.
 fn running(mut app: AppView, members: &MemberViews) -> AppView {
     for step in raptor_planner::services::plan(&app, members).steps {
         let Step::Start { service, slot, node, .. } = step else { continue };
@@ -198,14 +199,14 @@ fn median(mut work: impl FnMut()) -> Duration {
 
 fn main() {
     let nodes = nodes();
-    let calm = fleet(&nodes);
-    let mut broken = calm.clone();
+    let healthy = fleet(&nodes);
+    let mut broken = healthy.clone();
     for member in broken.members.values_mut().step_by(10) {
         member.status = Status::Failed;
     }
-    let floor = median(|| drop(std::hint::black_box(calm.clone())));
-    println!("plan/baseline: one copy of the fleet {floor:?}");
-    for (name, view) in [("as it should be", &calm), ("a tenth failed", &broken)] {
+    let baseline = median(|| drop(std::hint::black_box(healthy.clone())));
+    println!("plan/baseline: one copy of the fleet {baseline:?}");
+    for (name, view) in [("as it should be", &healthy), ("a tenth failed", &broken)] {
         let took = median(|| drop(std::hint::black_box(reconcile(view))));
         let actions = reconcile(view).actions.len();
         println!("plan/{MACHINES} machines, {name}: {took:?}, {actions} actions");

@@ -1,12 +1,14 @@
-//! Kills one of ten local members together with its supervisor. Measures how long it takes until ten members
-//! are alive without it (median under 10 s). The baseline is creating one machine manually in the same run.
+//! Kills one of ten local members together with its supervisor. Measures how long it takes until
+//! ten members are alive without it (median under 10 s). The baseline is creating one machine
+//! manually in the same run.
 //!
-//! `-- --all-but-one` kills four of five at once and measures how long it takes until five are alive. `--
-//! --docker` does the same with containers that can all use the Docker engine. The aim is then at most 1.5
-//! times the duration of spawning four manually in the same run. The time counts from the moment when the
-//! survivor reports all others as failed, because `benches/membership` already measures how long that takes.
-//! The time since none of them is reported as alive is printed too.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+//! `-- --all-but-one` kills four of five at once and measures how long it takes until five are
+//! alive. `-- --docker` does the same with containers that can all use the Docker engine. The aim
+//! is then at most 1.5 times the duration of spawning four manually in the same run. The time
+//! counts from the moment when the survivor reports all others as failed, because
+//! `benches/membership` already measures how long that takes. The time since none of them is
+//! reported as alive is printed too.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -17,18 +19,18 @@ use serde_json::json;
 use support::hosts::{client, docker, engine_socket, image};
 use support::process::kill;
 use support::user::{LocalMachine, User};
-use support::{Aim, Samples, is_asked, print, print_beside, run, time, until};
+use support::{Aim, Samples, has_option, print, print_beside, run, time, until};
 
 const ROUNDS: usize = 9;
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn main() {
-    if is_asked("--docker") {
+    if has_option("--docker") {
         return containers();
     }
     let (members, victims, limit_s) =
-        if is_asked("--all-but-one") { (5, 4, 20) } else { (10, 1, 10) };
-    let floor = Samples::of(ROUNDS, || {
+        if has_option("--all-but-one") { (5, 4, 20) } else { (10, 1, 10) };
+    let baseline = Samples::of(ROUNDS, || {
         let user = User::new();
         user.spawn_local(1);
         time(|| {
@@ -38,12 +40,12 @@ fn main() {
     });
     let user = User::new();
     user.spawn_local(members);
-    let hasty = r#"{"destroy_stopped_after_ms": 1000, "stabilization_window_ms": 2000}"#;
-    run(&mut user.raptor(&["config", "set", "fleet", hasty]));
+    let short_timers = r#"{"destroy_stopped_after_ms": 1000, "stabilization_window_ms": 2000}"#;
+    run(&mut user.raptor(&["config", "set", "fleet", short_timers]));
     run(&mut user.raptor(&["scale", &members.to_string()]));
     let mut round = 0;
     let samples = Samples::of(ROUNDS, || {
-        let machines = at_rest(&user, members);
+        let machines = wait_until_settled(&user, members);
         round += 1;
         let (dead, living): (Vec<_>, Vec<_>) =
             machines.iter().enumerate().partition(|(place, _)| (place + round) % members < victims);
@@ -56,17 +58,17 @@ fn main() {
             until(LIMIT, "as many again", || {
                 let alive = witness.api().names_alive();
                 alive.len() == members
-                    && names.iter().all(|name| !alive.iter().any(|it| it == name))
+                    && names.iter().all(|name| !alive.iter().any(|other| other == name))
             });
         })
     });
     let name = format!("{victims} of {members} local dead, replaced");
     let aim = Aim::Median(Duration::from_secs(limit_s));
-    print_beside(&name, &samples, (&format!("spawn --count {victims} by hand"), &floor), aim);
+    print_beside(&name, &samples, (&format!("spawn --count {victims} by hand"), &baseline), aim);
 }
 
-/// The machines, once their number is as requested and all know each other.
-fn at_rest(user: &User, members: usize) -> Vec<LocalMachine> {
+/// Waits until there are `members` machines and all see each other as alive. Returns the machines.
+fn wait_until_settled(user: &User, members: usize) -> Vec<LocalMachine> {
     let all_alive = |machines: &[LocalMachine]| {
         machines.len() == members && machines.iter().all(|machine| machine.api().alive() == members)
     };
@@ -74,13 +76,14 @@ fn at_rest(user: &User, members: usize) -> Vec<LocalMachine> {
     user.machines()
 }
 
-/// Rounds with containers, each of which takes ten seconds.
+/// The number of rounds with containers, each of which takes ten seconds.
 const CONTAINER_ROUNDS: usize = 5;
 
 fn containers() {
     let rounds = CONTAINER_ROUNDS;
-    let (mut by_hand, mut losses) = (Vec::new(), Vec::new());
-    // Alternate, so that other load on the computer affects both.
+    let mut by_hand = Vec::new();
+    let mut losses = Vec::new();
+    // Alternate, so that other load on the host affects both.
     for _ in 0..rounds {
         let user = user_of_containers();
         spawn_containers(&user, 1);
@@ -90,17 +93,21 @@ fn containers() {
         spawn_containers(&user, 5);
         losses.push(lose_four(&user));
     }
-    let of =
-        |time: fn(&Lost) -> Duration| Samples::from(losses.iter().map(time).collect::<Vec<_>>());
-    print("4 of 5 docker dead: until none is alive", &of(|lost| lost.missed));
-    print("  from then on to five alive", &of(|lost| lost.replaced.saturating_sub(lost.missed)));
-    print("4 of 5 docker dead: until all failed", &of(|lost| lost.failed));
-    let replaced = of(|lost| lost.replaced.saturating_sub(lost.failed));
-    let floor = ("spawn --count 4 by hand", &Samples::from(by_hand));
-    print_beside("  from then on to five alive", &replaced, floor, Aim::Ratio(1.5));
+    let samples_of = |time: fn(&RecoveryTimes) -> Duration| {
+        Samples::from(losses.iter().map(time).collect::<Vec<_>>())
+    };
+    print("4 of 5 docker dead: until none is alive", &samples_of(|times| times.missed));
+    print(
+        "  from then on to five alive",
+        &samples_of(|times| times.replaced.saturating_sub(times.missed)),
+    );
+    print("4 of 5 docker dead: until all failed", &samples_of(|times| times.failed));
+    let replaced = samples_of(|times| times.replaced.saturating_sub(times.failed));
+    let baseline = ("spawn --count 4 by hand", &Samples::from(by_hand));
+    print_beside("  from then on to five alive", &replaced, baseline, Aim::Ratio(1.5));
 }
 
-/// Creates `count` more, and waits until all machines created so far are alive.
+/// Creates `count` more machines, and waits until all machines created so far are alive.
 fn spawn_containers(user: &User, count: usize) {
     let before = names(user, &["alive"]).len();
     let words = ["spawn", "--compute-type", "docker", "--count", &count.to_string()];
@@ -108,7 +115,7 @@ fn spawn_containers(user: &User, count: usize) {
     until(LIMIT, "all alive", || user.sees_alive(before + count));
 }
 
-/// A user whose containers can create further containers.
+/// Returns a user whose containers can create further containers.
 fn user_of_containers() -> User {
     User::with_config(&json!({
         "default_server_type": "bare",
@@ -122,12 +129,13 @@ fn compute_type() -> serde_json::Value {
         format!("{}:/var/run/docker.sock", engine_socket()),
         format!("{}:/usr/bin/docker:ro", client()),
     ];
-    let words: Vec<&str> = volumes.iter().flat_map(|it| ["--volume", it.as_str()]).collect();
+    let words: Vec<&str> =
+        volumes.iter().flat_map(|volume| ["--volume", volume.as_str()]).collect();
     json!({"driver": "docker", "image": image(), "run_arguments": words})
 }
 
-/// Durations since four members were killed.
-struct Lost {
+/// How long each stage of a recovery took, counted from the moment when four members were killed.
+struct RecoveryTimes {
     /// Until the fifth member reported none of them as alive.
     missed: Duration,
     /// Until it reported all of them as failed, or had evicted them.
@@ -137,7 +145,7 @@ struct Lost {
 }
 
 /// Kills all members except the first at once.
-fn lose_four(user: &User) -> Lost {
+fn lose_four(user: &User) -> RecoveryTimes {
     let rule = json!({"min": 5, "max": 5, "compute_types": ["docker"]});
     for (path, value) in [
         ("compute_types.docker", compute_type()),
@@ -171,17 +179,17 @@ fn lose_four(user: &User) -> Lost {
         let alive = names(user, &["alive"]);
         alive.len() == 5 && !alive.iter().any(is_dead)
     });
-    Lost { missed, failed, replaced: start.elapsed() }
+    RecoveryTimes { missed, failed, replaced: start.elapsed() }
 }
 
-/// Names of the members with one of these statuses, from the command line's output.
+/// Returns the names of the members that have one of these statuses in `raptor members`.
 fn names(user: &User, statuses: &[&str]) -> Vec<String> {
     let output = user.raptor(&["members", "-o", "json"]).output().unwrap();
     let members: Vec<serde_json::Value> =
         serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let is_meant = |member: &&serde_json::Value| {
+    let has_status = |member: &&serde_json::Value| {
         member["status"].as_str().is_some_and(|status| statuses.contains(&status))
     };
-    let those = members.iter().filter(is_meant);
-    those.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect()
+    let matching = members.iter().filter(has_status);
+    matching.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect()
 }

@@ -1,12 +1,12 @@
-//! The processor time that a link change costs one member in a cluster of a thousand on three rings. The aim
-//! is less than 10 ms.
+//! Measures the CPU time that a link change costs one member in a cluster of a thousand on three
+//! rings. The aim is less than 10 ms.
 //!
-//! Measures the parts first and then a whole member. The thousand run in one thread and without real time.
-//! Only the measured member and one that feeds it know all others, because a thousand complete tables would
-//! need too much memory. The others know their neighbours and report to the feeder, so the measured member
-//! gets all link state.
+//! Measures the parts first and then a whole member. The thousand run in one thread and without
+//! real time. Only the measured member and one that feeds it know all others, because a thousand
+//! complete tables would need too much memory. The others know their neighbours and report to the
+//! feeder, so the measured member gets all link state.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -24,13 +24,13 @@ use support::{Samples, print, time, verdict};
 const MEMBERS: usize = 1_000;
 const RINGS: u8 = 3;
 const CHANGES: usize = 60;
-/// Long enough until a dead link is suspect and all members know it.
+/// Long enough for a dead link to become suspect, and for all members to learn of it.
 const WINDOW: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_millis(10);
 /// The delay of a datagram.
-const FLIGHT: Duration = Duration::from_millis(1);
+const LATENCY: Duration = Duration::from_millis(1);
 
-/// Random numbers, the same in every run.
+/// A random number generator that gives the same numbers in every run.
 struct Random(u64);
 
 impl Random {
@@ -68,7 +68,8 @@ fn measure_parts(keys: &[SecretKey], cluster: ClusterId) {
     let mut states = LinkStateDb::default();
     let sign = |states: &mut LinkStateDb, index: usize, links: &BTreeMap<_, _>, number: u64| {
         let made = Advertisement::sign(&keys[index], cluster, number, links);
-        let (mut opened, bytes) = (None, made.bytes);
+        let mut opened = None;
+        let bytes = made.bytes;
         let spent = time(|| opened = Advertisement::verify_and_decode(&bytes, ids[index], cluster));
         states.insert(opened.unwrap());
         spent
@@ -148,7 +149,8 @@ fn measure_member(keys: &[SecretKey], cluster: ClusterId) {
     let statuses = Samples::of(20, || {
         let index = random.below(MEMBERS);
         gone[index].alive = !gone[index].alive;
-        let (watched, now) = (net.watched, net.now);
+        let watched = net.watched;
+        let now = net.now;
         net.spent = Duration::ZERO;
         net.call(watched, |mesh| mesh.set_peers(now, gone.clone()));
         net.spent
@@ -160,22 +162,22 @@ fn measure_member(keys: &[SecretKey], cluster: ClusterId) {
     println!("{:<36} {}", "", verdict(statuses.median() <= LIMIT, "median 10 ms"));
 }
 
-/// Meshes and the network between them.
+/// The meshes of all members, and the simulated network between them.
 struct Net {
     now: Moment,
     meshes: Vec<Mesh>,
     ids: Vec<NodeId>,
-    /// Neighbours on the rings.
+    /// The neighbours of each member on the rings.
     near: Vec<BTreeSet<usize>>,
     watched: usize,
     feeder: usize,
-    /// The processor time of the measured mesh.
+    /// The CPU time of the measured mesh.
     spent: Duration,
     cut: BTreeSet<(usize, usize)>,
     timers: Vec<Option<Moment>>,
     order: BTreeSet<(Moment, usize)>,
-    flying: BTreeMap<(Moment, u64), (usize, usize, Vec<u8>)>,
-    flown: u64,
+    in_flight: BTreeMap<(Moment, u64), (usize, usize, Vec<u8>)>,
+    sent_count: u64,
 }
 
 impl Net {
@@ -188,7 +190,7 @@ impl Net {
             near.iter().map(|address| places[address]).collect::<BTreeSet<usize>>()
         };
         let near: Vec<_> = ids.iter().map(near).collect();
-        // Keeps links open that the rings do not need.
+        // Keep links open even if the rings do not need them.
         let settings =
             MeshSettings { linger: Duration::from_secs(3_600), ..MeshSettings::default() };
         let mesh = |(index, key): (usize, &SecretKey)| {
@@ -209,8 +211,8 @@ impl Net {
             cut: BTreeSet::new(),
             timers: vec![None; MEMBERS],
             order: BTreeSet::new(),
-            flying: BTreeMap::new(),
-            flown: 0,
+            in_flight: BTreeMap::new(),
+            sent_count: 0,
         }
     }
 
@@ -229,7 +231,8 @@ impl Net {
     }
 
     fn introduce(&mut self, index: usize, known: &BTreeSet<usize>) {
-        let (now, peers) = (self.now, self.peers(known));
+        let now = self.now;
+        let peers = self.peers(known);
         self.call(index, |mesh| mesh.set_peers(now, peers));
     }
 
@@ -254,26 +257,27 @@ impl Net {
         for (destination, datagram) in sent {
             let to = usize::from(destination.port()) - 1_000;
             if !self.cut.contains(&(index.min(to), index.max(to))) {
-                self.flown += 1;
-                self.flying.insert((self.now + FLIGHT, self.flown), (index, to, datagram));
+                self.sent_count += 1;
+                self.in_flight.insert((self.now + LATENCY, self.sent_count), (index, to, datagram));
             }
         }
     }
 
-    /// Runs for `time`.
+    /// Advances the simulation by `time`.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
             let timer = self.order.first().copied();
-            let arrival = self.flying.first_key_value().map(|(key, _)| *key);
-            let is_timer = timer.is_some_and(|timer| arrival.is_none_or(|it| timer.0 <= it.0));
-            let next = if is_timer { timer.map(|it| it.0) } else { arrival.map(|it| it.0) };
+            let arrival = self.in_flight.first_key_value().map(|(key, _)| *key);
+            let is_timer = timer.is_some_and(|timer| arrival.is_none_or(|(due, _)| timer.0 <= due));
+            let next =
+                if is_timer { timer.map(|(due, _)| due) } else { arrival.map(|(due, _)| due) };
             let Some(next) = next.filter(|next| *next < end) else { break };
             self.now = self.now.max(next);
             let now = self.now;
             if let Some((_, index)) = timer.filter(|_| is_timer) {
                 self.call(index, |mesh| mesh.handle_timeout(now));
-            } else if let Some((_, (from, to, mut datagram))) = self.flying.pop_first() {
+            } else if let Some((_, (from, to, mut datagram))) = self.in_flight.pop_first() {
                 let source = Self::endpoint(from);
                 self.call(to, |mesh| mesh.handle_datagram(now, source, &mut datagram));
             }
@@ -281,7 +285,8 @@ impl Net {
         self.now = end;
     }
 
-    /// The processor time of the measured mesh during `time`.
+    /// Advances the simulation by `time`, and returns the CPU time that the measured mesh has used
+    /// meanwhile.
     fn spend(&mut self, time: Duration) -> Duration {
         self.spent = Duration::ZERO;
         self.run(time);

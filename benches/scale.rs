@@ -1,12 +1,14 @@
-//! Large clusters: the processor time of an idle agent among a hundred, and the memory of an agent that knows
-//! a thousand members.
+//! Measures large clusters: the CPU time of an idle agent among a hundred, and the memory of an
+//! agent that knows a thousand members.
 //!
-//! The hundred are real agents on one computer. Over a minute each should use less than 0.5 % of a processor,
-//! after they have exchanged their links; the cost of creating the cluster is printed as well. The thousand
-//! are not running: the document tells one real agent about them. Facts and links of real members are stored
-//! in this process and added to the agent's memory. The total should be under 40 MB.
+//! The hundred are real agents on one host. Over a minute each should use less than 0.5 % of a CPU,
+//! after they have exchanged their links. The cost of creating the cluster is printed as well.
+//!
+//! The thousand are not running: the document tells one real agent about them. Facts and links of
+//! real members are stored in this process and added to the agent's memory. The total should be
+//! under 40 MB.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -17,23 +19,24 @@ use std::time::{Duration, Instant};
 use raptor_mesh::{Advertisement, LinkStateDb, Metric};
 use raptor_model::{Facts, Genesis, LinkMode, NatKind, NodeId, SecretKey, SignedFacts, Timestamp};
 use serde_json::{Map, Value, json};
-use support::process::{Memory, processor_time, wakeups};
+use support::process::{Memory, cpu_time, wakeups};
 use support::user::{LocalMachine, User};
 use support::{until, verdict};
 
 const IDLE: usize = 100;
 const KNOWN: usize = 1_000;
 const WINDOW: Duration = Duration::from_secs(60);
-/// In its first seconds the cluster is not idle: its members connect.
+/// How long to wait before measuring. A new cluster is not idle, because its members are
+/// connecting.
 const SETTLE: Duration = Duration::from_secs(40);
-/// The cluster is ready when each agent has signed at most [`QUIET_LISTS`] link-state advertisements in this
-/// time.
+/// The cluster is idle when all agents together have signed at most [`QUIET_ADVERTISEMENTS`]
+/// link-state advertisements in this time.
 const QUIET: Duration = Duration::from_secs(20);
-const QUIET_LISTS: u64 = 10;
+const QUIET_ADVERTISEMENTS: u64 = 10;
 const SETTLE_MAX: Duration = Duration::from_secs(600);
-/// Members added in one write.
+/// The number of members that one write adds.
 const BATCH: usize = 50;
-/// Neighbours of a member on three rings.
+/// The number of neighbours that a member has on three rings.
 const NEIGHBOURS: usize = 6;
 
 fn main() {
@@ -45,30 +48,33 @@ fn idle() {
     let user = User::new();
     let machines = user.spawn_local(IDLE);
     thread::sleep(SETTLE);
-    spent(&machines, "after the start");
+    report_cpu_use(&machines, "after the start");
     let start = Instant::now();
     let count = settle(&machines);
     println!(
         "idle after {:.0} s more: {count} link-state advertisements in {QUIET:?}",
         start.elapsed().as_secs_f64()
     );
-    let most = spent(&machines, "after that");
+    let most = report_cpu_use(&machines, "after that");
     println!("{}", verdict(most < 0.5, "0.5 %"));
 }
 
-/// Prints the processor time of each agent in the next [`WINDOW`]. Returns that of the busiest, in percent of
-/// a processor.
-fn spent(machines: &[LocalMachine], which: &str) -> f64 {
+/// Prints the CPU use of the agents in the next [`WINDOW`]. Returns that of the busiest agent, in
+/// percent of a CPU.
+fn report_cpu_use(machines: &[LocalMachine], which: &str) -> f64 {
     let agents: Vec<u32> = machines.iter().map(LocalMachine::agent).collect();
-    let look = || agents.iter().map(|agent| processor_time(*agent)).collect::<Vec<_>>();
+    let cpu_times = || agents.iter().map(|agent| cpu_time(*agent)).collect::<Vec<_>>();
     let woken = || agents.iter().map(|agent| wakeups(*agent)).sum::<u64>();
-    let (before, woken_before) = (look(), woken());
+    let before = cpu_times();
+    let woken_before = woken();
     thread::sleep(WINDOW);
-    let spent = look().into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
+    let spent =
+        cpu_times().into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
     let share = |time: Duration| 100.0 * time.as_secs_f64() / WINDOW.as_secs_f64();
     let mut shares: Vec<f64> = spent.map(share).collect();
     shares.sort_by(f64::total_cmp);
-    let (median, most) = (shares[IDLE / 2], shares[IDLE - 1]);
+    let median = shares[IDLE / 2];
+    let most = shares[IDLE - 1];
     let woken = (woken() - woken_before) / WINDOW.as_secs() / agents.len() as u64;
     println!(
         "a member of {IDLE} {which}: {median:.3} % of a processor, the busiest {most:.3} %, \
@@ -77,15 +83,15 @@ fn spent(machines: &[LocalMachine], which: &str) -> f64 {
     most
 }
 
-/// Waits until the agents hardly advertise links. Returns how many advertisements all of them signed in the
-/// last [`QUIET`]. Each signs one every 15 minutes in any case.
+/// Waits until the agents hardly advertise links. Returns how many advertisements all of them
+/// signed in the last [`QUIET`]. Each signs one every 15 minutes in any case.
 fn settle(machines: &[LocalMachine]) -> u64 {
-    let made = || machines.iter().map(lists_made).sum::<u64>();
+    let made = || machines.iter().map(advertisements_signed).sum::<u64>();
     let mut before = made();
     for _ in 0..SETTLE_MAX.as_secs() / QUIET.as_secs() {
         thread::sleep(QUIET);
         let count = made();
-        if count - before <= QUIET_LISTS {
+        if count - before <= QUIET_ADVERTISEMENTS {
             return count - before;
         }
         before = count;
@@ -93,11 +99,11 @@ fn settle(machines: &[LocalMachine]) -> u64 {
     panic!("the cluster is not idle after {SETTLE_MAX:?}");
 }
 
-fn lists_made(machine: &LocalMachine) -> u64 {
+fn advertisements_signed(machine: &LocalMachine) -> u64 {
     let families = machine.api().get("/v1/metrics").unwrap_or_default();
     let family = families.as_array().into_iter().flatten();
-    let mut family = family.filter(|one| one["name"] == "raptor_link_states_signed_total");
-    let value = family.next().and_then(|one| one["samples"][0]["value"].as_f64()).unwrap();
+    let mut family = family.filter(|metric| metric["name"] == "raptor_link_states_signed_total");
+    let value = family.next().and_then(|metric| metric["samples"][0]["value"].as_f64()).unwrap();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a small count")]
     let value = value as u64;
     value
@@ -107,7 +113,8 @@ fn known() {
     let keys = keys();
     let user = User::new();
     let machine = &user.spawn_local(1)[0];
-    let (agent, api) = (machine.agent(), machine.api());
+    let agent = machine.agent();
+    let api = machine.api();
     let before = Memory::of(agent);
     let founder: NodeId =
         serde_json::from_value(api.get("/v1/status").unwrap()["node"].clone()).unwrap();
@@ -131,7 +138,7 @@ fn known() {
     });
     thread::sleep(SETTLE);
     let after = Memory::of(agent);
-    let keys_size = held(&keys);
+    let keys_size = member_data_megabytes(&keys);
     let all = after.resident + keys_size;
     println!(
         "an agent without others     {:6.1} MB, its own {:.1} MB",
@@ -154,15 +161,16 @@ fn keys() -> Vec<SecretKey> {
     (0..KNOWN).map(|_| SecretKey::generate(&mut draw)).collect()
 }
 
-/// Megabytes of all members' data: their facts, signed and decoded, and their links.
-fn held(keys: &[SecretKey]) -> f64 {
+/// Returns the megabytes that the data of all members takes: their facts, signed and decoded, and
+/// their links.
+fn member_data_megabytes(keys: &[SecretKey]) -> f64 {
     let before = Memory::of(std::process::id()).own;
     let genesis = Genesis { founder: keys[0].node_id(), nonce: 1, name: "bench".parse().unwrap() };
     let mut facts: BTreeMap<NodeId, (SignedFacts, Facts)> = BTreeMap::new();
     let mut states = LinkStateDb::default();
     for (index, key) in keys.iter().enumerate() {
-        let said = facts_of(key, index);
-        facts.insert(key.node_id(), (SignedFacts::sign(&said, key).unwrap(), said));
+        let decoded = facts_of(key, index);
+        facts.insert(key.node_id(), (SignedFacts::sign(&decoded, key).unwrap(), decoded));
         let next = keys.iter().cycle().skip(index + 1).take(NEIGHBOURS);
         let links: BTreeMap<_, _> =
             next.map(|other| (other.node_id().address(), Metric::new(200, 0))).collect();

@@ -1,7 +1,8 @@
-//! Services: how soon a container is ready beside `docker run`, an update under load, the memory of an
-//! agent with many tasks, and failover. The tasks of the last three are processes: this program itself.
+//! Measures services: how soon a container is ready compared to `docker run`, an update under load,
+//! the memory of an agent with many tasks, and failover. In the last three, the tasks are processes
+//! that run this benchmark's own binary.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -27,13 +28,14 @@ const REQUESTS: usize = 100_000;
 const UPDATE_LIMIT: Duration = Duration::from_secs(4);
 
 const TASKS: usize = 20;
-/// After a change an agent is busy for some seconds.
+/// How long to wait after a change, because an agent stays busy for some seconds.
 const SETTLE: Duration = Duration::from_secs(15);
 
-/// What the tasks of this program answer. Without it, this program measures.
+/// If this environment variable is set, the process acts as a task and responds with its value,
+/// instead of measuring.
 const WORD: &str = "SERVICES_BENCH_WORD";
 
-/// Answers each request on port 8000 of a container.
+/// A Perl server that responds to each request on port 8000 of a container.
 const SERVER: &str = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => 8000)
 or die $!; while (my $c = $s->accept) { while (<$c>) { last if /^\\r?$/ }
 print $c \"HTTP/1.1 200 OK\\r\\nContent-Length: 2\\r\\nConnection: close\\r\\n\\r\\nok\"; close $c; }";
@@ -49,50 +51,55 @@ fn main() {
     failover();
 }
 
-/// `raptor run` until it says that the service is ready, beside `docker run` until its port answers.
+/// Times `raptor run` until it reports the service as ready, and `docker run` until its port
+/// responds.
 fn containers() {
     let user = User::new();
     user.spawn_local(1);
-    let (mut samples, mut floor) = (Vec::new(), Vec::new());
-    // In turns, because other work on the computer changes.
+    let mut samples = Vec::new();
+    let mut baseline = Vec::new();
+    // Alternate, so that other load on the host affects both.
     for _ in 0..COUNT {
-        let (port, image) = (free_port(), image());
+        let port = free_port();
+        let image = image();
         let publish = format!("{port}:8000");
         let mut id = String::new();
-        floor.push(time(|| {
+        baseline.push(time(|| {
             id = docker(&["run", "-d", "-p", &publish, &image, "perl", "-e", SERVER]);
-            until(LIMIT, "docker run", || answer(port).is_ok());
+            until(LIMIT, "docker run", || get(port).is_ok());
         }));
         docker(&["rm", "--force", &id]);
         let name = format!("bench{port}");
         let arguments =
             ["run", "--name", &name, "-p", &publish, &image, "--", "perl", "-e", SERVER];
         samples.push(time(|| drop(run(&mut user.raptor(&arguments)))));
-        assert_eq!(answer(port).unwrap(), "ok");
+        assert_eq!(get(port).unwrap(), "ok");
         run(&mut user.raptor(&["service", "rm", &name]));
     }
-    let floor = ("docker run until its port answers", &Samples::from(floor));
-    print_beside("raptor run", &Samples::from(samples), floor, Aim::Ratio(1.3));
+    let baseline = ("docker run until its port answers", &Samples::from(baseline));
+    print_beside("raptor run", &Samples::from(samples), baseline, Aim::Ratio(1.3));
 }
 
-/// Replaces three tasks while clients ask.
+/// Replaces three tasks while clients send requests.
 fn update() {
-    let (user, port) = (User::new(), free_port());
+    let user = User::new();
+    let port = free_port();
     user.spawn_local(1);
     deploy(&user, port, 3, "old");
-    let (asked, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let requests = AtomicUsize::new(0);
+    let failures = AtomicUsize::new(0);
     let is_updated = AtomicBool::new(false);
     let is_over =
-        || is_updated.load(Ordering::Relaxed) && asked.load(Ordering::Relaxed) >= REQUESTS;
-    let mut answers = BTreeMap::<String, usize>::new();
+        || is_updated.load(Ordering::Relaxed) && requests.load(Ordering::Relaxed) >= REQUESTS;
+    let mut responses = BTreeMap::<String, usize>::new();
     let took = thread::scope(|scope| {
         let client = || {
-            let mut answers = BTreeMap::<String, usize>::new();
+            let mut responses = BTreeMap::<String, usize>::new();
             let mut connection = None;
             while !is_over() {
-                asked.fetch_add(1, Ordering::Relaxed);
-                match ask(&mut connection, port) {
-                    Ok(answer) => *answers.entry(answer).or_default() += 1,
+                requests.fetch_add(1, Ordering::Relaxed);
+                match send_request(&mut connection, port) {
+                    Ok(body) => *responses.entry(body).or_default() += 1,
                     Err(error) => {
                         connection = None;
                         if failures.fetch_add(1, Ordering::Relaxed) < 5 {
@@ -101,28 +108,29 @@ fn update() {
                     }
                 }
             }
-            answers
+            responses
         };
         let clients: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(client)).collect();
-        until(LIMIT, "load", || asked.load(Ordering::Relaxed) > REQUESTS / 20);
+        until(LIMIT, "load", || requests.load(Ordering::Relaxed) > REQUESTS / 20);
         let took = time(|| deploy(&user, port, 3, "new"));
         is_updated.store(true, Ordering::Relaxed);
         for client in clients {
-            client.join().unwrap().into_iter().for_each(|(answer, count)| {
-                *answers.entry(answer).or_default() += count;
+            client.join().unwrap().into_iter().for_each(|(body, count)| {
+                *responses.entry(body).or_default() += count;
             });
         }
         took
     });
-    assert!(answers.len() == 2 && answer(port).unwrap() == "new", "{answers:?}");
+    assert!(responses.len() == 2 && get(port).unwrap() == "new", "{responses:?}");
     run(&mut user.raptor(&["service", "rm", "bench"]));
-    println!("update of 3 tasks, {CONNECTIONS} connections: {took:.1?}  {answers:?}");
+    println!("update of 3 tasks, {CONNECTIONS} connections: {took:.1?}  {responses:?}");
     println!("{}", verdict(took < UPDATE_LIMIT, &format!("{UPDATE_LIMIT:?}")));
-    let (failed, asked) = (failures.into_inner(), asked.into_inner());
-    println!("{failed} of {asked} requests failed  {}", verdict(failed == 0, "0"));
+    let failed = failures.into_inner();
+    let total = requests.into_inner();
+    println!("{failed} of {total} requests failed  {}", verdict(failed == 0, "0"));
 }
 
-/// What an agent's own memory grows by with many tasks.
+/// Measures how much an agent's own memory grows with many tasks.
 fn many_tasks() {
     let user = User::new();
     let machine = user.spawn_local(1).remove(0);
@@ -135,26 +143,33 @@ fn many_tasks() {
     println!("agent with {TASKS} tasks: {grown:.1} MB more  {}", verdict(grown < 2.0, "2 MB"));
 }
 
-/// Kills the member that has the only task, and waits for an answer from another.
+/// Kills the member that has the only task, and waits for a response from another member.
 fn failover() {
     let mut deploys = Vec::new();
     let samples = Samples::of(COUNT, || {
-        let (user, port) = (User::new(), free_port());
+        let user = User::new();
+        let port = free_port();
         let machines = user.spawn_local(3);
         thread::sleep(SETTLE);
         deploys.push(time(|| deploy(&user, port, 1, "alone")));
         let rows = run(&mut user.raptor(&["services", "-o", "json"])).stdout;
         let rows: serde_json::Value = serde_json::from_slice(&rows).unwrap();
-        let machine = machines.iter().find(|it| rows[0]["nodes"][0] == it.name()).unwrap();
+        let machine =
+            machines.iter().find(|machine| rows[0]["nodes"][0] == machine.name()).unwrap();
         kill(&machine.all_processes());
         until(LIMIT, "the end of the task", || machine.all_processes().is_empty());
-        until(LIMIT, "an answer", || answer(port).is_ok())
+        until(LIMIT, "an answer", || get(port).is_ok())
     });
-    let floor = ("its first deploy", &Samples::from(deploys));
-    print_beside("failover of the only task", &samples, floor, Aim::Median(Duration::from_secs(8)));
+    let baseline = ("its first deploy", &Samples::from(deploys));
+    print_beside(
+        "failover of the only task",
+        &samples,
+        baseline,
+        Aim::Median(Duration::from_secs(8)),
+    );
 }
 
-/// Deploys this program as a service whose tasks answer `word`.
+/// Deploys this benchmark's binary as a service whose tasks respond with `word`.
 fn deploy(user: &User, port: u16, replicas: usize, word: &str) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("compose.yaml");
@@ -180,7 +195,7 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// Answers requests with `word`, until it is killed.
+/// Responds to requests with `word` until the process is killed.
 fn serve(port: u16, word: &str) {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     thread::scope(|scope| {
@@ -189,9 +204,9 @@ fn serve(port: u16, word: &str) {
                 let mut stream = BufReader::new(stream?);
                 while !read_head(&mut stream)?.is_empty() {
                     let length = word.len();
-                    let answer =
+                    let response =
                         format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{word}");
-                    stream.get_mut().write_all(answer.as_bytes())?;
+                    stream.get_mut().write_all(response.as_bytes())?;
                 }
                 io::Result::Ok(())
             });
@@ -199,7 +214,7 @@ fn serve(port: u16, word: &str) {
     });
 }
 
-/// The first lines of a request or an answer; none at the end of the connection.
+/// Reads the head of a request or response. Returns no lines if the connection is closed.
 fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Vec<String>> {
     let mut lines = Vec::new();
     loop {
@@ -211,14 +226,14 @@ fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Vec<String>> {
     }
 }
 
-/// A whole answer of a new connection.
-fn answer(port: u16) -> io::Result<String> {
-    ask(&mut None, port)
+/// Sends one request over a new connection, and returns the body of the response.
+fn get(port: u16) -> io::Result<String> {
+    send_request(&mut None, port)
 }
 
-/// Sends one request over the open connection, or over a new one. Everything but a whole answer with status
-/// 200 is an error.
-fn ask(connection: &mut Option<BufReader<TcpStream>>, port: u16) -> io::Result<String> {
+/// Sends one request over the open connection, or over a new one. Anything but a complete response
+/// with status 200 is an error.
+fn send_request(connection: &mut Option<BufReader<TcpStream>>, port: u16) -> io::Result<String> {
     let stream = if let Some(open) = connection {
         open
     } else {
@@ -231,7 +246,8 @@ fn ask(connection: &mut Option<BufReader<TcpStream>>, port: u16) -> io::Result<S
     let head = read_head(stream)?;
     let length = head.iter().find_map(|line| line.strip_prefix("content-length:"));
     let length = length.and_then(|length| length.trim().parse().ok());
-    let (true, Some(length)) = (head.first().is_some_and(|it| it.contains(" 200 ")), length) else {
+    let is_ok = head.first().is_some_and(|status| status.contains(" 200 "));
+    let (true, Some(length)) = (is_ok, length) else {
         return Err(io::Error::other(format!("not an answer: {head:?}")));
     };
     let mut body = vec![0; length];

@@ -1,5 +1,5 @@
-//! `slave` of ten hosts. The baseline is ten parallel `ssh host true` plus ten parallel copies of the same
-//! binary. The aim is at most twice the baseline.
+//! Measures `slave` of ten hosts. The baseline is ten parallel `ssh host true` plus ten parallel
+//! copies of the same binary. The aim is at most twice the baseline.
 
 mod support;
 
@@ -13,21 +13,21 @@ const COUNT: usize = 5;
 const MACHINES: usize = 10;
 
 fn main() {
-    let mut floor = Vec::new();
+    let mut baseline = Vec::new();
     let mut samples = Vec::new();
     // Each round uses new hosts, so that the binary is always copied and no agent exists yet.
     for _ in 0..COUNT {
         let mut hosts = Hosts::prepare();
         hosts.boot(MACHINES);
-        floor.push(time(|| {
+        baseline.push(time(|| {
             in_parallel(&hosts.addresses, |address| drop(run(&mut hosts.ssh(address, "true"))));
             hosts.copy_to_each();
         }));
         samples.push(slave(&hosts));
     }
-    let floor = Samples::from(floor);
-    let floor = ("10 ssh true + 10 copies", &floor);
-    print_beside("slave of 10 hosts", &Samples::from(samples), floor, Aim::Ratio(2.0));
+    let baseline = Samples::from(baseline);
+    let baseline = ("10 ssh true + 10 copies", &baseline);
+    print_beside("slave of 10 hosts", &Samples::from(samples), baseline, Aim::Ratio(2.0));
 }
 
 fn slave(hosts: &Hosts) -> Duration {

@@ -1,14 +1,17 @@
-//! Copies of volumes. Options select the cases, and without any, all cases run.
+//! Measures snapshots, moves and recoveries of volumes. Options select the cases, and without any,
+//! all cases run.
 //!
-//! - `--sizes`: a sparse file of 100 GB and a million files, beside restic. `--small` uses a tenth of the files.
-//! - `--update`: the downtime of an update whose image travels for 30 s, beside a restart.
+//! - `--sizes`: a sparse file of 100 GB and a million files, compared with restic. `--small` uses a
+//!   tenth of the files.
+//! - `--update`: the downtime of an update whose image travels for 30 s, compared with a restart.
 //! - `--moves`: moves of a database between two hosts.
-//! - `--database`: the pause, the copier's memory, the bytes of a round beside restic and rsync, and a recovery.
+//! - `--database`: the pause, the copier's memory, the bytes of a round compared with restic and
+//!   rsync, and a recovery.
 //!
-//! It needs root, `restic`, `rsync`, and `/tmp` on ext4 or XFS. `RAPTOR_ENGINE_IMAGE` can name an image of the
-//! hosts that has Docker already.
+//! It needs root, `restic`, `rsync`, and `/tmp` on ext4 or XFS. `RAPTOR_ENGINE_IMAGE` can name an
+//! image of the hosts that has Docker already.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod support;
 
@@ -24,7 +27,7 @@ use serde_json::Value;
 use support::hosts::{Hosts, docker, image};
 use support::process::{kill, processes_with};
 use support::user::{LocalMachine, User};
-use support::{Aim, Samples, is_asked, print_beside, run, time, until, verdict};
+use support::{Aim, Samples, has_option, print_beside, run, time, until, verdict};
 
 const LIMIT: Duration = Duration::from_secs(300);
 const COUNT: usize = 7;
@@ -42,8 +45,9 @@ struct Bank {
 }
 
 fn main() {
-    let has_selection = ["--sizes", "--update", "--moves", "--database"].into_iter().any(is_asked);
-    let is_selected = |case: &str| !has_selection || is_asked(case);
+    let has_selection =
+        ["--sizes", "--update", "--moves", "--database"].into_iter().any(has_option);
+    let is_selected = |case: &str| !has_selection || has_option(case);
     if is_selected("--sizes") {
         sparse_file();
         many_files();
@@ -60,14 +64,16 @@ fn main() {
 }
 
 fn database() {
-    let (user, directory) = (User::new(), tempfile::tempdir().unwrap());
+    let user = User::new();
+    let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image()))
         .unwrap();
     fs::write(directory.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
         .unwrap();
     let image = docker(&["build", "--quiet", directory.path().to_str().unwrap()]);
     let app = format!("bench{}", std::process::id());
-    let (machines, volume) = (user.spawn_local(2), format!("{app}_db"));
+    let machines = user.spawn_local(2);
+    let volume = format!("{app}_db");
     let bank = Bank { user, machines, directory, image, app, volume };
     bank.busy();
     bank.quiet();
@@ -103,7 +109,7 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
         docker(&["exec", "--user=postgres", &self.container(), "sh", "-c", line]);
     }
 
-    /// Takes one, and returns it as the API describes it.
+    /// Takes a snapshot, and returns it as the API describes it.
     fn snapshot(&self, name: &str) -> Value {
         run(&mut self.user.raptor(&["volume", "snapshot", &self.volume, name]));
         let list = self.machines[0].api().get("/v1/snapshots").unwrap();
@@ -119,22 +125,23 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
                 .map(|number| Duration::from_millis(pause(number).unwrap()))
                 .collect::<Vec<_>>()
         });
-        // That would hang if a health check started meanwhile.
+        // Use a separate container for the baseline. `docker pause` would hang if a health check
+        // started meanwhile.
         let container = docker(&["run", "--detach", "--rm", &self.image, "sleep", "600"]);
-        let floor = Samples::of(COUNT, || {
+        let baseline = Samples::of(COUNT, || {
             time(|| drop([docker(&["pause", &container]), docker(&["unpause", &container])]))
         });
         docker(&["rm", "--force", &container]);
         let aim = Aim::Median(Duration::from_millis(300));
-        print_beside("pause", &Samples::from(pauses), ("docker pause and unpause", &floor), aim);
+        print_beside("pause", &Samples::from(pauses), ("docker pause and unpause", &baseline), aim);
         println!("copier: at most {peak:.0} MB  {}", verdict(peak < 100.0, "100 MB"));
     }
 
     fn quiet(&self) {
         self.deploy(0);
         let data = docker(&["volume", "inspect", "--format={{.Mountpoint}}/", &self.volume]);
-        let (repository, mirror) =
-            (self.directory.path().join("restic"), self.directory.path().join("rsync"));
+        let repository = self.directory.path().join("restic");
+        let mirror = self.directory.path().join("rsync");
         restic(&repository, &["init"]);
         let round = |name: &str| {
             self.as_postgres("pgbench -n -t 60 && psql -c checkpoint");
@@ -151,17 +158,19 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
             sizes.sort_by(f64::total_cmp);
             sizes[1]
         });
-        let (all, verdict) = (size(data.as_ref()) / MB, verdict(ours < 4.0, "4 MB"));
+        let total = size(data.as_ref()) / MB;
+        let verdict = verdict(ours < 4.0, "4 MB");
         println!(
-            "60 commits in {all:.0} MB: {ours:.1} MB; restic {restic:.1}, rsync {rsync:.1}  {verdict}"
+            "60 commits in {total:.0} MB: {ours:.1} MB; restic {restic:.1}, rsync {rsync:.1}  {verdict}"
         );
     }
 
     fn recover(&self) {
         let listed = run(&mut self.user.raptor(&["volume", "history", &self.volume, "-o", "json"]));
         let rows: Value = serde_json::from_slice(&listed.stdout).unwrap();
-        let [owner, standby] = ["owner", "holder"]
-            .map(|role| self.machines.iter().find(|it| rows[0][role] == it.name()).unwrap());
+        let [owner, standby] = ["owner", "holder"].map(|role| {
+            self.machines.iter().find(|machine| rows[0][role] == machine.name()).unwrap()
+        });
         kill(&owner.all_processes());
         // Both members use this engine, so the standby would find the volume itself.
         docker(&["rm", "--force", &self.container()]);
@@ -181,7 +190,7 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
 }
 
 fn many_files() {
-    let count = if is_asked("--small") { 100_000 } else { 1_000_000 };
+    let count = if has_option("--small") { 100_000 } else { 1_000_000 };
     println!("{count} quiet files and a busy log:");
     measure_volume("echo line >>data/busy", LIMIT, |content| {
         for album in 0..count / 1000 {
@@ -215,8 +224,8 @@ fn random_bytes(length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Takes snapshots with the default settings, while a task runs the command `write` three times a second.
-/// `fill` creates the volume's files in the directory that it gets.
+/// Takes snapshots with the default settings, while a task runs the command `write` three times a
+/// second. `fill` creates the volume's files in the directory that it gets.
 fn measure_volume(write: &str, restic_timeout: Duration, fill: impl FnOnce(&Path)) {
     const ROUNDS: usize = 4;
     const COMPOSE_FILE: &str = "name: sizes
@@ -226,7 +235,8 @@ services:
     volumes: ['data:data']
 volumes: {data: {}}
 ";
-    // raptor cannot pause this program, so writing into the volume itself would fail the scheduled snapshots.
+    // raptor cannot pause this benchmark, so writing into the volume itself would fail the
+    // scheduled snapshots.
     let content = tempfile::tempdir_in("/tmp").unwrap();
     fill(content.path());
     run(Command::new("sync").arg("--file-system").arg(content.path()));
@@ -282,7 +292,7 @@ volumes: {data: {}}
     measure_restic(&project.path().join("restic"), volume, restic_timeout);
 }
 
-/// The pauses of all snapshots in the cluster.
+/// Returns the pause of every snapshot in the cluster, in milliseconds.
 fn pauses_ms(machine: &LocalMachine) -> Vec<u64> {
     let list = machine.api().get("/v1/snapshots").unwrap();
     let stores = list["repositories"].as_array().unwrap();
@@ -319,7 +329,7 @@ const POSTGRES: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-in
  && ln -s /usr/lib/postgresql/*/bin/* /usr/local/bin/ \
  && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/* /usr/lib/*/libLLVM* /usr/lib/*/libz3*";
 
-/// What a container needs to run an engine.
+/// The `docker run` options that a Docker engine in a container needs.
 const NESTING: &str = "--init --dns=127.0.0.53 --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
 --security-opt=seccomp=unconfined --security-opt=systempaths=unconfined";
 
@@ -340,7 +350,8 @@ const SERVER: &str = "services:
 volumes: {db: {x-raptor: {every: 1h}}}
 ";
 
-/// Commits `RATE` times a second, and prints the time of each numbered row that the server has confirmed.
+/// Commits `RATE` times a second, and prints the time of each numbered row that the server has
+/// confirmed.
 const CLIENT: &str =
     "while :; do pgbench -n -c 2 -R $RATE -T 1000 >/dev/null 2>&1; sleep 0.1; done &
 for row in $(seq ${RATE}00000 ${RATE}99999); do
@@ -348,14 +359,15 @@ for row in $(seq ${RATE}00000 ${RATE}99999); do
     sleep 0.2
 done";
 
-/// Members on one computer would share their engine, so these are hosts with one each.
+/// Creates a cluster of two hosts with a Docker engine each. Local members would share one engine.
 fn two_hosts() -> (Hosts, User) {
     let mut hosts = Hosts::prepare();
     let engine = std::env::var("RAPTOR_ENGINE_IMAGE")
         .unwrap_or_else(|_| build(tempfile::tempdir().unwrap().path(), ENGINE, &[]));
     let options: Vec<&str> = NESTING.split(' ').chain(["--device-cgroup-rule=a *:* rwm"]).collect();
     hosts.boot_from(2, &engine, &options);
-    let (user, key) = (User::new().leaving_its_machines(), hosts.key().display().to_string());
+    let user = User::new().leaving_its_machines();
+    let key = hosts.key().display().to_string();
     for (id, (address, name)) in hosts.ids.iter().zip(hosts.addresses.iter().zip(["a", "b"])) {
         let start =
             "for it in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $it; done
@@ -369,13 +381,15 @@ fn two_hosts() -> (Hosts, User) {
     (hosts, user)
 }
 
-/// Builds an image that adds the Dockerfile's `lines` to the image of the hosts, and returns its id.
+/// Builds an image that adds the Dockerfile's `lines` to the image of the hosts, and returns its
+/// id.
 fn build(directory: &Path, lines: &str, options: &[&str]) -> String {
     fs::write(directory.join("Dockerfile"), format!("FROM {}\n{lines}", image())).unwrap();
     docker(&[&["build", "--quiet", directory.to_str().unwrap()], options].concat())
 }
 
-/// Writes the time into its volume twenty times a second, so a gap between two lines is its downtime.
+/// Writes the time into its volume twenty times a second, so a gap between two lines is its
+/// downtime.
 const CLOCK: &str = "name: clock
 services:
   clock:
@@ -389,7 +403,7 @@ volumes: {data: {}}
 fn update() {
     const TICKS: &str = "/var/lib/docker/volumes/clock_data/_data/ticks";
     const SLOW_LINK: &str = "tc qdisc add dev eth0 root tbf rate 4mbit burst 16k limit 100k";
-    /// What that link carries in 30 s.
+    /// The amount of data that the slow link carries in 30 s.
     const LAYER_BYTES: usize = 15_000_000;
 
     let (hosts, user) = two_hosts();
@@ -443,7 +457,7 @@ fn moves() {
         docker(&["run", mode, &server, "--env=PGUSER=postgres", IMAGE, "sh", "-c", line])
     };
     client("--rm", "pgbench -i -q -s 20 && psql -c 'create table ledger (row int)'");
-    // It may be there already.
+    // Start from a known member. The database may be there already.
     run(&mut user.raptor(&["service", "move", "bank/db", "a"]));
     let mut targets = ["b", "a"].into_iter().cycle();
     for rate in [5, 200] {
@@ -454,7 +468,7 @@ fn moves() {
             let pair = |(row, time): (&str, &str)| (row.parse().unwrap(), time.parse().unwrap());
             docker(&["logs", &ledger])
                 .lines()
-                .filter_map(|it| it.split_once(' '))
+                .filter_map(|line| line.split_once(' '))
                 .map(pair)
                 .collect()
         };
@@ -465,7 +479,7 @@ fn moves() {
             let end = confirmed().len();
             until(LIMIT, "rows after", || confirmed().len() > end + 3);
             Duration::from_millis(
-                confirmed()[start..].windows(2).map(|it| it[1].1 - it[0].1).max().unwrap(),
+                confirmed()[start..].windows(2).map(|rows| rows[1].1 - rows[0].1).max().unwrap(),
             )
         };
         let moved = Samples::of(3, || {
@@ -475,20 +489,20 @@ fn moves() {
         let aim = Aim::Median(Duration::from_secs(5));
         print_beside(&format!("move at {rate} commits/s"), &moved, ("restart", &restarted), aim);
         docker(&["kill", &ledger]);
-        let (confirmed, stored) =
-            (confirmed(), client("--rm", "psql -Atc 'select row from ledger'"));
+        let confirmed = confirmed();
+        let stored = client("--rm", "psql -Atc 'select row from ledger'");
         let stored: BTreeSet<u64> = stored.lines().map(|row| row.parse().unwrap()).collect();
         let lost = confirmed.iter().filter(|(row, _)| !stored.contains(row)).count();
         println!("lost commits: {lost} of {}  {}", confirmed.len(), verdict(lost == 0, "0"));
     }
 }
 
-/// Also returns the most resident memory that a copier has had meanwhile, in MB.
+/// Runs `work`, and also returns the peak resident memory of any copier meanwhile, in MB.
 fn with_peak_memory<T: Send>(work: impl FnOnce() -> T + Send) -> (T, f64) {
     with_peak_memory_of(&["agent task copy"], work)
 }
 
-/// The same for the processes with these arguments.
+/// The same as [`with_peak_memory`], for the processes with these arguments.
 fn with_peak_memory_of<T: Send>(arguments: &[&str], work: impl FnOnce() -> T + Send) -> (T, f64) {
     let peak_of = |pid: u32| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -496,7 +510,8 @@ fn with_peak_memory_of<T: Send>(arguments: &[&str], work: impl FnOnce() -> T + S
         Some(line.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0 / MB)
     };
     thread::scope(|scope| {
-        let (working, mut peak) = (scope.spawn(work), 0.0);
+        let working = scope.spawn(work);
+        let mut peak = 0.0;
         while !working.is_finished() {
             peak = processes_with(arguments).into_iter().filter_map(peak_of).fold(peak, f64::max);
             thread::sleep(Duration::from_millis(200));
@@ -511,7 +526,7 @@ fn restic(repository: &Path, arguments: &[&str]) {
     run(command.arg("--no-cache").args(arguments));
 }
 
-/// Returns the bytes that it has sent.
+/// Runs rsync, and returns the bytes that it has sent.
 fn rsync(from: &str, to: &Path) -> f64 {
     let options =
         ["-az", "--no-whole-file", "--modify-window=-1", "--stats", "--no-human-readable"];

@@ -10,16 +10,16 @@ RELEASE_KEY=
 
 usage() {
     cat <<'EOF'
-Downloads raptor, checks its signature and SHA-256, and copies it to one folder.
+Downloads raptor, checks its signature and SHA-256, and copies it to one directory.
 Nothing else is changed.
 
 Usage: sh install.sh [OPTIONS]
 
 Options:
-  --dir FOLDER   Install to this folder [default: ~/.local/bin; for root: /usr/local/bin]
-  --url URL      Download from this folder of a web server [env: RAPTOR_INSTALL_URL]
+  --dir DIR      Install to this directory [default: ~/.local/bin; for root: /usr/local/bin]
+  --url URL      Download from this directory of a web server [env: RAPTOR_INSTALL_URL]
   --arch NAME    Only download the program for Linux machines with this processor (x86_64, aarch64
-                 or armv7), as raptor-NAME in the current folder or in --dir
+                 or armv7), as raptor-NAME in the current directory or in --dir
   --uninstall    Remove the program
   -h, --help     Print this help
 EOF
@@ -162,7 +162,7 @@ main() {
     elif [ -z "$directory" ] && [ "$(id -u)" = 0 ]; then
         directory=/usr/local/bin
     elif [ -z "$directory" ]; then
-        directory=${HOME:?is not set: use --dir FOLDER}/.local/bin
+        directory=${HOME:?is not set: use --dir DIR}/.local/bin
     fi
     binary=$directory/raptor${processor:+-$processor}
     # On a member, this path is a symbolic link to the agent's binary.

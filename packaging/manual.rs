@@ -1,4 +1,4 @@
-//! Writes raptor's man pages and shell completions: `cargo run --example manual -- FOLDER`.
+//! Writes raptor's man pages and shell completions: `cargo run --example manual -- DIR`.
 //!
 //! This is an example instead of a subcommand, so that the binary does not contain `clap_mangen`.
 
@@ -11,7 +11,7 @@ use clap_complete::Shell;
 use raptor::cli::arguments::Arguments;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let directory = std::env::args_os().nth(1).map(PathBuf::from).ok_or("usage: manual FOLDER")?;
+    let directory = std::env::args_os().nth(1).map(PathBuf::from).ok_or("usage: manual DIR")?;
     fs::create_dir_all(&directory)?;
     clap_mangen::generate_to(Arguments::command(), &directory)?;
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {

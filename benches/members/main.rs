@@ -1,14 +1,15 @@
-//! Simulates a thousand members for one hour, with one crash and one return every minute. Each runs the real
-//! gossip code and some run the real planner, on simulated time and network. The aim is less than 60 s.
+//! Simulates a thousand members for one hour, with one crash and one return every minute. Each runs
+//! the real gossip code and some run the real planner, on simulated time and network. The aim is
+//! less than 60 s.
 //!
-//! Each core simulates a part of the members (`shard.rs`). The number of cores does not change the result:
-//! packets and plans stay the same. `-- --minutes N` sets the simulated time and `-- --threads N` the number
-//! of cores.
+//! Each core simulates a part of the members (`shard.rs`). The number of cores does not change the
+//! result: packets and plans stay the same. `-- --minutes N` sets the simulated time and `--
+//! --threads N` the number of cores.
 //!
-//! The members have no facts, because a thousand members would each verify a thousand signatures, and the
-//! cost of that is known. Keys are generated before the measurement starts.
+//! The members have no facts, because a thousand members would each verify a thousand signatures,
+//! and the cost of that is known. Keys are generated before the measurement starts.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod shard;
 mod world;
@@ -22,10 +23,11 @@ const MEMBERS: usize = 1_000;
 const MINUTES: u64 = 60;
 const AIM: Duration = Duration::from_secs(60);
 
-/// Members that plan every minute. Without changes, members plan every 15 s to 300 s.
+/// The number of members that plan every minute. Without changes, real members plan every 15 s to
+/// 300 s.
 const PLANNERS: usize = 20;
 
-/// Generating a key takes milliseconds, so all cores share the work.
+/// Generates the ids of all members. A key takes milliseconds, so all cores share the work.
 fn ids() -> Vec<NodeId> {
     let threads = cores();
     let make = |number: usize| {
@@ -51,7 +53,7 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The number after the option `name` on the command line.
+/// Returns the number after the option `name` on the command line.
 fn argument(name: &str) -> Option<u64> {
     let words: Vec<String> = std::env::args().collect();
     let place = words.iter().position(|word| word == name)?;
@@ -64,15 +66,17 @@ fn main() {
     let threads = threads.map_or_else(cores, |threads| threads.max(1));
     let mut world = World::new(ids(), threads);
     let started = Instant::now();
-    let (mut unseen, mut actions, mut first) = (0, 0, Duration::ZERO);
+    let mut unseen = 0;
+    let mut actions = 0;
+    let mut first = Duration::ZERO;
     for minute in 0..minutes {
         let dead = usize::try_from(minute).unwrap() * 7 % MEMBERS;
         world.kill(dead);
         world.run(Duration::from_secs(50));
         // By now no living member may report it as alive.
-        unseen += world.calling(dead, Status::Alive);
+        unseen += world.count_reporting(dead, Status::Alive);
         for planner in 0..PLANNERS {
-            actions += world.planned((planner * 53 + dead + 1) % MEMBERS);
+            actions += world.planned_actions((planner * 53 + dead + 1) % MEMBERS);
         }
         world.start(dead);
         world.run(Duration::from_secs(10));

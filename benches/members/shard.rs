@@ -1,9 +1,10 @@
-//! The members that one core simulates.
+//! Simulates one shard, which is the set of members that one core handles.
 //!
-//! Every packet takes at least one step, so members cannot affect each other within a step. All shards
-//! simulate the same step at the same time, each with its own members, and then collect the packets from the
-//! others. The events of a step are ordered by receiver, time and sender, and every member draws the delays
-//! of its own packets. So the result does not depend on the speed or number of the cores.
+//! Every packet takes at least one step, so members cannot affect each other within a step. All
+//! shards simulate the same step at the same time, each with its own members, and then collect the
+//! packets from the others. The events of a step are ordered by receiver, time and sender, and
+//! every member draws the delays of its own packets. So the result does not depend on the speed or
+//! number of the cores.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, HashMap};
@@ -18,17 +19,18 @@ use raptor_mesh::LinkHealth;
 use raptor_mesh::gossip::{Gossip, GossipOutput};
 use raptor_model::{Moment, NodeId};
 
-/// Range of one-way delays.
+/// The range of one-way delays.
 const DELAY_MS: std::ops::Range<u64> = STEP_MS..40;
 
-/// Length of a step. The longer it is, the more evenly the shards are busy.
+/// The length of a step. The longer it is, the more evenly the shards are loaded.
 const STEP_MS: u64 = 10;
 
-/// Number of future steps with a slot of their own. Later events wait in the last slot and are moved then.
+/// The number of future steps that have a slot of their own. Later events wait in the last slot,
+/// and are rescheduled from there.
 const SLOTS: u64 = 1 << 10;
 
-/// How often a shard checks another one's clock, for about 20 us in total, before it yields its core. If the
-/// other is still late, it has probably lost its own core.
+/// How often a shard polls another shard's clock, for about 20 us in total, before it yields its
+/// core. If the other shard is still late, it has probably been descheduled.
 const SPINS: u32 = 1_000;
 const PAUSE: Duration = Duration::from_micros(50);
 
@@ -52,8 +54,8 @@ struct Event {
 }
 
 impl Ord for Event {
-    /// The heap returns the greatest event first, so the earliest one is the greatest. All events of a step
-    /// for the same member are adjacent, while its data is in the processor's cache.
+    /// The heap returns the greatest event first, so the earliest one is the greatest. All events
+    /// of a step for the same member are adjacent, so that its data stays in the CPU cache.
     fn cmp(&self, other: &Self) -> Ordering {
         let key = |event: &Self| (event.to, event.due, event.from, event.sequence);
         key(other).cmp(&key(self))
@@ -74,19 +76,19 @@ struct Clock(AtomicU64);
 pub(crate) struct Post {
     ids: Vec<NodeId>,
     numbers: HashMap<NodeId, usize>,
-    /// Events for the members of each shard from members of others.
+    /// For each shard, the events that members of other shards have sent to it.
     boxes: Vec<Mutex<Vec<Event>>>,
     /// The current step of each shard.
     clocks: Vec<Clock>,
 }
 
 impl Post {
-    pub(crate) fn new(ids: Vec<NodeId>, shares: usize) -> Self {
+    pub(crate) fn new(ids: Vec<NodeId>, shard_count: usize) -> Self {
         Self {
             numbers: ids.iter().copied().zip(0..).collect(),
             ids,
-            boxes: (0..shares).map(|_| Mutex::default()).collect(),
-            clocks: (0..shares).map(|_| Clock(AtomicU64::new(0))).collect(),
+            boxes: (0..shard_count).map(|_| Mutex::default()).collect(),
+            clocks: (0..shard_count).map(|_| Clock(AtomicU64::new(0))).collect(),
         }
     }
 
@@ -121,7 +123,7 @@ struct Member {
     sent: u64,
 }
 
-pub(crate) struct Share {
+pub(crate) struct Shard {
     number: usize,
     members: Vec<Member>,
     /// The events of each step.
@@ -137,7 +139,7 @@ fn step(moment: Moment) -> u64 {
     u64::try_from(moment.elapsed().as_millis()).unwrap() / STEP_MS
 }
 
-impl Share {
+impl Shard {
     pub(crate) fn new(number: usize) -> Self {
         Self {
             number,
@@ -153,14 +155,15 @@ impl Share {
         self.members.push(Member { gossip: None, armed: None, delays, sent: 0 });
     }
 
-    pub(crate) fn gossip(&self, number: usize, shares: usize) -> Option<&Gossip> {
-        self.members[number / shares].gossip.as_ref()
+    pub(crate) fn gossip(&self, number: usize, shard_count: usize) -> Option<&Gossip> {
+        self.members[number / shard_count].gossip.as_ref()
     }
 
-    /// Replaces a member's state; None stops it.
+    /// Replaces a member's state. `None` stops the member.
     pub(crate) fn set(&mut self, post: &Post, now: Moment, number: usize, gossip: Option<Gossip>) {
         let member = &mut self.members[number / post.boxes.len()];
-        (member.gossip, member.armed) = (gossip, None);
+        member.gossip = gossip;
+        member.armed = None;
         self.flush(post, now, number);
     }
 
@@ -170,7 +173,7 @@ impl Share {
             self.step = step;
             let sent = std::mem::take(&mut *post.boxes[self.number].lock().unwrap());
             for event in sent {
-                self.plan(event);
+                self.schedule(event);
             }
             self.present.extend(self.slots[slot(step)].drain(..));
             while let Some(event) = self.present.pop() {
@@ -181,7 +184,7 @@ impl Share {
         self.step = step(until);
     }
 
-    fn plan(&mut self, event: Event) {
+    fn schedule(&mut self, event: Event) {
         let due = step(event.due);
         if due <= self.step {
             self.present.push(event);
@@ -191,29 +194,31 @@ impl Share {
     }
 
     fn send(&mut self, post: &Post, now: Moment, from: usize, to: usize, mail: Mail) {
-        let shares = post.boxes.len();
-        let member = &mut self.members[from / shares];
+        let shard_count = post.boxes.len();
+        let member = &mut self.members[from / shard_count];
         member.sent += 1;
         let due = now + Duration::from_millis(member.delays.random_range(DELAY_MS));
         let event = Event { due, to, from, sequence: member.sent, mail };
-        if to % shares == self.number {
-            self.plan(event);
+        if to % shard_count == self.number {
+            self.schedule(event);
         } else {
-            post.boxes[to % shares].lock().unwrap().push(event);
+            post.boxes[to % shard_count].lock().unwrap().push(event);
         }
     }
 
     fn handle(&mut self, post: &Post, event: Event) {
         if step(event.due) > self.step {
-            self.plan(event);
+            self.schedule(event);
             return;
         }
-        let (now, number, from) = (event.due, event.to, event.from);
+        let now = event.due;
+        let number = event.to;
+        let from = event.from;
         let member = &mut self.members[number / post.boxes.len()];
         let Some(gossip) = &mut member.gossip else { return };
         let source = post.ids[from];
         self.delivered += u64::from(event.mail != Mail::Timeout);
-        let answer = match event.mail {
+        let reply = match event.mail {
             Mail::Timeout => {
                 if member.armed != Some(now) {
                     return;
@@ -229,15 +234,15 @@ impl Share {
                 None
             }
             Mail::Request(request) => {
-                let answered = gossip.handle_exchange_request(now, source, &request);
-                answered.ok().map(Mail::Response)
+                let response = gossip.handle_exchange_request(now, source, &request);
+                response.ok().map(Mail::Response)
             }
             Mail::Response(response) => {
                 let next = gossip.handle_exchange_response(now, source, &response);
                 next.ok().flatten().map(Mail::Request)
             }
         };
-        if let Some(mail) = answer {
+        if let Some(mail) = reply {
             self.send(post, now, number, from, mail);
         }
         self.flush(post, now, number);
@@ -263,7 +268,13 @@ impl Share {
             && member.armed.is_none_or(|armed| due < armed)
         {
             member.armed = Some(due);
-            self.plan(Event { due, to: number, from: number, sequence: 0, mail: Mail::Timeout });
+            self.schedule(Event {
+                due,
+                to: number,
+                from: number,
+                sequence: 0,
+                mail: Mail::Timeout,
+            });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! All members, and the operations between two periods of simulated time.
+//! Holds all simulated members, and changes or inspects them between two periods of simulated time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,20 +7,20 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
-use raptor_planner::computers::Computers;
+use raptor_planner::computers::HostGroups;
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 
 use crate::MEMBERS;
-use crate::shard::{Post, Share};
+use crate::shard::{Post, Shard};
 
 const EPOCH_MILLIS: u64 = 1_795_246_200_000;
 
 pub(crate) struct World {
     post: Post,
     members: BTreeSet<NodeId>,
-    shares: Vec<Share>,
+    shards: Vec<Shard>,
     now: Moment,
     random: SmallRng,
 }
@@ -32,11 +32,11 @@ impl World {
         let delays = || SmallRng::seed_from_u64(random.random());
         let delays: Vec<SmallRng> = std::iter::repeat_with(delays).take(ids.len()).collect();
         let post = Post::new(ids, threads);
-        let mut shares: Vec<Share> = (0..threads).map(Share::new).collect();
+        let mut shards: Vec<Shard> = (0..threads).map(Shard::new).collect();
         for (number, delays) in delays.into_iter().enumerate() {
-            shares[number % threads].add(delays);
+            shards[number % threads].add(delays);
         }
-        let mut world = Self { post, members, shares, now: Moment::START, random };
+        let mut world = Self { post, members, shards, now: Moment::START, random };
         for number in 0..MEMBERS {
             world.start(number);
         }
@@ -45,7 +45,8 @@ impl World {
 
     pub(crate) fn start(&mut self, number: usize) {
         let started_at = self.wall();
-        let (id, seed) = (self.post.id(number), self.random.random());
+        let id = self.post.id(number);
+        let seed = self.random.random();
         let mut gossip = Gossip::new(id, started_at, GossipSettings::default(), seed);
         gossip.set_members(self.now, &self.members);
         self.set(number, Some(gossip));
@@ -56,12 +57,12 @@ impl World {
     }
 
     fn set(&mut self, number: usize, gossip: Option<Gossip>) {
-        let threads = self.shares.len();
-        self.shares[number % threads].set(&self.post, self.now, number, gossip);
+        let threads = self.shards.len();
+        self.shards[number % threads].set(&self.post, self.now, number, gossip);
     }
 
     fn gossip(&self, number: usize) -> Option<&Gossip> {
-        self.shares[number % self.shares.len()].gossip(number, self.shares.len())
+        self.shards[number % self.shards.len()].gossip(number, self.shards.len())
     }
 
     fn wall(&self) -> Timestamp {
@@ -69,23 +70,25 @@ impl World {
         Timestamp::from_millis(EPOCH_MILLIS + millis)
     }
 
-    /// Simulates this time in whole steps.
+    /// Advances the simulation by `time`, in whole steps.
     pub(crate) fn run(&mut self, time: Duration) {
-        let (post, from, until) = (&self.post, self.now, self.now + time);
+        let post = &self.post;
+        let from = self.now;
+        let until = self.now + time;
         std::thread::scope(|scope| {
-            for share in &mut self.shares {
-                scope.spawn(move || share.run(post, from, until));
+            for shard in &mut self.shards {
+                scope.spawn(move || shard.run(post, from, until));
             }
         });
         self.now = until;
     }
 
     pub(crate) fn delivered(&self) -> u64 {
-        self.shares.iter().map(|share| share.delivered).sum()
+        self.shards.iter().map(|shard| shard.delivered).sum()
     }
 
-    /// The number of machines that a member would create.
-    pub(crate) fn planned(&self, number: usize) -> usize {
+    /// Runs the planner of one member, and returns the number of actions that it plans.
+    pub(crate) fn planned_actions(&self, number: usize) -> usize {
         let Some(gossip) = self.gossip(number) else { return 0 };
         let members = gossip.statuses().into_iter().map(|(node, (status, since))| {
             let seen = SeenMember {
@@ -118,7 +121,7 @@ impl World {
             default_compute_type: "cloud".to_owned(),
             default_server_type: "headless".to_owned(),
             sources: SourceSettings::default(),
-            computers: Computers::default(),
+            host_groups: HostGroups::default(),
             members_with_tasks: BTreeSet::new(),
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
@@ -137,8 +140,8 @@ impl World {
         reconcile(&view).actions.len()
     }
 
-    /// How many living members report this status of `subject`.
-    pub(crate) fn calling(&self, subject: usize, status: Status) -> usize {
+    /// Counts the living members that report this status of `subject`.
+    pub(crate) fn count_reporting(&self, subject: usize, status: Status) -> usize {
         let living = (0..MEMBERS).filter_map(|number| self.gossip(number));
         living.filter(|gossip| gossip.status(self.post.id(subject)) == Some(status)).count()
     }

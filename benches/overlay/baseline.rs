@@ -1,5 +1,5 @@
-//! The upper limit: the agent's own code for the network interface, without encryption and routing. Datagrams
-//! have the same length as encrypted ones.
+//! Provides the upper limit for the throughput: the agent's own code for the network interface,
+//! without encryption and routing. The datagrams have the same length as encrypted ones.
 
 use std::io::Read;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -12,17 +12,17 @@ use raptor_mesh::{
 };
 use raptor_model::Moment;
 
-/// Longest payload that the agent sends in one datagram on a path of 1,500 bytes.
+/// The longest payload that the agent sends in one datagram on a path with an MTU of 1,500 bytes.
 pub const PAYLOAD_MAX: usize = 1_452 - PacketEncryptor::HEADROOM - PacketEncryptor::TAILROOM;
 
 /// Sends everything to the one other machine, and accepts everything from there.
 #[derive(Clone, Copy)]
-struct Straight {
+struct PlainTransport {
     other: Ipv6Addr,
     endpoint: SocketAddr,
 }
 
-impl PacketTransport for Straight {
+impl PacketTransport for PlainTransport {
     type Seal = Self;
 
     fn sender(&self, _: Moment, _: Ipv6Addr) -> Option<Self> {
@@ -30,7 +30,8 @@ impl PacketTransport for Straight {
     }
 
     fn receive<'a>(&self, _: Moment, _: Endpoint, datagram: &'a mut [u8]) -> PacketAction<'a> {
-        let (front, behind) = (PacketEncryptor::HEADROOM, PacketEncryptor::TAILROOM);
+        let front = PacketEncryptor::HEADROOM;
+        let behind = PacketEncryptor::TAILROOM;
         let end = datagram.len().saturating_sub(behind);
         let protocol = datagram.get(front - 1).and_then(|byte| PayloadType::from_byte(*byte));
         match (protocol, datagram.get_mut(front..end)) {
@@ -46,7 +47,7 @@ impl PacketTransport for Straight {
     }
 }
 
-impl Seal for Straight {
+impl Seal for PlainTransport {
     const HEADROOM: usize = PacketEncryptor::HEADROOM;
     const TAILROOM: usize = PacketEncryptor::TAILROOM;
 
@@ -64,7 +65,7 @@ impl Seal for Straight {
     }
 }
 
-/// Runs one side until standard input closes: `OWN OTHER LISTEN ENDPOINT`.
+/// Runs one side until standard input closes. The arguments are `OWN OTHER LISTEN ENDPOINT`.
 pub fn run(arguments: &[String]) {
     let [own, other, listen, endpoint] = arguments else { panic!("{arguments:?}") };
     let own: Ipv6Addr = own.parse().unwrap();
@@ -74,7 +75,7 @@ pub fn run(arguments: &[String]) {
     let mut socket = MeshSocket::bind(Some(listen.parse().unwrap())).unwrap();
     let mut device = Device::create("limit0", own, PAYLOAD_MAX, 44).unwrap();
     device.set_member_routes(&[(other.into(), PAYLOAD_MAX)].into()).unwrap();
-    let carrier = Straight { other, endpoint: endpoint.parse().unwrap() };
+    let carrier = PlainTransport { other, endpoint: endpoint.parse().unwrap() };
     let start = Instant::now();
     let clock = Arc::new(move || Moment::at(start.elapsed()));
     let data = socket.hand_over_receiving().unwrap();

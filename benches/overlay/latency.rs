@@ -1,15 +1,17 @@
-//! The additional latency of a packet compared to the plain cable, without other traffic.
+//! Measures the latency that the mesh adds to a packet compared to the plain cable, without other
+//! traffic.
 
 use std::time::Duration;
 
 use crate::support::Samples;
 use crate::world::shell_in;
 
-/// Number of pings, and the milliseconds between them.
+/// The number of pings.
 const PINGS: u32 = 400;
+/// The time between two pings, in seconds.
 const PAUSE: &str = "0.01";
 
-/// Round trips from `a`.
+/// Measures the round-trip times from `a` to `address`.
 fn round_trips(address: &str) -> Samples {
     let line = format!(
         "ping -q -c 20 -i {PAUSE} {address} >/dev/null; ping -c {PINGS} -i {PAUSE} {address}"
@@ -23,8 +25,9 @@ fn round_trips(address: &str) -> Samples {
     Samples::from(times.collect::<Vec<_>>())
 }
 
-/// The additional latency of a hop: half of the additional round-trip time, divided by the number of `hops`.
-/// Returns the median and the 99th percentile, each compared to the median of the plain cable.
+/// Measures the additional latency of a hop, which is half of the additional round-trip time,
+/// divided by the number of `hops`. Returns the median and the 99th percentile, each compared to
+/// the median of the plain cable.
 pub fn added(wire: &str, address: &str, hops: u32) -> (Duration, Duration) {
     let wire = round_trips(wire).median() * hops;
     let over = round_trips(address);

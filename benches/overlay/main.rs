@@ -1,10 +1,11 @@
-//! Measures one TCP stream, the latency and the idle cost over the mesh. It compares them in the same run
-//! with the plain cable, with the same packets without encryption, and with similar programs. Everything runs
-//! in separate network namespaces.
+//! Measures one TCP stream and the latency over the mesh. It compares them in the
+//! same run with the plain cable, with the same packets without encryption, and with other overlay
+//! networks. Everything runs in separate network namespaces.
 //!
-//! Run it with `cargo bench --bench overlay`. With `-- quick` it measures once and over one hop only.
+//! Run it with `cargo bench --bench overlay`. With `-- quick` it measures once and over one hop
+//! only.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 mod baseline;
 mod latency;
@@ -37,10 +38,12 @@ fn main() {
             .exec();
         panic!("network namespaces need root and util-linux's unshare: {error}");
     }
-    let is = |word: &str| arguments.iter().any(|argument| argument == word);
+    let has_argument = |word: &str| arguments.iter().any(|argument| argument == word);
     world::build();
     let directory = tempfile::tempdir().unwrap();
-    let outcome = std::panic::catch_unwind(|| measure(directory.path(), is("quick"), is("pause")));
+    let outcome = std::panic::catch_unwind(|| {
+        measure(directory.path(), has_argument("quick"), has_argument("pause"))
+    });
     raptor::sweep(&["a", "b", "c"]);
     if outcome.is_err() {
         std::process::exit(1);

@@ -1,4 +1,5 @@
-//! Similar programs, each from its Debian package with default settings.
+//! Starts other overlay networks for comparison, each from its Debian package with default
+//! settings.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use crate::world::{Running, inside, shell, shell_in, until};
 
-/// One program, running on `a` and `b`, and also on `c` if it can relay.
+/// Another overlay network. It runs on `a` and `b`, and also on `c` if it can relay.
 pub struct Peer {
-    /// Its name.
+    /// The name that the report shows.
     pub name: &'static str,
     /// The address of `b` as seen by `a`.
     pub one_hop: String,
@@ -17,10 +18,10 @@ pub struct Peer {
     _running: Vec<Running>,
 }
 
-/// Starts one of the programs. The argument is a folder for its files.
+/// Starts one of the overlay networks. The argument is a directory for its files.
 type Start = fn(&Path) -> Peer;
 
-/// The first line with a number in a program's version output.
+/// Runs the shell command `line`, and returns the first line of its output that contains a digit.
 fn version(line: &str) -> String {
     let output = Command::new("sh")
         .args(["-c", &format!("PATH=$PATH:/usr/sbin:/sbin; {{ {line}; }} 2>&1 </dev/null")])
@@ -31,8 +32,8 @@ fn version(line: &str) -> String {
     lines.next().unwrap_or("of an unknown version").trim().to_owned()
 }
 
-/// Starts all installed programs and prints their versions, and the names of the missing ones. To measure
-/// another version, put it first in `PATH`.
+/// Starts all installed overlay networks and prints their versions, and the names of the missing
+/// ones. To measure another version, put it first in `PATH`.
 pub fn start_all(directory: &Path) -> Vec<Peer> {
     let all: [(&str, &str, &str, Start); 4] = [
         ("wireguard-go", "wireguard-go", "wireguard-go --version", wireguard),
@@ -41,15 +42,15 @@ pub fn start_all(directory: &Path) -> Vec<Peer> {
         ("tinc", "tincd", "tincd --version", tinc),
     ];
     let mut peers = Vec::new();
-    for (name, program, asked, start) in all {
-        let is_there = Command::new("sh")
+    for (name, program, version_command, start) in all {
+        let is_installed = Command::new("sh")
             .args(["-c", &format!("PATH=$PATH:/usr/sbin:/sbin command -v {program}")])
             .stdout(Stdio::null())
             .status()
             .unwrap()
             .success();
-        if is_there {
-            println!("{name}: {}", version(asked));
+        if is_installed {
+            println!("{name}: {}", version(version_command));
             let directory = directory.join(name);
             fs::create_dir_all(&directory).unwrap();
             peers.push(start(&directory));
@@ -81,20 +82,20 @@ fn wireguard(directory: &Path) -> Peer {
         })
         .into();
     for (index, name) in ["a", "b"].into_iter().enumerate() {
-        // Both control sockets are in the same folder, so their names must differ.
+        // Both control sockets are in the same directory, so their names must differ.
         let device = format!("wg{name}");
         let mut command = inside(name, "wireguard-go");
         command.args(["-f", &device]).env("WG_PROCESS_FOREGROUND", "1");
         running.push(Running::start(&mut command));
         let socket = PathBuf::from(format!("/var/run/wireguard/{device}.sock"));
-        // The socket exists a moment before the program listens on it. In that moment `wg` would search for a
-        // kernel device with this name.
-        let answers = || {
+        // The socket exists a moment before the daemon listens on it. In that moment `wg` would
+        // search for a kernel device with this name.
+        let is_listening = || {
             let mut wg = inside(name, "wg");
             wg.args(["show", &device]).stdout(Stdio::null()).stderr(Stdio::null());
             wg.status().unwrap().success()
         };
-        until("wireguard-go", || socket.exists() && device_exists(name, &device) && answers());
+        until("wireguard-go", || socket.exists() && device_exists(name, &device) && is_listening());
         let other = 1 - index;
         shell_in(
             name,
@@ -117,8 +118,8 @@ fn yggdrasil(directory: &Path) -> Peer {
     let mut running = Vec::new();
     let mut addresses = Vec::new();
     for (name, listen, peer) in [
-        // Start the listening side first: after a refused connection the program waits long before it tries
-        // again.
+        // Start the listening side first. After a refused connection, yggdrasil waits a long time
+        // before it tries again.
         ("b", "tcp://0.0.0.0:7200", ""),
         ("a", "", "tcp://10.81.0.2:7200"),
         ("c", "", "tcp://10.82.0.1:7200"),

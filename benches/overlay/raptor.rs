@@ -1,4 +1,4 @@
-//! Clusters of real agents, with one in each namespace.
+//! Creates clusters of real agents, with one agent in each namespace.
 
 use std::fs;
 use std::io::Write;
@@ -9,31 +9,32 @@ use serde_json::Value;
 
 use crate::world::{Running, inside, shell};
 
-/// The measured program: the one built together with this benchmark, unless `RAPTOR_BINARY` names another.
+/// Returns the binary under measurement. It is the one built together with this benchmark, unless
+/// `RAPTOR_BINARY` names another.
 fn binary() -> String {
     std::env::var("RAPTOR_BINARY").unwrap_or_else(|_| env!("CARGO_BIN_EXE_raptor").to_owned())
 }
 
-/// Set for agents that must use the cipher for processors without AES instructions.
+/// The environment variable that makes an agent use the cipher for CPUs without AES instructions.
 const PORTABLE: &str = "RAPTOR_BENCH_PORTABLE_CIPHER";
 
-/// One member.
+/// A member that runs in one of the namespaces.
 pub struct Member {
     namespace: &'static str,
     home: PathBuf,
-    /// Its mesh address.
+    /// The member's IPv6 mesh address.
     pub address: String,
     _agent: Running,
 }
 
 impl Member {
     pub fn ipv4(&self) -> String {
-        let all: Vec<Value> = serde_json::from_str(&self.ask(&["members", "-o", "json"])).unwrap();
+        let all: Vec<Value> = serde_json::from_str(&self.run(&["members", "-o", "json"])).unwrap();
         let own = all.iter().find(|member| member["address"] == self.address.as_str()).unwrap();
         own["ipv4"].as_str().unwrap().to_owned()
     }
 
-    fn ask(&self, words: &[&str]) -> String {
+    fn run(&self, words: &[&str]) -> String {
         let output = raptor(self.namespace, &self.home).args(words).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{words:?}: {stderr}");
@@ -47,8 +48,8 @@ fn raptor(namespace: &str, home: &Path) -> Command {
     command
 }
 
-/// Creates a cluster with an agent in each of `namespaces`. Each joins through the previous one. `interface`
-/// is the name of their network interfaces.
+/// Creates a cluster with an agent in each of `namespaces`. Each joins through the previous one.
+/// `interface` is the name of their network interfaces.
 pub fn cluster(
     directory: &Path,
     namespaces: &[&'static str],
@@ -74,7 +75,7 @@ pub fn cluster(
             output_of(raptor(namespace, &home).args(["agent", "init"]), &request.to_string());
         let reply: Value = serde_json::from_str(&reply).unwrap();
         if let Some(before) = members.last() {
-            let ticket = before.ask(&["ticket", "create"]);
+            let ticket = before.run(&["ticket", "create"]);
             output_of(raptor(namespace, &home).args(["join", "-"]), &ticket);
             raptor(namespace, &home).args(["agent", "stop"]).output().unwrap();
         }
@@ -102,8 +103,8 @@ fn output_of(command: &mut Command, input: &str) -> String {
         .unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

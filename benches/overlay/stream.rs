@@ -1,11 +1,12 @@
-//! One TCP stream from `a`, measured by iperf3 at the receiver.
+//! Measures one TCP stream from `a` with iperf3, at the receiver.
 
 use serde_json::Value;
 
 use crate::world::shell_in;
 
-/// Seconds of one measurement, and seconds at its start that do not count.
+/// The length of one measurement, in seconds.
 const SECONDS: u32 = 3;
+/// The seconds of warm-up before a measurement, which do not count.
 const OMITTED: u32 = 1;
 
 /// The destination of a stream, and its results.
@@ -14,17 +15,17 @@ pub struct Target {
     pub name: String,
     /// The destination's address.
     pub address: String,
-    /// Gbit/s of each run.
+    /// The throughput of each run, in Gbit/s.
     pub rates: Vec<f64>,
 }
 
 impl Target {
-    /// A target without results.
+    /// Creates a target without results.
     pub fn new(name: &str, address: &str) -> Self {
         Self { name: name.to_owned(), address: address.to_owned(), rates: Vec::new() }
     }
 
-    /// The median of the runs.
+    /// Returns the median throughput of the runs.
     pub fn median(&self) -> f64 {
         let mut rates = self.rates.clone();
         rates.sort_by(f64::total_cmp);

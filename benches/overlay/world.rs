@@ -1,5 +1,6 @@
-//! Three simulated computers in a row, each a network namespace: `a` - `b` - `c`, connected by veth pairs
-//! with an MTU of 1,500. `a` and `c` can reach each other only through the measured programs.
+//! Creates three simulated hosts in a row, each a network namespace: `a` - `b` - `c`, connected by
+//! veth pairs with an MTU of 1,500. `a` and `c` can reach each other only through the measured
+//! overlay networks.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -13,7 +14,7 @@ pub fn shell(line: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A command that will run in the namespace `name`.
+/// Prepares a command that runs in the namespace `name`.
 pub fn inside(name: &str, program: &str) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", name, program]);
@@ -53,14 +54,14 @@ fn cable(left: (&str, &str), right: (&str, &str)) {
     }
 }
 
-/// A program that is stopped when this is dropped.
+/// A child process that is killed when this is dropped.
 pub struct Running {
     child: Child,
     _input: Option<ChildStdin>,
 }
 
 impl Running {
-    /// Starts the program without waiting.
+    /// Starts the command without waiting.
     pub fn start(command: &mut Command) -> Self {
         let mut child = command
             .stdin(Stdio::piped())
@@ -72,7 +73,7 @@ impl Running {
         Self { child, _input: input }
     }
 
-    /// Starts the program with its output in a file.
+    /// Starts the command with its output in a file.
     pub fn start_logged(command: &mut Command, log: &std::path::Path) -> Self {
         let file = std::fs::File::create(log).unwrap();
         let copy = file.try_clone().unwrap();
@@ -81,10 +82,11 @@ impl Running {
         Self { child, _input: input }
     }
 
-    /// Starts the program and waits for its output line `ready`.
+    /// Starts the command, and waits until it prints the line `ready`.
     pub fn start_ready(command: &mut Command) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take(), child.stdout.take().unwrap());
+        let input = child.stdin.take();
+        let output = child.stdout.take().unwrap();
         let line = BufReader::new(output).lines().next();
         assert!(line.is_some_and(|line| line.unwrap() == "ready"), "{command:?} did not start");
         Self { child, _input: input }
@@ -98,16 +100,16 @@ impl Drop for Running {
     }
 }
 
-/// Repeats `look` until it returns true.
-pub fn until(what: &str, mut look: impl FnMut() -> bool) {
+/// Repeats `check` until it returns true.
+pub fn until(what: &str, mut check: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !look() {
+    while !check() {
         assert!(begun.elapsed() < Duration::from_secs(40), "not within 40 s: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Waits until `destination` answers a ping from namespace `name`.
+/// Waits until `destination` responds to a ping from the namespace `name`.
 pub fn wait_for(name: &str, destination: &str) {
     let begun = Instant::now();
     loop {

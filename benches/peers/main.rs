@@ -1,7 +1,10 @@
-//! raptor beside Docker Swarm and Nomad, each on three hosts of one image. It asks the containers, not the
-//! systems. `RAPTOR_TEST_NOMAD` is what `tests/support/conda-tool.sh nomad` prints. `-- --once` makes one round.
+//! Compares raptor with Docker Swarm and Nomad, each on three hosts of one image. It queries the
+//! containers directly, and does not rely on what the systems report.
+//!
+//! Set `RAPTOR_TEST_NOMAD` to the output of `tests/support/conda-tool.sh nomad`. `-- --once` runs
+//! only one round.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -12,14 +15,14 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
-use support::{is_asked, time, until};
+use support::{has_option, time, until};
 use systems::{App, System};
 use world::World;
 
-/// What takes longer counts as never.
+/// Anything that takes longer counts as never finishing.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// After a change every system is busy for a while.
+/// How long to wait after a change, because every system stays busy for a while.
 const SETTLE: Duration = Duration::from_secs(12);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -35,10 +38,10 @@ fn main() {
     let nomad = std::env::var("RAPTOR_TEST_NOMAD")
         .unwrap_or_else(|_| panic!("RAPTOR_TEST_NOMAD is not set"));
     let image = world::build_image();
-    let round_count = if is_asked("--once") { 1 } else { 3 };
+    let round_count = if has_option("--once") { 1 } else { 3 };
 
     let mut results = [const { Vec::new() }; 3];
-    // The systems take turns, because other work on the computer changes.
+    // The systems take turns, because other load on the host varies.
     for _ in 0..round_count {
         for (system, rounds) in System::ALL.into_iter().zip(&mut results) {
             let mut rows = measure_healing(system, World::boot(&image, &nomad));
@@ -119,21 +122,24 @@ fn deploy_web(system: System, world: &World, app: App) -> f64 {
     seconds
 }
 
-/// Deploys three replicas that nobody can ask. Returns the seconds until the last of them has started.
-fn deploy_unpublished(system: System, world: &World, answer: &'static str) -> f64 {
+/// Deploys three replicas without a published port. Returns the seconds until the last of them has
+/// started.
+fn deploy_unpublished(system: System, world: &World, word: &'static str) -> f64 {
     let began = SystemTime::now();
-    world.sh(0, &system.deploy(App { is_published: false, ..App::web(answer, 3) }));
+    world.sh(0, &system.deploy(App { is_published: false, ..App::web(word, 3) }));
 
-    until(LIMIT, "three new containers", || world.start_times(answer).len() == 3);
-    let last_start = world.start_times(answer).into_iter().max().unwrap();
+    until(LIMIT, "three new containers", || world.start_times(word).len() == 3);
+    let last_start = world.start_times(word).into_iter().max().unwrap();
     last_start.duration_since(began).unwrap().as_secs_f64()
 }
 
-/// Seconds until so many containers have given `answer`.
-fn until_served(world: &World, answer: &str, count: u32) -> f64 {
-    let (began, mut found) = (Instant::now(), BTreeSet::new());
+/// Returns the seconds until `count` different containers have responded with `word`, or infinity
+/// after [`LIMIT`].
+fn until_served(world: &World, word: &str, count: u32) -> f64 {
+    let began = Instant::now();
+    let mut found = BTreeSet::new();
     while began.elapsed() < LIMIT {
-        world.ask(answer, &mut found);
+        world.poll(word, &mut found);
         if found.len() >= count as usize {
             return began.elapsed().as_secs_f64();
         }

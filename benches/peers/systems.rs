@@ -1,5 +1,5 @@
-//! How each system forms a cluster and deploys the service. All keep their defaults, and check health every
-//! second. Swarm and Nomad are set up as their own manuals say, without raptor.
+//! Defines how each system forms a cluster and deploys the service. All keep their defaults, and
+//! check health every second. Swarm and Nomad are set up as their own manuals say, without raptor.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub enum System {
 impl System {
     pub const ALL: [Self; 3] = [Self::Raptor, Self::Swarm, Self::Nomad];
 
-    /// Returns when all three hosts are members that could lead.
+    /// Forms the cluster, and returns when all three hosts are members that could lead it.
     pub fn form(self, world: &World) {
         let addresses = &world.hosts.addresses;
         match self {
@@ -29,7 +29,7 @@ impl System {
                 let mut slave = user.raptor(&["slave", "-i"]);
                 run(slave
                     .arg(world.hosts.key())
-                    .args(addresses.iter().map(|it| format!("root@{it}"))));
+                    .args(addresses.iter().map(|address| format!("root@{address}"))));
             }
             Self::Swarm => {
                 let init =
@@ -68,7 +68,8 @@ impl System {
             ),
             Self::Swarm => (
                 json!({"version": "3.9", "services": swarm_services(app)}),
-                // Unless it detaches, the command verifies one service after the other, for 5 s each.
+                // Unless it detaches, the command verifies one service after the other, for 5 s
+                // each.
                 if app.idle_services > 0 {
                     "docker stack deploy --detach=true --resolve-image never -c app.json bench"
                 } else {
@@ -84,10 +85,11 @@ impl System {
 /// The service `web`, and other services that never change.
 #[derive(Debug, Clone, Copy)]
 pub struct App {
-    /// What `web` responds with. Another word is another version.
+    /// The text that `web` responds with. Changing it makes a new version.
     pub word: &'static str,
     pub replicas: u32,
-    /// Whether `web` has a published port and a health check. Without them, new tasks start before the old tasks stop.
+    /// Whether `web` has a published port and a health check. Without them, new tasks start before
+    /// the old tasks stop.
     pub is_published: bool,
     pub idle_services: u32,
 }

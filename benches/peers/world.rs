@@ -1,4 +1,4 @@
-//! Three hosts with a Docker engine each, and the questions to their containers.
+//! Starts three hosts with a Docker engine each, and sends requests to their containers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,8 +11,8 @@ use crate::support::hosts::{Hosts, docker, image};
 use crate::support::process::Memory;
 use crate::support::{in_parallel, run};
 
-/// What the hosts have besides sshd. `/image` becomes the image `web:1`, whose server answers with `$WORD`
-/// and the name of its container.
+/// Installs what the hosts need besides sshd. `/image` becomes the image `web:1`, whose server
+/// responds with `$WORD` and the name of its container.
 const DOCKERFILE: &str = r"RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \
  && apt-get -qq install -y --no-install-recommends docker.io iptables busybox-static \
  && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; } \
@@ -20,7 +20,7 @@ const DOCKERFILE: &str = r"RUN export DEBIAN_FRONTEND=noninteractive && apt-get 
     '/busybox httpd -p 8000 -h /' 'trap exit TERM' '/busybox sleep 1d & wait' >/image/serve
 ";
 
-/// What an engine in a container needs.
+/// The `docker run` options that a Docker engine in a container needs.
 const RIGHTS: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
                       --security-opt=seccomp=unconfined --security-opt=systempaths=unconfined \
                       --device=/dev/net/tun --sysctl=net.ipv6.conf.all.disable_ipv6=0";
@@ -31,15 +31,16 @@ setsid dockerd >/var/log/dockerd.log 2>&1 </dev/null &
 for _ in $(seq 300); do docker version && break; sleep 0.2; done
 tar -C /image -c . | docker import - web:1";
 
-/// Every system publishes the service here.
+/// The port on which every system publishes the service.
 const PORT: u16 = 8080;
 
-/// A gateway may hold a request for a task that is gone. A new one may be quicker.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The timeout of a request. It is short, because a gateway may hold a request for a task that is
+/// gone, while a new request would succeed.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub struct World {
     pub hosts: Hosts,
-    /// The indices of the hosts that run.
+    /// The indices of the hosts that are still running.
     living: Vec<usize>,
 }
 
@@ -51,7 +52,7 @@ pub fn build_image() -> String {
 }
 
 impl World {
-    /// `nomad` is the path of its program.
+    /// Starts the three hosts and their Docker engines. `nomad` is the path of the Nomad binary.
     pub fn boot(image: &str, nomad: &str) -> Self {
         let mount = format!("--volume={nomad}:/usr/local/bin/nomad:ro");
         let mut options: Vec<&str> = RIGHTS.split(' ').collect();
@@ -63,7 +64,7 @@ impl World {
         world
     }
 
-    /// Runs a script over SSH, as a person would. Returns its output.
+    /// Runs a script over SSH, as an operator would. Returns its output.
     pub fn sh(&self, host: usize, script: &str) -> String {
         let output = run(&mut self.hosts.ssh(&self.hosts.addresses[host], script));
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
@@ -75,15 +76,17 @@ impl World {
         ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     }
 
-    /// Asks each living host once, and adds the containers that answer with `word`.
-    pub fn ask(&self, word: &str, found: &mut BTreeSet<String>) {
-        let answers = self.living.iter().filter_map(|host| get(&self.hosts.addresses[*host]).ok());
+    /// Sends one request to each living host, and adds the containers that respond with `word` to
+    /// `found`.
+    pub fn poll(&self, word: &str, found: &mut BTreeSet<String>) {
+        let responses =
+            self.living.iter().filter_map(|host| get(&self.hosts.addresses[*host]).ok());
         found.extend(
-            answers.filter_map(|answer| Some(answer.strip_prefix(word)?.trim().to_owned())),
+            responses.filter_map(|response| Some(response.strip_prefix(word)?.trim().to_owned())),
         );
     }
 
-    /// The living hosts that run a container.
+    /// Returns the living hosts that run a container.
     pub fn busy(&self) -> Vec<usize> {
         self.living
             .iter()
@@ -102,7 +105,8 @@ impl World {
         self.living.retain(|other| *other != host);
     }
 
-    /// Returns when each running container with this `word` has started. All hosts have the same clock.
+    /// Returns when each running container with this `word` has started. All hosts have the same
+    /// clock.
     pub fn start_times(&self, word: &str) -> Vec<SystemTime> {
         let script =
             "docker ps -q | xargs -r docker inspect -f '{{.State.StartedAt}} {{json .Config.Env}}'";
@@ -117,7 +121,8 @@ impl World {
         times
     }
 
-    /// Adds up one `kind` of memory for all processes of a host, in MB. Returns the mean of the hosts.
+    /// Adds up one `kind` of memory for all processes of a host, in MB. Returns the mean of the
+    /// hosts.
     pub fn memory(&self, kind: impl Fn(Memory) -> f64) -> f64 {
         let lists = self.hosts.ids.iter().map(|id| docker(&["top", id, "-o", "pid"]));
         let lists: Vec<String> = lists.collect();
@@ -129,10 +134,10 @@ impl World {
 
 fn get(address: &str) -> io::Result<String> {
     let address = SocketAddr::new(address.parse().unwrap(), PORT);
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer.split_once("\r\n\r\n").unwrap_or_default().1.to_owned())
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response.split_once("\r\n\r\n").unwrap_or_default().1.to_owned())
 }

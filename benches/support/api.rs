@@ -1,4 +1,4 @@
-//! Queries an agent's API without starting a program, so that queries are cheap.
+//! Queries an agent's API without starting a process, so that queries are cheap.
 
 use std::io;
 use std::io::{Read, Write};
@@ -13,14 +13,14 @@ use serde_json::Value;
 pub struct Api(PathBuf);
 
 impl Api {
-    /// The agent that listens at `socket`.
+    /// Creates a client for the agent that listens at `socket`.
     pub fn new(socket: &Path) -> Self {
         Self(socket.to_owned())
     }
 
-    /// `GET PATH`. Returns None if the agent does not answer or the object does not exist.
+    /// Sends `GET PATH`. Returns `None` if the agent does not respond or the object does not exist.
     pub fn get(&self, path: &str) -> Option<Value> {
-        self.ask(&format!("GET {path} HTTP/1.1\r\nHost: raptor\r\nConnection: close\r\n\r\n"))
+        self.send(&format!("GET {path} HTTP/1.1\r\nHost: raptor\r\nConnection: close\r\n\r\n"))
     }
 
     /// Sets one key of the document and waits for the confirmation.
@@ -40,15 +40,15 @@ impl Api {
     pub fn post(&self, path: &str, body: &Value) -> Option<Value> {
         let body = body.to_string();
         let length = body.len();
-        self.ask(&format!(
+        self.send(&format!(
             "POST {path} HTTP/1.1\r\nHost: raptor\r\nConnection: close\r\n\
              Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
         ))
     }
 
-    fn ask(&self, request: &str) -> Option<Value> {
-        let answer = self.exchange(request).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+    fn send(&self, request: &str) -> Option<Value> {
+        let response = self.exchange(request).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         head.starts_with("HTTP/1.1 200").then(|| serde_json::from_str(body).ok())?
     }
 
@@ -56,28 +56,28 @@ impl Api {
         let mut stream = UnixStream::connect(&self.0)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     }
 
-    /// The status that this member reports for the member `name`.
+    /// Returns the status that this member reports for the member `name`.
     pub fn status_of(&self, name: &str) -> Option<String> {
         let members = self.get("/v1/members")?;
         let member = members.as_array()?.iter().find(|member| member["name"] == name)?;
         Some(member["status"].as_str()?.to_owned())
     }
 
-    /// The number of members that this one reports as alive.
+    /// Returns the number of members that this member reports as alive.
     pub fn alive(&self) -> usize {
         self.names_alive().len()
     }
 
-    /// The names of the members that this one reports as alive.
+    /// Returns the names of the members that this member reports as alive.
     pub fn names_alive(&self) -> Vec<String> {
         let members = self.get("/v1/members").unwrap_or_default();
-        let alive = |member: &&Value| member["status"] == "alive";
-        let alive = members.as_array().into_iter().flatten().filter(alive);
+        let is_alive = |member: &&Value| member["status"] == "alive";
+        let alive = members.as_array().into_iter().flatten().filter(is_alive);
         alive.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Containers with SSH access, for the benchmarks of `slave` and of docker machines.
+//! Starts containers with SSH access, for the benchmarks of `slave` and of Docker machines.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -16,20 +16,20 @@ pub fn docker(arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// The image of the hosts.
+/// Returns the image from which the hosts are started.
 pub fn image() -> String {
     std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {
         panic!("RAPTOR_TEST_IMAGE is not set: it is what tests/support/base-image.sh prints")
     })
 }
 
-/// The path of the Docker engine's socket.
+/// Returns the path of the Docker engine's socket.
 pub fn engine_socket() -> String {
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     host.strip_prefix("unix://").unwrap_or("/var/run/docker.sock").to_owned()
 }
 
-/// The path of the Docker client, which needs only the C library.
+/// Returns the path of the Docker client, which needs only the C library.
 pub fn client() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut found = std::env::split_paths(&path).map(|directory| directory.join("docker"));
@@ -43,13 +43,13 @@ pub fn client() -> String {
 /// Containers with an sshd that accepts one key. Dropping this removes them by their ids.
 pub struct Hosts {
     directory: TempDir,
-    /// Docker's ids.
+    /// The ids of the containers.
     pub ids: Vec<String>,
-    /// Their addresses.
+    /// The IP addresses of the containers, in the same order.
     pub addresses: Vec<String>,
 }
 
-/// The commands that such a host runs. Its sshd has the usual algorithms, not the cheap ones of the tests.
+/// The boot script of a host. Its sshd uses the usual algorithms, not the cheap ones of the tests.
 const BOOT: &str = "mkdir -p /run/sshd /root/.ssh; chmod 0700 /root/.ssh
 printf '%s\\n' \"$AUTHORIZED_KEY\" >/root/.ssh/authorized_keys
 rm -f /etc/ssh/ssh_host_* /etc/ssh/sshd_config.d/90-tests.conf
@@ -70,7 +70,7 @@ impl Hosts {
         self.boot_from(count, &image(), &[]);
     }
 
-    /// The same with another image, and further `options` of `docker run`.
+    /// The same as [`Self::boot`], with another image and further `options` for `docker run`.
     pub fn boot_from(&mut self, count: usize, image: &str, options: &[&str]) {
         let public = fs::read_to_string(self.key().with_extension("pub")).unwrap();
         let environment = format!("AUTHORIZED_KEY={}", public.trim());
@@ -92,17 +92,20 @@ impl Hosts {
         (self.ids, self.addresses) = started.into_iter().unzip();
         in_parallel(&self.addresses, |address| {
             until(Duration::from_secs(60), "ssh to the host", || {
-                self.ssh(address, "true").stderr(Stdio::null()).status().is_ok_and(|s| s.success())
+                self.ssh(address, "true")
+                    .stderr(Stdio::null())
+                    .status()
+                    .is_ok_and(|status| status.success())
             });
         });
     }
 
-    /// The key for all hosts.
+    /// Returns the path of the private key that all hosts accept.
     pub fn key(&self) -> PathBuf {
         self.directory.path().join("key")
     }
 
-    /// `ssh root@ADDRESS COMMAND` without prompts.
+    /// Prepares the command `ssh root@ADDRESS COMMAND`, without prompts.
     pub fn ssh(&self, address: &str, remote: &str) -> Command {
         let mut command = Command::new("ssh");
         command.args(["-F", "none", "-o", "BatchMode=yes", "-o", "StrictHostKeyChecking=no"]);

@@ -1,7 +1,7 @@
 //! Common code of the benchmarks: samples, baselines from the same run, and the output format.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
-#![allow(dead_code, reason = "each benchmark is a separate program and uses only a part")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+#![allow(dead_code, reason = "each benchmark is a separate binary and uses only a part")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark panics if it cannot continue")]
 
 pub mod api;
 pub mod hosts;
@@ -14,13 +14,13 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-/// The measured binary: the one built together with this program, unless `RAPTOR_BINARY` names another, such
-/// as the one in `dist/`.
+/// The binary under measurement. It is the one built together with the benchmark, unless
+/// `RAPTOR_BINARY` names another, such as the one in `dist/`.
 pub static RAPTOR: LazyLock<PathBuf> = LazyLock::new(|| {
     std::env::var_os("RAPTOR_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_raptor").into()).into()
 });
 
-/// Time between two queries of a cluster's state. It limits the precision of all results.
+/// The time between two queries of a cluster's state. It limits the precision of all results.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The durations of several runs.
@@ -32,7 +32,7 @@ impl Samples {
         Self::from((0..count).map(|_| work()).collect::<Vec<_>>())
     }
 
-    /// The value that a `share` (0 to 1) of the samples do not exceed (nearest rank).
+    /// Returns the value that a `share` (0 to 1) of the samples do not exceed (nearest rank).
     pub fn quantile(&self, share: f64) -> Duration {
         let last = self.0.len() - 1;
         #[expect(
@@ -45,7 +45,7 @@ impl Samples {
         self.0[rank.saturating_sub(1).min(last)]
     }
 
-    /// The median.
+    /// Returns the median.
     pub fn median(&self) -> Duration {
         self.quantile(0.5)
     }
@@ -78,10 +78,10 @@ pub fn print(name: &str, samples: &Samples) {
 }
 
 /// Prints a result, its baseline, their ratio and whether the aim is met.
-pub fn print_beside(name: &str, samples: &Samples, floor: (&str, &Samples), aim: Aim) {
+pub fn print_beside(name: &str, samples: &Samples, baseline: (&str, &Samples), aim: Aim) {
     print(name, samples);
-    print(&format!("  baseline: {}", floor.0), floor.1);
-    let ratio = samples.median().as_secs_f64() / floor.1.median().as_secs_f64();
+    print(&format!("  baseline: {}", baseline.0), baseline.1);
+    let ratio = samples.median().as_secs_f64() / baseline.1.median().as_secs_f64();
     let met = match aim {
         Aim::Median(limit) => verdict(samples.median() <= limit, &format!("median {limit:?}")),
         Aim::P99(limit) => verdict(samples.quantile(0.99) <= limit, &format!("p99 {limit:?}")),
@@ -101,13 +101,13 @@ pub enum Aim {
     Ratio(f64),
 }
 
-/// `aim ...: met` or `aim ...: MISSED`.
+/// Returns the text `aim ...: met` or `aim ...: MISSED`.
 pub fn verdict(met: bool, aim: &str) -> String {
     format!("aim {aim}: {}", if met { "met" } else { "MISSED" })
 }
 
 /// Whether the user passed `option` after `cargo bench --bench NAME --`.
-pub fn is_asked(option: &str) -> bool {
+pub fn has_option(option: &str) -> bool {
     std::env::args().any(|argument| argument == option)
 }
 
@@ -118,7 +118,7 @@ pub fn time(work: impl FnOnce()) -> Duration {
     start.elapsed()
 }
 
-/// Runs a command until it ends. Panics if it fails.
+/// Runs a command to completion. Panics if it fails.
 pub fn run(command: &mut Command) -> Output {
     let output =
         command.stdin(Stdio::null()).output().unwrap_or_else(|why| panic!("{command:?}: {why}"));
@@ -132,10 +132,10 @@ pub fn run(command: &mut Command) -> Output {
     output
 }
 
-/// Repeats `look` every 10 ms until it returns true. Returns the duration.
-pub fn until(limit: Duration, what: &str, mut look: impl FnMut() -> bool) -> Duration {
+/// Repeats `check` every 10 ms until it returns true. Returns how long that took.
+pub fn until(limit: Duration, what: &str, mut check: impl FnMut() -> bool) -> Duration {
     let start = Instant::now();
-    while !look() {
+    while !check() {
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}");
         thread::sleep(POLL_INTERVAL);
     }

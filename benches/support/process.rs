@@ -1,11 +1,11 @@
-//! Finds processes and measures their memory and processor time.
+//! Finds processes and measures their memory and CPU time.
 
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Ids of the processes whose command line contains all `words`.
+/// Returns the ids of the processes whose command line contains all `words`.
 pub fn processes_with(words: &[&str]) -> Vec<u32> {
     let own = std::process::id();
     let mut found = Vec::new();
@@ -22,8 +22,8 @@ pub fn processes_with(words: &[&str]) -> Vec<u32> {
     found
 }
 
-/// The supervisor and the agent with the home `directory`. The supervisor comes first, so that it cannot restart
-/// the agent when both are killed in this order.
+/// Returns the supervisor and the agent whose home is `directory`. The supervisor comes first, so
+/// that it cannot restart the agent when both are killed in this order.
 pub fn processes_of(directory: &Path) -> Vec<u32> {
     let home = format!("--home {} ", directory.display());
     let [supervisors, agents] =
@@ -38,9 +38,10 @@ pub fn kill(pids: &[u32]) {
     let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();
 }
 
-/// Processor time in user and system mode. Reads the nanoseconds in `schedstat` of every thread, because
-/// `stat` counts in steps of 10 ms, which is too coarse for 0.2 % of a minute.
-pub fn processor_time(pid: u32) -> Duration {
+/// Returns the CPU time of a process in user and system mode. It reads the nanoseconds in
+/// `schedstat` of every thread, because `stat` counts in steps of 10 ms, which is too coarse for
+/// 0.2 % of a minute.
+pub fn cpu_time(pid: u32) -> Duration {
     let mut nanoseconds = 0_u64;
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten() {
         let text = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
@@ -49,7 +50,8 @@ pub fn processor_time(pid: u32) -> Duration {
     Duration::from_nanos(nanoseconds)
 }
 
-/// How often its threads yielded the processor voluntarily, which is how often they woke up.
+/// Returns how often the threads of a process yielded the CPU voluntarily, which is how often they
+/// woke up.
 pub fn wakeups(pid: u32) -> u64 {
     let mut count = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten() {
@@ -61,7 +63,7 @@ pub fn wakeups(pid: u32) -> u64 {
 /// Memory, in megabytes of 10^6 bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Memory {
-    /// All resident pages (`VmRSS`), including those of the program file, which all agents on a computer
+    /// All resident pages (`VmRSS`), including those of the binary, which all agents on a host
     /// share.
     pub resident: f64,
     /// Pages that belong only to this process (`RssAnon`).
@@ -71,7 +73,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// The memory of `pid`.
+    /// Reads the memory usage of `pid`.
     pub fn of(pid: u32) -> Self {
         let directory = format!("/proc/{pid}");
         let megabytes = |file: &str, name| {
@@ -87,7 +89,7 @@ impl Memory {
     }
 }
 
-/// The number after `name` in a file of `/proc`.
+/// Returns the number after `name` in a file of `/proc`.
 fn field(file: &Path, name: &str) -> u64 {
     let text = fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
@@ -109,7 +111,7 @@ impl Load {
 impl Drop for Load {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // Wait until they have ended, so that they do not affect the next result.
+            // Wait until the process has exited, so that it does not affect the next result.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,4 +1,4 @@
-//! A user with a separate home folder, and the clusters in it.
+//! Runs raptor as a user with a separate home directory, and inspects the local machines in it.
 
 use std::fs;
 use std::fs::File;
@@ -13,43 +13,44 @@ use super::api::Api;
 use super::process::{processes_of, processes_with};
 use super::{RAPTOR, in_parallel, run, until};
 
-/// Longest time for any operation before a benchmark fails.
+/// The timeout of an operation, after which the benchmark fails.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Dropping this destroys all machines that were created from its home.
+/// A user with a temporary home directory. Dropping this destroys all machines that the user has
+/// created.
 pub struct User {
     directory: TempDir,
     destroys: bool,
 }
 
 impl User {
-    /// A new home, with a path that is short enough for unix sockets in it.
+    /// Creates a user whose home directory has a path that is short enough for Unix sockets.
     pub fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
         fs::create_dir_all(directory.path().join("r")).unwrap();
         Self { directory, destroys: true }
     }
 
-    /// A new home with this `mutable_config.json`.
+    /// Creates a user with this `mutable_config.json`.
     pub fn with_config(config: &Value) -> Self {
         let user = Self::new();
         fs::write(user.home().join("mutable_config.json"), config.to_string()).unwrap();
         user
     }
 
-    /// For machines that end in another way.
+    /// Skips `raptor destroy` on drop, for machines that are removed in another way.
     #[must_use]
     pub fn leaving_its_machines(mut self) -> Self {
         self.destroys = false;
         self
     }
 
-    /// The value of `RAPTOR_HOME`.
+    /// Returns the value of `RAPTOR_HOME`.
     fn home(&self) -> PathBuf {
         self.directory.path().join("r")
     }
 
-    /// Runs `raptor` with this home.
+    /// Prepares a `raptor` command that runs as this user.
     pub fn raptor(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&*RAPTOR);
         command.env("HOME", self.directory.path()).env("RAPTOR_HOME", self.home());
@@ -75,7 +76,7 @@ impl User {
         machines
     }
 
-    /// The local machines of the only cluster, by name.
+    /// Returns the local machines of the only cluster, sorted by name.
     pub fn machines(&self) -> Vec<LocalMachine> {
         let clusters = directories(&self.home().join("machines"));
         let mut machines: Vec<_> =
@@ -97,42 +98,44 @@ impl Drop for User {
     }
 }
 
-/// The visible folders in `directory`, or nothing if it does not exist.
+/// Returns the subdirectories of `directory` that are not hidden, or nothing if it does not exist.
 fn directories(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.is_dir() && !path.to_string_lossy().contains("/.")).collect()
 }
 
-/// A local machine: a folder and a process group.
+/// A local machine, which consists of a home directory and a process group.
 pub struct LocalMachine {
     home: PathBuf,
 }
 
 impl LocalMachine {
-    /// Its name, which is also that of its folder.
+    /// Returns the machine's name, which is also the name of its directory.
     pub fn name(&self) -> &str {
         self.home.file_name().unwrap().to_str().unwrap()
     }
 
-    /// Its agent's API.
+    /// Returns a client for the machine's agent.
     pub fn api(&self) -> Api {
         Api::new(&self.home.join("agent/agent.sock"))
     }
 
-    /// The supervisor and the agent, in this order.
+    /// Returns the process ids of the supervisor and the agent, in this order.
     pub fn processes(&self) -> Vec<u32> {
         processes_of(&self.home)
     }
 
-    /// All that a power cut would end: also its tasks and their supervisors.
+    /// Returns all processes that a power cut would kill, including the tasks and their
+    /// supervisors.
     pub fn all_processes(&self) -> Vec<u32> {
-        // Without the character after it, the home of `local-1` would also match that of `local-10`.
+        // Without the character after it, the home of `local-1` would also match that of
+        // `local-10`.
         let home = self.home.display();
         let mut named = processes_with(&[&format!("{home} ")]);
         named.extend(processes_with(&[&format!("{home}/")]));
 
         let works_here = |pid: &u32| {
-            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|it| it.starts_with(&self.home))
+            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(&self.home))
         };
         processes_with(&[])
             .into_iter()
@@ -140,12 +143,12 @@ impl LocalMachine {
             .collect()
     }
 
-    /// The agent's process id.
+    /// Returns the agent's process id.
     pub fn agent(&self) -> u32 {
         *self.processes().last().unwrap()
     }
 
-    /// The agent's log.
+    /// Returns the agent's log.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
@@ -154,8 +157,8 @@ impl LocalMachine {
         self.home.join("agent/agent.log")
     }
 
-    /// Starts its supervisor again without a parent in this program. Otherwise its zombie process would
-    /// remain after it ends, and `raptor destroy` waits until no process is left.
+    /// Starts the supervisor again, but not as a child of the benchmark. A child would remain as a
+    /// zombie after it exits, and `raptor destroy` waits until no process is left.
     pub fn restart(&self) {
         let log = File::options().append(true).create(true).open(self.log_file()).unwrap();
         let mut command = Command::new("sh");

@@ -56,7 +56,8 @@ pub(crate) struct AlertController {
 /// The rate limit and retry state of one notification target.
 #[derive(Default)]
 struct TargetState {
-    /// The version of the URL to which the other fields apply.
+    /// The version of the secret that holds the target's URL. The rate limit and retry state are
+    /// reset when this version changes.
     url_version: Option<String>,
     is_busy: bool,
     consecutive_failures: u32,

@@ -131,7 +131,8 @@ pub fn backup_retry_changes(document: &Value) -> Vec<FieldChange> {
     changes
 }
 
-/// Marks a cluster that `raptor restore` has created and not finished, so that the same command can continue.
+/// A marker in the document of a cluster that `raptor restore` has created but not finished
+/// restoring. It lets a repeated `raptor restore` continue where the first run stopped.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UnfinishedRestore {
     /// The file name of the backup.
@@ -301,8 +302,9 @@ pub fn initial_configuration_changes(layer: &Value) -> Vec<Vec<FieldChange>> {
     split_into_batches(configuration_changes(Some(layer)))
 }
 
-/// Splits the configuration into separate changes, because its modules are too large for one write.
-/// The rules come last, because members act on them immediately.
+/// Returns the changes that write `config` into the document: one for each top-level key, and one
+/// for each module, because all modules together are too large for one write. The scaling rules
+/// come last, because members act on them immediately.
 fn configuration_changes(config: Option<&Value>) -> Vec<FieldChange> {
     let root = FieldPath::root().join(CONFIG_SECTION);
     let set = |path: FieldPath, value: &Value| FieldChange::Set { path, value: value.clone() };

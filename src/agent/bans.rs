@@ -207,7 +207,8 @@ struct BanEnforcer<'a> {
     progress: EnforcementProgress,
     /// The error from loading the stored list. It is reported until the list is in use again.
     load_problem: Option<BanFault>,
-    /// Whether the list is in use, or there may be rules to remove.
+    /// Whether enforcement rounds must run: the ban list is in use, or the packet filter may still
+    /// have rules to remove.
     is_active: bool,
 }
 

@@ -116,7 +116,7 @@ impl Cluster {
     ///
     /// Fails unless exactly one member matches.
     pub(crate) async fn find_member(&self, name_or_id: String) -> Result<Member, AgentError> {
-        self.event_loop.ask(|reply| Command::Find(name_or_id, reply)).await
+        self.event_loop.ask(|reply| Command::FindMember(name_or_id, reply)).await
     }
 
     /// Changes the document. Returns when the change is on disk and in the view.
@@ -128,8 +128,9 @@ impl Cluster {
         self.event_loop.ask(|reply| Command::Write(request, reply)).await
     }
 
-    /// Like [`Self::write`], but only if the document still has the stamp `expected`. Returns the stamp directly
-    /// after the write, or `None` if the document had changed.
+    /// Like [`Self::write`], but only if the document's stamp (a hash of its scheduling-related
+    /// writes) is still `expected`. Returns the stamp directly after the write, or `None` if the
+    /// document had changed.
     pub(crate) async fn write_if_current(
         &self,
         request: WriteRequest,

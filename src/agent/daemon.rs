@@ -217,12 +217,12 @@ pub async fn start(
     let peers = PeerServer::new(context.clone(), Arc::clone(&peer_table), &home);
 
     file.description.ssh_port = machine_facts::listening_ssh_port(file.description.ssh_port).await;
-    let remembered = remembered_endpoints(&home, &file);
+    let saved_endpoints = remembered_endpoints(&home, &file);
     let parts = CoreParts {
         home: home.clone(),
         gossip: Gossip::new(key.node_id(), started_at, settings.gossip, seed),
-        own_endpoints: own_endpoints(&*socket, &file, &first_addresses(&remembered)),
-        remembered,
+        own_endpoints: own_endpoints(&*socket, &file, &first_addresses(&saved_endpoints)),
+        saved_endpoints,
         last_ran_at: storage::peers_written_at(&home),
         key,
         genesis,

@@ -90,7 +90,8 @@ impl HookQueue {
         (Self(sender), receiver)
     }
 
-    /// Queues an event. [`HookRunner::run`] describes `details`.
+    /// Queues `event` so that its hooks run, or drops it with a warning if the queue has no space.
+    /// `details` holds the fields of the hooks' JSON input; see [`HookRunner::run`].
     pub(crate) fn enqueue(&self, event: HookEvent, details: Value) {
         // Hundreds of tasks may fail at once. They must leave space for fleet events.
         let has_space = event.is_fleet_event() || self.0.capacity() > QUEUE_CAPACITY / 2;
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failing_tasks_leave_room_for_events_of_the_fleet() {
+    fn failing_tasks_leave_capacity_for_events_of_the_fleet() {
         let (queue, mut events) = HookQueue::new();
         for _ in 0..QUEUE_CAPACITY {
             queue.enqueue(HookEvent::TaskFailing, json!({}));

@@ -1,7 +1,8 @@
 //! Abstracts the machine on which an agent runs: its socket, its signals, and the processes that work for the agent.
 //!
-//! `daemon::system::System` implements [`Host`] for a real machine, and `tests/sim` for a simulated machine. Clocks,
-//! randomness and disks are replaced one level lower, by [`raptor_sys::simulation`].
+//! `daemon::system::SystemHost` implements [`Host`] for a real machine, and `tests/sim` for a
+//! simulated machine. Clocks, randomness and disks are replaced one level lower, by
+//! [`raptor_sys::simulation`].
 
 pub mod copier;
 pub(crate) mod disk_space;

@@ -81,9 +81,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum delay before the list of members is rebuilt, so that changes are batched.
 const REFRESH_DELAY: Duration = Duration::from_millis(10);
 
-/// The ratio of the delay before a rebuild of the member list to the duration of the last rebuild. It limits the
-/// share of CPU time that rebuilds take.
-const REFRESH_SHARE: u32 = 10;
+/// The member list is rebuilt after a delay of this many times the duration of the last rebuild.
+/// That limits the share of CPU time that rebuilds take.
+const REFRESH_DELAY_FACTOR: u32 = 10;
 
 /// The longest delay before the member list is rebuilt. A rebuild during which the process was suspended appears to
 /// be very slow, and without this limit all controllers would keep an outdated list for a long time.
@@ -140,7 +140,7 @@ pub(crate) struct CoreParts {
     /// The wall-clock time at which a previous agent last saved the other members' endpoints.
     pub last_ran_at: Option<Timestamp>,
     /// The last known endpoints of the other members.
-    pub remembered: BTreeMap<NodeId, Vec<SocketAddr>>,
+    pub saved_endpoints: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 /// The state that the event loop owns: the mesh, gossip, the document and their timers.
@@ -154,7 +154,8 @@ pub(crate) struct Core {
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
-    /// Whether the facts must be published again, because other members have facts of another run of this agent.
+    /// Whether this member must gossip its facts again, because other members still have the facts
+    /// of another run of this agent.
     facts_outdated: bool,
     /// The writes that are not on disk yet, oldest first.
     pending: VecDeque<PendingWrite>,
@@ -171,7 +172,7 @@ pub(crate) struct Core {
     sync_at: Moment,
     export_at: Option<Moment>,
     /// When the endpoints of the other members must next be saved to disk.
-    remember_at: Option<Moment>,
+    save_endpoints_at: Option<Moment>,
     /// The IPv4 addresses that the boot firewall must protect. They are saved together with the endpoints.
     protected_ipv4: ProtectedIpv4,
     rng_state: u64,
@@ -181,7 +182,7 @@ pub(crate) struct Core {
     is_after_crash: bool,
     last_panic: Option<LastPanic>,
     /// The members that existed before this agent started.
-    known_before: BTreeSet<NodeId>,
+    members_at_start: BTreeSet<NodeId>,
     contacts: LostContacts,
     /// The evicted members that are still contacted, each with the end of its grace period.
     recently_evicted: BTreeMap<NodeId, Moment>,
@@ -191,7 +192,7 @@ pub(crate) struct Core {
     /// trust expires.
     introduced: BTreeMap<NodeId, Moment>,
     /// A member that does not accept this member's latest changes yet, because this machine's clock is ahead.
-    ahead_of: Option<NodeId>,
+    clock_ahead_of: Option<NodeId>,
     /// Recent warnings about the document for `raptor status`, each with the time when it arose.
     notices: VecDeque<(Timestamp, Problem)>,
     disk_problem: Option<StorageError>,
@@ -212,10 +213,12 @@ pub(crate) struct Core {
     committed: Arc<DocumentView>,
     /// The callers that wait for the response to a ping.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
-    /// The cluster's SSH key that is installed on this machine, or is being installed.
+    /// The cluster's SSH key and the revoked keys that were last applied to `authorized_keys`, or
+    /// are being applied. This avoids repeating an unchanged update.
     authorized: Option<String>,
-    /// The scope of each compute type whose driver works on this machine, or `None` before the first check.
-    drives: Option<BTreeMap<String, String>>,
+    /// The compute types whose driver works on this machine, each with the account or host whose
+    /// machines it sees. `None` before the first check.
+    driver_scopes: Option<BTreeMap<String, String>>,
     capacity: MachineHostingCapacity,
     /// The members that are restarting for an upgrade. They count as suspect, although gossip has declared them dead.
     awaited_restarts: BTreeSet<NodeId>,
@@ -227,7 +230,8 @@ pub(crate) struct Core {
 /// The result of background work that the event loop has started.
 #[derive(Debug)]
 pub(crate) enum CoreEvent {
-    /// A push to a neighbour has finished or failed. The number counts the batches dated too far ahead of its clock.
+    /// Pushing document updates to a neighbour has finished or failed. The number counts the
+    /// batches of updates whose timestamps are too far ahead of the neighbour's clock.
     Pushed(NodeId, usize),
     /// The result of asking a neighbour to pull this member's updates of the document.
     ///
@@ -287,20 +291,20 @@ impl Core {
             refresh_at: Some(now),
             sync_at: now + SYNC_INTERVAL,
             export_at: Some(now),
-            remember_at: None,
+            save_endpoints_at: None,
             protected_ipv4: ProtectedIpv4::default(),
             rng_state: parts.seed,
             stopping: None,
             // An agent that stops normally removes its socket.
             is_after_crash: parts.home.socket_file().exists(),
             last_panic: LastPanic::read(&parts.home),
-            known_before: parts.remembered.keys().copied().collect(),
+            members_at_start: parts.saved_endpoints.keys().copied().collect(),
             contacts: LostContacts::default(),
             recently_evicted: BTreeMap::new(),
             unknown_recipients: UnknownRecipients::default(),
             introduced: BTreeMap::new(),
             leaving: None,
-            ahead_of: None,
+            clock_ahead_of: None,
             notices: VecDeque::new(),
             disk_problem: None,
             instance: parts.instance.clone(),
@@ -314,7 +318,7 @@ impl Core {
             committed: Arc::default(),
             pending_pings: BTreeMap::new(),
             authorized: None,
-            drives: None,
+            driver_scopes: None,
             capacity: fleet::initial_capacity(),
             upgrade_progress: crate::upgrade::stored_progress(&parts.home),
             awaited_restarts: BTreeSet::new(),
@@ -385,7 +389,7 @@ impl Core {
             self.parts.gossip.poll_timeout(),
             self.refresh_at,
             self.export_at,
-            self.remember_at,
+            self.save_endpoints_at,
             self.endpoint_tracker.scan_at,
             self.next_leave_check_at(),
             Some(self.sync_at),
@@ -435,8 +439,8 @@ impl Core {
             self.export_at = None;
             self.export_settings();
         }
-        if self.remember_at.is_some_and(|due| due <= now) {
-            self.remember_at = None;
+        if self.save_endpoints_at.is_some_and(|due| due <= now) {
+            self.save_endpoints_at = None;
             self.write_peer_cache();
         }
         if self.endpoint_tracker.scan_at.is_some_and(|due| due <= now) {
@@ -487,7 +491,7 @@ impl Core {
             CoreEvent::Exchanged(node) => self.handle_exchange_finished(node),
             CoreEvent::NotAuthorized => self.authorized = None,
             CoreEvent::JoinDecided(join_request, response) => {
-                self.answer_join_request(join_request, &response);
+                self.respond_to_join_request(join_request, &response);
             }
         }
         self.finish_leave_if_ready();
@@ -508,7 +512,7 @@ impl Core {
 }
 
 fn refresh_delay(last_rebuild: Duration) -> Duration {
-    (last_rebuild * REFRESH_SHARE).clamp(REFRESH_DELAY, REFRESH_DELAY_MAX)
+    (last_rebuild * REFRESH_DELAY_FACTOR).clamp(REFRESH_DELAY, REFRESH_DELAY_MAX)
 }
 
 #[cfg(test)]

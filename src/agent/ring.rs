@@ -52,7 +52,7 @@ pub struct RingContext {
 
 /// This member's state in the token ring.
 pub struct RingState {
-    station: Mutex<TokenRingNode>,
+    ring_node: Mutex<TokenRingNode>,
     /// Notified when a token has come back to this member.
     returned: Notify,
     clock: Clock,
@@ -73,7 +73,7 @@ impl RingState {
         let run =
             clock::random_bytes().map_or_else(|_| wall_clock().as_millis(), u64::from_le_bytes);
         Self {
-            station: Mutex::new(TokenRingNode::new(key.clone(), run)),
+            ring_node: Mutex::new(TokenRingNode::new(key.clone(), run)),
             returned: Notify::new(),
             clock: Clock::start(),
             home: home.clone(),
@@ -83,11 +83,11 @@ impl RingState {
 
     /// Returns the challenge that another member must sign in order to pass the token to this member.
     pub fn challenge(&self) -> TokenChallenge {
-        lock(&self.station).challenge(self.clock.now())
+        lock(&self.ring_node).challenge(self.clock.now())
     }
 
     pub fn metrics(&self) -> [MetricFamily; 3] {
-        let counts = lock(&self.station).counts();
+        let counts = lock(&self.ring_node).counts();
         let family = |name, help| MetricFamily::new(name, MetricKind::Counter, help);
         [
             family("raptor_ring_ticks_total", "Laps in which the ring's token has arrived.")
@@ -247,14 +247,15 @@ async fn request_next_lap(
 pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapResponse, AgentError> {
     let state = &agent.ring;
     let every = lap_interval(request.every_ms)?;
-    let seen = request.seen.unwrap_or_else(|| lock(&state.station).latest_lap());
+    let seen = request.seen.unwrap_or_else(|| lock(&state.ring_node).latest_lap());
     let ring = view(&agent).await?;
     let deadline = state.clock.now() + HOLD_TIME;
 
     loop {
         let returned = state.returned.notified();
         let now = state.clock.now();
-        let step = lock(&state.station).handle_watch_request(now, wall_clock(), &ring, seen, every);
+        let step =
+            lock(&state.ring_node).handle_watch_request(now, wall_clock(), &ring, seen, every);
         match step {
             MonitorStep::Respond(lap) => {
                 return Ok(NextLapResponse { seen: lap.lap, lap: Some(lap) });
@@ -288,7 +289,7 @@ async fn forward_token(agent: RingContext, mut handover: HeldToken) {
     while let Some(node) = handover.next_member() {
         let passing = async {
             let challenge = call(&agent, node, &OfferToken).await?;
-            let token = lock(&state.station).sign(state.clock.now(), &handover, challenge);
+            let token = lock(&state.ring_node).sign(state.clock.now(), &handover, challenge);
             call(&agent, node, &PassToken { token: BASE64.encode(&token) }).await
         };
         match passing.await {
@@ -305,7 +306,7 @@ pub async fn receive_token(agent: RingContext, request: PassToken) -> Result<(),
 
     // A token that is not valid Base64 counts as forged.
     let token = BASE64.decode(request.token.as_bytes()).unwrap_or_default();
-    let arrival = lock(&state.station).receive(state.clock.now(), &ring, &token);
+    let arrival = lock(&state.ring_node).receive(state.clock.now(), &ring, &token);
     let arrival = arrival.map_err(|error| match error {
         TokenError::Duplicate => AgentError::Conflict(error.to_string()),
         TokenError::Forged | TokenError::Replayed => AgentError::Invalid(error.to_string()),
@@ -333,7 +334,7 @@ async fn run_hooks(agent: RingContext, first: Tick) {
             Ok(hooks) => runner.run(&hooks, HookEvent::Tick, details).await,
             Err(error) => tracing::warn!(%error, "the hooks of a tick cannot run"),
         }
-        next = lock(&state.station).finish_tick();
+        next = lock(&state.ring_node).finish_tick();
     }
 }
 

@@ -54,7 +54,7 @@ pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 enum SkipReason {
     #[error("{REASON_UPGRADES_DISABLED}")]
-    Refused,
+    UpgradesDisabled,
     #[error("it has raptor {build} already")]
     UpToDate { build: String },
     #[error("there is no binary for {architecture}")]
@@ -217,7 +217,7 @@ impl Upgrader {
         let accept = load::read_accept_section(&self.home)
             .intersection(load::read_accept_section(&home_for_new_machines(&self.home)));
         if !accept.intersection(self.agent.tasks.accept).takes_upgrades() {
-            return Err(SkipReason::Refused);
+            return Err(SkipReason::UpgradesDisabled);
         }
         if !upgrade.applies_to(me) {
             return Err(SkipReason::UpToDate { build: me.build.clone() });

@@ -96,7 +96,7 @@ pub(crate) struct VolumeState {
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
-    next_byte: Mutex<Instant>,
+    next_send_at: Mutex<Instant>,
 }
 
 impl VolumeState {
@@ -110,7 +110,7 @@ impl VolumeState {
             restored: watch::Sender::default(),
             staged: Mutex::default(),
             copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
-            next_byte: Mutex::new(Instant::now()),
+            next_send_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -123,7 +123,7 @@ impl VolumeState {
     /// Reserves bandwidth for `length` bytes, and returns the time at which they may be sent. All uploads of this
     /// member share `rate`, which is in bytes per second. A rate of 0 means no limit.
     fn reserve_bandwidth(&self, length: usize, rate: u64) -> Instant {
-        let mut next = lock(&self.next_byte);
+        let mut next = lock(&self.next_send_at);
         let turn = Instant::now().max(*next);
         let micros = (length as u64 * 1_000_000).checked_div(rate).unwrap_or(0);
         *next = turn + Duration::from_micros(micros);

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::fields::{Field, section};
 
 impl Field<RecordedRuns> {
-    /// Returns the field for the run that `coordinator` has recorded.
+    /// Returns the field for the last run of this job replica that `coordinator` has recorded.
     pub fn of_coordinator(&self, coordinator: NodeId) -> Field<RecordedRun> {
         self.child(&coordinator.to_string())
     }

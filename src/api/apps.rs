@@ -101,7 +101,8 @@ pub enum AppState {
 /// The coordinator's reports on all apps, as `GET /v1/apps/reports` returns them.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct AppReports {
-    /// The report of each app by name, from the last round in which the coordinator was able to plan.
+    /// The report of each app by name, from the last scheduling round in which the coordinator was
+    /// able to make a plan.
     pub by_app: BTreeMap<String, AppReport>,
     /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from before that wait.
     pub is_outdated: bool,
@@ -514,7 +515,8 @@ pub struct MemberReport {
     pub network: MemberNetwork,
     /// The state of the volume snapshots that this member takes or stores.
     pub copies: MemberReplicationReport,
-    /// Identifies the state of the member's document at the time of the report.
+    /// A digest of the scheduling-related writes in the member's document at the time of the
+    /// report. It tells the coordinator which state the report is based on.
     pub stamp: SchedulingStamp,
 }
 
@@ -555,8 +557,8 @@ pub struct MemberTask {
     pub fingerprint: Fingerprint,
     /// The task's lifecycle state, in more detail than [`TaskReport::state`].
     pub condition: TaskState,
-    /// How long the runtime's responses have shown the task to be ready. This is only set while a new task is being
-    /// monitored.
+    /// How long the runtime has confirmed that the task is ready. This is only set while a newly
+    /// ready task is still being monitored for failures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_for: Option<Duration>,
     /// The state of the task's process, as opposed to its readiness.
@@ -609,9 +611,11 @@ pub struct FetchReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum TaskAction {
-    /// Downloads what a task needs, without starting the task. Does nothing if the slot already has a fetch.
+    /// Downloads what a task needs, without starting the task. Does nothing if a download for the
+    /// same replica exists already.
     Fetch(FetchOrder),
-    /// Starts a task. Does nothing if the slot already has a task with this fingerprint.
+    /// Starts a task. Does nothing if the replica already has a task with this fingerprint (the
+    /// hash of its configuration).
     Start {
         /// The name of the task's app.
         app: String,
@@ -619,7 +623,7 @@ pub enum TaskAction {
         service: String,
         /// The task's replica number within the service.
         slot: u32,
-        /// The highest serial number that a task in this slot has had on any member.
+        /// The highest sequence number that a task of this replica has had on any member.
         last_serial: u64,
         /// The revision that specifies the task.
         revision: Revision,
@@ -713,13 +717,16 @@ pub struct VolumeReport {
     /// True if an app expects the volume on a member that does not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
-    /// True if the volume exists, but has replaced the volume that apps have used, or has lost a written path.
+    /// True if the volume exists but lacks the data that apps have written. Either it is a
+    /// different volume than the one that the apps used under this name, or a path that they write
+    /// to is missing from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_data: bool,
     /// True if the volume is known to contain only directories.
     ///
-    /// In a placeholder row, true if the member has never created a Docker volume on request, so that the document
-    /// knows all of that member's volumes.
+    /// A placeholder row, which has an empty `name`, gives this field another meaning. There it is
+    /// true if the member has never created a Docker volume on request, so that the document knows
+    /// all of that member's volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_empty: bool,
     /// The id of the Docker engine that has the volume. Members on the same host may share an engine.
@@ -728,7 +735,8 @@ pub struct VolumeReport {
 }
 
 impl VolumeReport {
-    /// Converts the reports of one member into the input of a removal plan.
+    /// Converts the volume reports of one member into a [`VolumeListing`], from which the planner
+    /// decides whether removing members would lose data.
     pub fn to_removal_listing<'a>(reports: impl IntoIterator<Item = &'a Self>) -> VolumeListing {
         let mut listing = VolumeListing { is_complete: true, ..VolumeListing::default() };
         for report in reports {

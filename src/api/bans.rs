@@ -23,8 +23,8 @@ pub struct AddBans {
     pub reason: String,
     /// The user who adds the bans, as `USER@HOST`.
     pub operator: String,
-    /// The name of the tool that adds the bans, or `None` if a user adds them. A tool gets its response before the
-    /// bans are enforced and stored.
+    /// The name of the external tool that adds the bans, or `None` if a user adds them. For a tool,
+    /// the agent responds without waiting until the bans are enforced and stored.
     pub source: Option<String>,
     /// The address from which the operator has logged in to the host that sends this request.
     pub login: Option<IpAddr>,

@@ -247,7 +247,7 @@ impl ApiClient {
         self.call(&GetDocument { sections: Some(sections.join(",")) }).await
     }
 
-    /// Returns the sections of the document that [`crate::deploy::records`] reads.
+    /// Returns the sections of the document that [`crate::deploy::all_app_records`] reads.
     ///
     /// # Errors
     ///

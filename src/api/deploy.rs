@@ -122,7 +122,7 @@ pub fn desired_attempt_changes(
     ];
 
     let Some(record) = record else { return changes };
-    changes.extend(reaccept(app, record, attempt.revision(), now));
+    changes.extend(reacceptance_change(app, record, attempt.revision(), now));
 
     // A rollback of the replaced attempt would have restored the replica counts that it discarded. That can no
     // longer happen, so restore them now.
@@ -176,11 +176,11 @@ pub fn deploy_changes(
     (attempt, changes)
 }
 
-/// Returns the changes for a deploy of the revision that is already desired, or no changes if `spec` is another
-/// revision.
+/// Returns the changes that write the desired revision again, for a deploy that repeats it. Returns
+/// no changes if `spec` is another revision.
 ///
-/// The changes have no local effect, but they win the merge against an earlier deploy on the other side of a
-/// network partition.
+/// The changes alter no value here. They matter after a network partition: as the later write, they
+/// win the merge against an earlier deploy on the other side.
 pub fn repeated_deploy_changes(
     record: &AppRecord,
     spec: &AppSpec,
@@ -205,8 +205,9 @@ pub fn repeated_deploy_changes(
 
 /// Returns the change that records that `revision` has become ready.
 ///
-/// The entry's key is the time of the deploy command. An isolated member that accepts an old deploy late therefore
-/// does not displace newer deploys.
+/// The entry's key is the time of the deploy command, not the time at which the revision became
+/// ready. An old deploy that becomes ready late on an isolated member therefore does not displace
+/// newer deploys.
 pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
     let asked_at = record
         .intent
@@ -217,9 +218,10 @@ pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> 
     ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
 }
 
-/// Returns the change that accepts the last good revision again when a command asks for it, because no coordinator
-/// would do so. Returns `None` if `revision` is not the last good revision.
-fn reaccept(
+/// Returns the change that records `revision` as ready again at `now`, if it is already the last
+/// good revision. Returns `None` otherwise. The command must write this itself, because no
+/// coordinator would record the same revision again.
+fn reacceptance_change(
     app: &str,
     record: &AppRecord,
     revision: &Revision,
@@ -233,8 +235,9 @@ fn reaccept(
     Some(ObservedFields(app).reaccepted().set(&acceptance))
 }
 
-/// Returns `asked_at`, or a time just after the latest known acceptance if that is later. The command's clock may
-/// be wrong.
+/// Returns the time under which a revision is recorded as ready. This is `asked_at`, the time of
+/// the deploy command, or just after the latest recorded time if that is later. The command's clock
+/// may be wrong.
 fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
     match record.observed.accepted.keys().next_back() {
         Some(latest) => asked_at.max(latest.after(Duration::from_millis(1))),
@@ -260,9 +263,11 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange>
 
 /// Returns the changes that delete an app's oldest revisions before the revision `new` is added.
 ///
-/// Write them just before the deploy. The command that wins a merge is then later than every deletion, so its
-/// revision exists. They need a write of their own, because the document keeps a write for as long as one of its
-/// deletions has an effect, which is forever.
+/// Write them just before the deploy. The deploy that wins a merge is then later than every
+/// deletion, so its revision exists.
+///
+/// Send them as a separate write. The document keeps a write that contains a deletion forever, and
+/// would otherwise keep the deploy's data with it.
 pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
     kept.extend(record.observed.previous_good.iter().chain([new]));
@@ -362,7 +367,9 @@ pub fn merge_selected_services<'n>(
     Ok(spec)
 }
 
-/// Returns the changes that record in the app's record where a survey has found its data.
+/// Returns the changes that store `plan` in the app's record. The plan says on which members the
+/// app's volumes and host paths were found before the deploy, and which Compose project the app
+/// takes over.
 pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
     let history = HistoryChangeBuilder { app, record };
     let mut changes = Vec::new();
@@ -416,8 +423,8 @@ pub enum DeployResult {
 }
 
 impl DeployResult {
-    /// Returns whether the coordinator has abandoned the revision. The coordinator has then recorded that in the
-    /// journal.
+    /// Returns whether the coordinator has given up on the revision because it did not become
+    /// ready. The coordinator has then recorded that in the journal.
     pub fn is_given_up(self) -> bool {
         matches!(self, Self::NotReady | Self::RolledBack)
     }
@@ -472,9 +479,9 @@ impl DeployOutcome {
         Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
     }
 
-    /// Turns a successful outcome into a failure if a service's port is open on no member, or if another process
-    /// has taken an unprivileged port. In the second case, any user of that member could respond to the app's
-    /// visitors.
+    /// Turns a successful outcome into [`DeployResult::PortTaken`] in two cases. Either no member
+    /// could open a service's ports, or another process has taken a port from 1024 up. In the
+    /// second case, any user of that member could respond to the app's visitors.
     pub fn fail_if_port_taken(self) -> Self {
         if self.error.is_some() {
             return self;

@@ -245,7 +245,7 @@ impl From<ClientError> for AgentError {
             ClientError::Rejected(Self::Stopping) => {
                 Self::Unavailable("the agent of another member is stopping".to_owned())
             }
-            ClientError::Rejected(refusal) => refusal,
+            ClientError::Rejected(rejection) => rejection,
             ClientError::TooLarge { .. } => Self::Invalid(error.to_string()),
             _ => Self::Unavailable(error.to_string()),
         }

@@ -321,7 +321,8 @@ pub fn saved_recovery_key() -> Field<String> {
     section(RECOVERY_SAVED_SECTION)
 }
 
-/// Returns the flag that allows the recovery key to be deleted when the cluster is destroyed.
+/// Returns the flag that marks a throwaway cluster, whose first machines were all created with an
+/// expiry time. The flag allows the recovery key to be deleted when the cluster is destroyed.
 pub fn throwaway_cluster_flag() -> Field<bool> {
     section(THROWAWAY_FLAG_SECTION)
 }

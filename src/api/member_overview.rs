@@ -44,8 +44,8 @@ pub struct ObservedMember<'a> {
     pub last_seen_at: Option<Timestamp>,
 }
 
-/// Combines what is recorded and what is observed about the member `id` into one row of the member list. `dc` is
-/// the name of the data centre.
+/// Combines what is recorded and what is observed about the member `id` into one row of the member
+/// list. `dc` is the cluster's name, which the list shows in the column `DC`.
 pub fn build_member_row(
     id: NodeId,
     dc: &Name,
@@ -171,7 +171,7 @@ impl MissingMember {
 const NAMES_MAX: usize = 5;
 
 /// Members that were lost less than this far apart are reported as one outage, with one time.
-const SAME_OUTAGE: Duration = Duration::from_secs(60);
+const SAME_OUTAGE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Returns the problems that `raptor status` shows for the `missing` members. All unreachable members share one
 /// problem.
@@ -211,7 +211,7 @@ fn outage_problem(mut unreachable: Vec<&MissingMember>, now: Timestamp) -> Optio
 
     let is_same_outage = |earlier: &&MissingMember, later: &&MissingMember| {
         let is_same_time = match (earlier.member.last_seen_at, later.member.last_seen_at) {
-            (Some(earlier), Some(later)) => later.since(earlier) < SAME_OUTAGE,
+            (Some(earlier), Some(later)) => later.since(earlier) < SAME_OUTAGE_WINDOW,
             (earlier, later) => earlier == later,
         };
         is_same_time && earlier.reason() == later.reason()

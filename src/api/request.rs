@@ -12,7 +12,7 @@ use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp};
-use raptor_planner::computers::Computers;
+use raptor_planner::computers::HostGroups;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::evacuation::EvacuationPlan;
@@ -40,9 +40,9 @@ use crate::ring::{
 };
 use crate::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetDataRefusal, GetEngineId, GetHosts, GetRepositoryFile, ListBackedUpSnapshots,
+    GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile, ListBackedUpSnapshots,
     ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData, OpenRepository, PlanEvacuation,
-    PlanMoves, PutRepositoryFile, RecoverVolume, RefuseData, RepositoryCheck, RepositorySession,
+    PlanMoves, PutRepositoryFile, RecoverVolume, RejectData, RepositoryCheck, RepositorySession,
     RequestLease, RestoreSnapshots, RestoreVolumes, RevokeLease, SnapshotList, SnapshotReceipt,
     SuspendFailover, TakeSnapshot, VolumeBackupResult, VolumeMoveResult, VolumeRecoveryResult,
     VolumeRestoreResult,
@@ -105,13 +105,13 @@ pub struct Route {
 /// Implements [`Request`] for each line of the table below, and lists all lines in [`ROUTES`].
 macro_rules! routes {
     ($(
-        $method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;
+        $method:ident $path:literal $request:ty => $response:ty, $timeout:ident $(, $protocol:literal)?;
     )*) => {
         /// The routes of all requests.
         pub static ROUTES: &[Route] = &[$(Route { method: Method::$method, path: $path }),*];
 
         $(impl Request for $request {
-            type Response = $answer;
+            type Response = $response;
             const METHOD: Method = Method::$method;
             const USES_QUERY: bool = matches!(stringify!($method).as_bytes(), b"GET" | b"PUT");
             const PATH: &'static str = $path;
@@ -191,11 +191,11 @@ routes! {
     GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => VolumeRecoveryResult, UNLIMITED;
-    GET    "/v1/computers"                    GetHosts => Computers, SLOW;
+    GET    "/v1/computers"                    GetHosts => HostGroups, SLOW;
     GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
-    POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
-    GET    "/v1/evacuations/refusal"          GetDataRefusal => bool, QUICK;
+    POST   "/v1/evacuations/refuse-data"      RejectData => (), SLOW;
+    GET    "/v1/evacuations/refusal"          GetDataRejection => bool, QUICK;
     GET    "/v1/tasks"                        PollTasks => Vec<PolledMember>, SLOW;
     POST   "/v1/leases/suspend"               SuspendFailover => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
@@ -284,8 +284,9 @@ pub struct Evict {
     /// Whether to skip the check that the member has no data left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
-    /// True if the caller destroys the member's machine next, and has not checked its disk. The member must be
-    /// reachable then, and the members inside its machine must have no data either.
+    /// True if the caller destroys the member's machine next, and has not checked its disk. The
+    /// eviction then needs the member to be reachable. The members that run inside its machine must
+    /// have no data either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub destroys_machine: bool,
 }
@@ -387,7 +388,8 @@ pub struct GetAppSecrets {
 /// The response to [`GetAppSecrets`]. It does not implement `Debug`, so that the secrets cannot end up in a log.
 #[derive(Serialize, Deserialize)]
 pub struct StoredSecrets {
-    /// The app's key, from which a deploy derives the ids of new secret values.
+    /// The app's secret key for hashing. A deploy derives the id of each new secret value from this
+    /// key and the value.
     pub key: String,
     /// The plain values of the secrets that the member can decrypt, by name.
     pub values: BTreeMap<String, String>,
@@ -635,8 +637,9 @@ pub struct GetMemberReport {
 pub struct PerformActions {
     /// The actions that the member should perform on its tasks.
     pub actions: Vec<TaskAction>,
-    /// The states of the document that the coordinator has taken into account. A member with another stamp may have
-    /// newer writes, so it ignores all actions except fetches, which change no task.
+    /// The digests of the document states that the coordinator has taken into account. A member
+    /// whose own digest is not among them may have newer writes. It then ignores all actions except
+    /// fetches, which change no task.
     pub stamps: BTreeSet<SchedulingStamp>,
 }
 
@@ -661,7 +664,8 @@ pub struct GetOwnLogs(pub LogsRequest);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SurveyMember(pub Survey);
 
-/// Renews a user's entry with the member that keeps the list of present users. The response is that list.
+/// Marks a user as online, or extends that mark. It is sent to the member that keeps the list of
+/// online users, and the response is that list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewPresence {
     /// A random id that identifies the caller's entry.

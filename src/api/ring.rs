@@ -23,7 +23,8 @@ pub struct WatchRing {
     pub laps: Option<usize>,
 }
 
-/// A long poll for the token's next lap, sent to the ring's monitor. The response is delayed for at most a second.
+/// A long poll for the token's next lap, sent to the ring's monitor, the member that starts each
+/// lap. The response is delayed for at most a second.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NextLap {
     /// The `seen` of this monitor's previous response. If this is `None`, only a lap that finishes after the

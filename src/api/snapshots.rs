@@ -100,8 +100,8 @@ pub struct PlanEvacuation {
     /// "unknown data" for such a member if it is unreachable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unchecked: BTreeSet<NodeId>,
-    /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
-    /// without moves and losses stays true.
+    /// True if the members are removed right after this request. They are first sent
+    /// [`RejectData`], so that no new data arrives and a plan without moves and losses stays valid.
     #[serde(default)]
     pub is_final: bool,
 }
@@ -121,17 +121,18 @@ impl PlanEvacuation {
 
 /// Makes a member that is about to be removed accept no new data for a minute.
 ///
-/// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If `node`
-/// is unreachable, only the receiver's document counts. If `node` is alive, it must confirm.
+/// The request fails with a conflict if services have data on `node`, as far as the receiver or
+/// `node` itself knows. If `node` is alive, it must confirm the request. If `node` is unreachable,
+/// only the receiver's document counts.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct RefuseData {
+pub struct RejectData {
     /// The member that is about to be removed.
     pub node: NodeId,
 }
 
-/// Asks a full member whether a [`RefuseData`] is in effect on it.
+/// Asks a full member whether it currently rejects new data because of a [`RejectData`] request.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GetDataRefusal;
+pub struct GetDataRejection;
 
 /// Deletes one snapshot from a repository.
 #[derive(Debug, Serialize, Deserialize)]
@@ -205,8 +206,8 @@ pub enum RestoreMode {
     /// Restores volumes for their next owner. Fails if another recovery has made the member the owner in the
     /// meantime.
     BecomeOwner,
-    /// Only unpacks the files in advance, so that the `BecomeOwner` that completes a move has little to write. A
-    /// request without volumes removes the unpacked files.
+    /// Only unpacks the files in advance, so that the later [`Self::BecomeOwner`] request that
+    /// completes a move has little to write. A request without volumes removes the unpacked files.
     Stage,
 }
 
@@ -229,7 +230,8 @@ pub struct VolumeRestore {
     /// the whole volume is replaced.
     #[serde(default)]
     pub keys: BTreeSet<String>,
-    /// Paths of a project directory that keep their files, besides those that the deployed app has there.
+    /// The paths of a project directory whose files the restore must not touch. The paths that the
+    /// deployed app has on that member are kept in any case.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_paths: BTreeSet<String>,
     /// In a recovery, the identity of the host on which the snapshot was taken. See [`Snapshot::computer`].
@@ -279,7 +281,8 @@ pub struct VolumeRecoveryResult {
     pub restored: VolumeRestoreResult,
 }
 
-/// A volume owner's request to one of its grantors about the lease that allows the owner to run its tasks.
+/// A volume owner's request to renew or release the lease that allows it to run its tasks. It is
+/// sent to one of the two members that grant the lease.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestLease {
     /// Identifies the app and the owner to which the lease applies.
@@ -461,8 +464,8 @@ pub struct GetRepositoryFile {
 #[serde(transparent)]
 pub struct PutRepositoryFile(pub GetRepositoryFile);
 
-/// Closes a session on a snapshot repository. The response is the amount of data that the repository has received
-/// in a day, if its snapshots show that.
+/// Closes a session on a snapshot repository. The response is the repository's incoming traffic in
+/// bytes per day, or `None` if there is no estimate.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CloseRepository {
     /// The id of the [`RepositorySession`] to close.
@@ -479,7 +482,8 @@ pub struct CloseRepository {
 pub enum SessionOutcome {
     /// The session has nothing to record.
     Nothing,
-    /// The session has uploaded a snapshot. The snapshot only becomes valid with this outcome.
+    /// The session has uploaded a snapshot. The snapshot only becomes valid when the session is
+    /// closed with this outcome.
     Added {
         /// The snapshot that was uploaded.
         snapshot: Box<Snapshot>,

@@ -205,13 +205,13 @@ pub fn file_body(file: impl tokio::io::AsyncRead + Send + 'static) -> Body {
     Body::wrap_stream(tokio_util::io::ReaderStream::with_capacity(file, CHUNK_SIZE))
 }
 
-/// Returns a successful response with `answer` as its JSON body, for a transport that serves a request itself.
+/// Returns a successful response with `response` as its JSON body, for a transport that serves a request itself.
 ///
 /// # Errors
 ///
-/// Fails if `answer` cannot be serialised.
-pub fn json_response(answer: &impl Serialize) -> Result<RawResponse, ClientError> {
-    let body = serde_json::to_vec(answer).map_err(|error| encoding_error(&error))?;
+/// Fails if `response` cannot be serialised.
+pub fn json_response(response: &impl Serialize) -> Result<RawResponse, ClientError> {
+    let body = serde_json::to_vec(response).map_err(|error| encoding_error(&error))?;
     Ok(RawResponse::new(body.into()))
 }
 

@@ -41,8 +41,8 @@ impl HistoryChangeBuilder<'_> {
         Some(self.add_generation(key, owner, DataOrigin::Unrelated))
     }
 
-    /// Returns the change that starts a new generation of the volume `key` on `owner`, even if that member already
-    /// owns the volume.
+    /// Returns the change that starts a new ownership period (generation) of the volume `key` on
+    /// `owner`, even if that member already owns the volume.
     ///
     /// If the volume's history has ended, `origin` is replaced by [`DataOrigin::Recreated`].
     pub fn add_generation(self, key: &str, owner: NodeId, mut origin: DataOrigin) -> FieldChange {
@@ -69,8 +69,8 @@ impl HistoryChangeBuilder<'_> {
         self.set(&["histories", key, "generations", &generation.id()], json!(generation))
     }
 
-    /// Returns the id of the volume's current generation, for use as the parent in a [`DataOrigin`]. The id is
-    /// empty if the volume has no history.
+    /// Returns the id of the volume's current ownership period, for use as the parent in a
+    /// [`DataOrigin`]. The id is empty if the volume has no history.
     pub fn current_generation_id(self, key: &str) -> String {
         self.record.volume_generation(key).map(Generation::id).unwrap_or_default()
     }
@@ -118,8 +118,9 @@ impl HistoryChangeBuilder<'_> {
         self.set(&["pending_deletions"], json!(pending))
     }
 
-    /// Returns the changes that preserve which members store snapshots of an app whose record is about to be
-    /// removed.
+    /// Returns the changes that copy the list of members with snapshots from the app's record to
+    /// its volume histories. The app's record is about to be removed, whereas the histories outlive
+    /// it.
     pub(crate) fn preserve_snapshot_holders(self) -> Vec<FieldChange> {
         let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
         for holder in &self.record.ownership.snapshot_holders {
@@ -158,8 +159,9 @@ impl HistoryChangeBuilder<'_> {
         changes
     }
 
-    /// Returns the epoch for a new generation of the volume `key` on `owner`. The paths of a project directory
-    /// share their snapshots, so they also share one sequence of epochs.
+    /// Returns the epoch, which is the sequence number, for a new ownership period of the volume
+    /// `key` on `owner`. The paths of a project directory share their snapshots, so they also share
+    /// one sequence of epochs.
     fn next_epoch(self, key: &str, owner: NodeId) -> u64 {
         let name = data_name(self.app, key);
         let histories = histories_of(self.app, self.record, &name);
@@ -188,9 +190,11 @@ impl HistoryChangeBuilder<'_> {
     }
 }
 
-/// Returns the changes that end other apps' histories of the unused volumes that a deploy of `app` adopts.
+/// Returns the changes that end another app's ownership of a volume when a deploy of `app` adopts
+/// that volume. Volumes that the other app still uses are left alone.
 ///
-/// Those histories would otherwise point to an outdated volume once `app` moves. `apps` includes the removed apps.
+/// The other app's history would otherwise point to an outdated volume once `app` moves. `apps`
+/// includes the removed apps.
 pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
     let used = app_volumes(apps);
     let mut changes = Vec::new();

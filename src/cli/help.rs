@@ -2,8 +2,10 @@
 //!
 //! A destructive command is never suggested as a correction, because users copy suggestions without reading them.
 
+use std::error::Error as _;
 use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::num::{IntErrorKind, ParseIntError};
 
 use anstyle::AnsiColor;
 use clap::builder::Styles;
@@ -44,7 +46,7 @@ const WIDTH: usize = 80;
 const NAME_WIDTH: usize = 12;
 
 /// The commands whose long help ends with [`COMPARISON`].
-const COMPARED: [&str; 5] = ["drain", "evict", "destroy", "prune", "clean"];
+const COMMANDS_WITH_COMPARISON: [&str; 5] = ["drain", "evict", "destroy", "prune", "clean"];
 
 const COMPARISON: &str = "Which command do I need?
   drain NODE     Move a member's services away for maintenance. It stays in the cluster.
@@ -69,19 +71,20 @@ pub fn apply_help_layout(root: Command) -> Command {
     let globals = root.get_arguments().filter(|argument| argument.is_global_set());
     let hidden: Vec<Arg> = globals.map(|argument| argument.clone().hide(true)).collect();
     let root = root.help_template(template);
-    root.mut_subcommands(|command| point_to_globals(append_comparison(command.args(&hidden))))
+    root.mut_subcommands(|command| mention_global_options(append_comparison(command.args(&hidden))))
 }
 
 /// Appends a pointer to the global options to the long help of `command` and of all its subcommands.
-fn point_to_globals(command: Command) -> Command {
+fn mention_global_options(command: Command) -> Command {
     let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     let text = format!("{examples}\n\nRun `raptor --help` to see the global options.");
-    command.after_long_help(text.trim_start().to_owned()).mut_subcommands(point_to_globals)
+    command.after_long_help(text.trim_start().to_owned()).mut_subcommands(mention_global_options)
 }
 
-/// Appends [`COMPARISON`] to the long help of `command` if it is one of [`COMPARED`].
+/// Appends [`COMPARISON`] to the long help of `command` if it is one of
+/// [`COMMANDS_WITH_COMPARISON`].
 fn append_comparison(command: Command) -> Command {
-    if !COMPARED.contains(&command.get_name()) {
+    if !COMMANDS_WITH_COMPARISON.contains(&command.get_name()) {
         return command;
     }
     let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
@@ -227,7 +230,7 @@ struct OptionTip {
     tip: &'static str,
 }
 
-const OPTION_TIPS: [OptionTip; 11] = [
+const OPTION_TIPS: [OptionTip; 12] = [
     OptionTip {
         commands: &["run"],
         options: &["-i", "-t", "--rm"],
@@ -275,6 +278,11 @@ const OPTION_TIPS: [OptionTip; 11] = [
         tip: "write the user before the host: USER@HOST",
     },
     OptionTip {
+        commands: &["join"],
+        options: &["--token"],
+        tip: "run `raptor ticket create` on a member, and then `raptor join TICKET` here",
+    },
+    OptionTip {
         commands: &["slave", "add"],
         options: &["-J"],
         tip: "use `--via HOST` to connect through a jump host",
@@ -318,6 +326,10 @@ pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, wo
         return replace_tips(error, &tip);
     }
 
+    if let Some(tip) = general_tip(error, command, words) {
+        return replace_tips(error, &tip);
+    }
+
     if error.kind() == ErrorKind::UnknownArgument && !takes_command_line(words) {
         remove_escape_tip(error);
     }
@@ -338,13 +350,40 @@ pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, wo
     // Only top-level commands have synonyms. In `raptor config ls`, a command precedes the unknown word.
     let before = words.iter().skip(1).take_while(|earlier| **earlier != *word);
     let is_subcommand = before.into_iter().any(|word| command.find_subcommand(word).is_some());
-    let suggestion = if is_subcommand { first_harmless(offered) } else { suggest(&word, command) };
+    let suggestion =
+        if is_subcommand { first_non_destructive(offered) } else { suggest(&word, command) };
 
     error.remove(ContextKind::SuggestedSubcommand);
     if let Some(suggestion) = suggestion {
         let suggestion = ContextValue::Strings(vec![suggestion]);
         error.insert(ContextKind::SuggestedSubcommand, suggestion);
     }
+}
+
+/// Returns a tip for a mistake that is possible with any command.
+fn general_tip(error: &clap::Error, command: &Command, words: &[OsString]) -> Option<String> {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<ParseIntError>());
+    if cause.is_some_and(|cause| *cause.kind() == IntErrorKind::InvalidDigit) {
+        return Some("write a whole number without a sign or a unit, such as 2".to_owned());
+    }
+
+    let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else {
+        return None;
+    };
+    if error.kind() != ErrorKind::UnknownArgument || !option.starts_with('-') {
+        return None;
+    }
+    if option == "--context" {
+        return Some("use `--cluster NAME`, or `raptor context use NAME`".to_owned());
+    }
+
+    // `docker compose -f FILE up` has options before the command, but raptor's commands have their own options.
+    let position = words.iter().position(|word| command.find_subcommand(word).is_some())?;
+    if !words[..position].iter().any(|word| word == option.as_str()) {
+        return None;
+    }
+    let name = words[position].to_string_lossy();
+    Some(format!("write the options of a command after its name: `raptor {name} {option} ...`"))
 }
 
 /// Returns whether `words` may call a command that runs another program, whose options can follow `--`.
@@ -392,6 +431,12 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
             if has("add") && error.kind() == ErrorKind::ValueValidation && is_about("<NAME>") =>
         {
             "the name comes before the URL: `raptor notify add NAME URL`"
+        }
+        "slave" | "add" | "join" | "ssh" if is_about("--output <FORMAT>") => {
+            "`-o` is raptor's output format; put options for ssh into ~/.ssh/config"
+        }
+        "upgrade" if is_extra_word => {
+            "`raptor upgrade` updates raptor itself; use `raptor deploy` to update an app"
         }
         "volume" if lacks("inspect") => {
             "use `raptor volume ls -o json` or `raptor volume history VOLUME` to inspect a volume"
@@ -441,7 +486,7 @@ fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
 }
 
 /// Returns the first of clap's suggestions that is not a destructive command.
-fn first_harmless(offered: Vec<String>) -> Option<String> {
+fn first_non_destructive(offered: Vec<String>) -> Option<String> {
     offered.into_iter().find(|word| !DESTRUCTIVE_COMMANDS.contains(&word.as_str()))
 }
 
@@ -568,7 +613,7 @@ mod tests {
 
     #[test]
     fn commands_that_take_something_away_are_compared() {
-        for name in COMPARED {
+        for name in COMMANDS_WITH_COMPARISON {
             assert!(COMPARISON.contains(&format!("\n  {name} ")));
             assert!(help(&format!("raptor {name} --help")).contains(COMPARISON), "{name}");
         }
@@ -634,6 +679,12 @@ mod tests {
             ("scale shop/web --replicas=3", "APP/SERVICE=N"),
             ("notify add https://ntfy.example/topic phone", "NAME URL"),
             ("logs --bogus", "--help"),
+            ("-f compose.yaml deploy", "`raptor deploy -f ...`"),
+            ("spawn --count two", "a whole number"),
+            ("--context lab members", "--cluster NAME"),
+            ("slave -o BatchMode=yes root@web-1", "~/.ssh/config"),
+            ("join --token abc", "raptor ticket create"),
+            ("upgrade web", "`raptor deploy`"),
         ] {
             let text = message(&format!("raptor {words}"));
             assert!(text.contains(tip) && !text.contains("as a value"), "{text}");

@@ -121,7 +121,8 @@ fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CommandError> {
 
 fn require_non_empty(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CommandError> {
     if secret.is_empty() {
-        return Err(CommandError::user("nothing was entered"));
+        return Err(CommandError::user("nothing was entered")
+            .with_hint("type the value at the prompt, or pass it on standard input"));
     }
     Ok(secret)
 }

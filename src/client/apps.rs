@@ -196,6 +196,19 @@ impl ServiceSelector {
 
     /// Returns the error for a selector that matches nothing, with a suggestion if it looks like a typo.
     fn unknown_name_error(&self, apps: &[AppStatus]) -> CommandError {
+        // Swarm calls a service `shop_web`, and Compose calls its container `shop-web-1`.
+        let stem = self.first.trim_end_matches("-1");
+        for app in apps {
+            let rest =
+                stem.strip_prefix(app.app.as_str()).and_then(|rest| rest.strip_prefix(['_', '-']));
+            if let Some(service) =
+                app.services.iter().find(|service| Some(service.service.as_str()) == rest)
+            {
+                return CommandError::user(format!("there is no app {:?}", self.first))
+                    .with_hint(format!("write {}/{}", app.app, service.service));
+            }
+        }
+
         let mut known: Vec<&str> = apps.iter().map(|app| app.app.as_str()).collect();
         // A name without a slash may also mean a service.
         if self.service.is_none() {

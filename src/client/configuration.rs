@@ -174,7 +174,10 @@ pub(crate) fn check_document_change(
 
     // An unknown top-level key that resembles no setting is probably the user's own value.
     let own = first.path.clone();
-    let is_custom_key = own.keys().len() == 1 && first.nearest.is_none() && !first.known.is_empty();
+    let is_custom_key = own.keys().len() == 1
+        && first.nearest.is_none()
+        && !first.known.is_empty()
+        && schema()["properties"].get(&own.keys()[0]).is_none();
     let error = to_command_error(&ConfigError::Invalid(new_problems));
     if is_custom_key && new.get(&own.keys()[0]).is_some() {
         let hint = format!("put your own values below `user`: `raptor config set user.{own} TEXT`");
@@ -209,7 +212,7 @@ pub(crate) fn layer_without_invalid_values(
     for _ in 0..MAX_ROUNDS {
         let found = validation_problems(session, &json!({ DOCUMENT_KEY: layer }))?;
         let before = layer.clone();
-        for change in found.iter().filter_map(|problem| problem.mend.as_ref()) {
+        for change in found.iter().filter_map(|problem| problem.fix.as_ref()) {
             // An earlier change may have removed the value already.
             let _ = change.apply(&mut layer);
         }

@@ -168,7 +168,8 @@ impl CommandError {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
 
-    /// Inserts the `options` of this invocation into the commands of a local hint, so that they work when copied.
+    /// Inserts `options` into each `raptor` command of a hint that was set with
+    /// [`Self::with_local_hint`], so that the commands work when copied.
     pub fn with_options_in_hint(mut self, options: &str) -> Self {
         if self.is_local_hint
             && let Some(hint) = &mut self.hint

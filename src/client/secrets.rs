@@ -86,7 +86,8 @@ pub(crate) async fn with_encrypted_value(
     Ok(record)
 }
 
-/// Returns the full members that are known to match a secret's selector. These members add the workers later.
+/// Returns the full members for which the secret `name` is encrypted: those that are known to match
+/// `select`. These members later encrypt it for the workers.
 fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<NodeId> {
     let may_hold = |member: &&Member| {
         let candidate = RecipientCandidate {

@@ -39,7 +39,7 @@ pub struct Session {
     pub ui: Arc<dyn Ui>,
     /// The drivers and SSH connections with which machines are created and destroyed.
     pub infrastructure: Arc<dyn Infrastructure>,
-    /// A transport that receives the requests for Unix sockets in their place. Only the simulation sets it.
+    /// A transport that is used instead of Unix sockets. Only the simulation sets it.
     pub local_transport: Option<Arc<dyn Transport>>,
 }
 
@@ -120,12 +120,12 @@ impl Session {
         self.ui.message(MessageKind::Detail, text);
     }
 
-    /// Shows a [`MessageKind::Remark`].
+    /// Shows a message that scripts do not need, as a [`MessageKind::Remark`].
     pub fn remark(&self, text: &str) {
         self.ui.message(MessageKind::Remark, text);
     }
 
-    /// Shows a [`MessageKind::Note`].
+    /// Shows an ordinary message, as a [`MessageKind::Note`].
     pub fn note(&self, text: &str) {
         self.ui.message(MessageKind::Note, text);
     }
@@ -137,7 +137,7 @@ impl Session {
         }
     }
 
-    /// Shows a [`MessageKind::Alert`].
+    /// Shows a message that even a quiet interface displays, as a [`MessageKind::Alert`].
     pub fn alert(&self, text: &str) {
         self.ui.message(MessageKind::Alert, text);
     }

@@ -321,8 +321,9 @@ fn new_upgrade(
     })
 }
 
-/// Shows the plan and asks for confirmation. A script only needs `--yes` for an unsigned binary, a downgrade,
-/// or if a member went missing during its last upgrade.
+/// Shows the upgrade plan and asks for confirmation. Without a terminal, the upgrade proceeds
+/// unless it is risky, in which case `--yes` is needed. An upgrade is risky if it has an unsigned
+/// binary, is a downgrade, or if a member went missing during its last upgrade.
 async fn confirm_plan(
     session: &Session,
     plan: &UpgradePlan,

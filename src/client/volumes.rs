@@ -231,7 +231,7 @@ pub(crate) async fn remove_volume(
         name,
         |owner| owner == node.as_ref(),
     );
-    write_forgetting(session, client, name, changes).await
+    forget_missing_volume(session, client, name, changes).await
 }
 
 /// Returns the changes that remove the records of the volume `name` from each member for which `is_absent` is true.
@@ -260,7 +260,7 @@ fn forget_absent(
 }
 
 /// Writes the result of [`forget_absent`], and records it in the journal.
-async fn write_forgetting(
+async fn forget_missing_volume(
     session: &Session,
     client: &ApiClient,
     name: &str,

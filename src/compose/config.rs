@@ -15,7 +15,7 @@ use crate::read::Reader;
 use crate::yaml::{Location, Node, Value};
 
 /// The keys of lists that may contain duplicates. In other lists, a later item replaces an earlier duplicate.
-const SEQUENCES: [&str; 6] =
+const LISTS_WITH_DUPLICATES: [&str; 6] =
     ["command", "entrypoint", "post_start", "pre_start", "pre_stop", "test"];
 
 /// Words that some YAML parsers read as a boolean or null unless they are quoted.
@@ -164,7 +164,7 @@ fn deduplication_key(item: &Json, keys: &[&str]) -> Option<String> {
     let is_extension = keys.iter().any(|key| key.starts_with("x-"));
     let text = item.as_str();
     let part = match *keys.last()? {
-        key if is_extension || SEQUENCES.contains(&key) => return None,
+        key if is_extension || LISTS_WITH_DUPLICATES.contains(&key) => return None,
         "volumes" => item["target"].as_str().or_else(|| text?.split(':').take(2).last()),
         "annotations" | "args" | "labels" | "sysctls" => {
             text.and_then(|pair| pair.split('=').next())

@@ -10,7 +10,8 @@ use crate::engine_options::read_gpu_flag_values;
 use crate::fields::Diagnostics;
 use crate::yaml::{Map, Node};
 
-const KEYS: &[&str] = &[
+/// The valid keys of a service's `deploy` section.
+pub(super) const KEYS: &[&str] = &[
     "endpoint_mode",
     "labels",
     "mode",
@@ -193,7 +194,11 @@ fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> 
         (Some((subject, value)), _) => (subject.trim(), false, value.trim()),
         (None, Some((subject, value))) => (subject.trim(), true, value.trim()),
         (None, None) => {
-            diagnostics.warn(node.location, format!("{text:?} is ignored"), "Write `==` or `!=`");
+            diagnostics.reject(
+                node.location,
+                format!("{text:?} is not a constraint"),
+                "Write `==` or `!=`",
+            );
             return None;
         }
     };
@@ -248,7 +253,7 @@ fn read_resources(node: &Node, spec: &mut ServiceSpec, diagnostics: &mut Diagnos
     if let Some(limits) =
         map.get("limits").and_then(|node| diagnostics.parse_section(node, &limits))
     {
-        let cpus = limits.get("cpus").and_then(|node| diagnostics.parse_text(node));
+        let cpus = limits.get("cpus").and_then(|node| diagnostics.parse_cpu_count(node));
         let memory = limits.get("memory").and_then(|node| diagnostics.parse_byte_size(node));
         let pids = limits.get("pids").and_then(|node| diagnostics.parse_text(node));
         set_flag(spec, "--cpus=", cpus);

@@ -101,7 +101,9 @@ impl DotenvCursor<'_> {
             character.is_alphanumeric() || ['_', '.', '-', '[', ']'].contains(&character)
         };
         if key.is_empty() || !key.chars().all(is_name) {
-            return self.fail(format!("{key:?} is not a valid variable name"));
+            // The message does not quote the line, because a line without `=` may hold a password.
+            let reason = "this line does not begin with a valid variable name; write NAME=VALUE";
+            return self.fail(reason.to_owned());
         }
         let key = key.to_owned();
         let has_value = self.rest[end..].starts_with(['=', ':']);

@@ -16,6 +16,8 @@ enum FlagSyntax {
     Switch,
     /// A size such as `512m`, converted to a number of bytes: `--flag=BYTES`.
     Bytes,
+    /// A number of CPUs such as `0.5`, which is checked and passed on unchanged.
+    CpuCount,
     /// One `--flag=VALUE` for each item of a list.
     Each,
     /// One `--flag=KEY=VALUE` for each entry of a map or of a list of pairs.
@@ -42,7 +44,7 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("cpu_rt_period", "cpu-rt-period", FlagSyntax::Text),
     ("cpu_rt_runtime", "cpu-rt-runtime", FlagSyntax::Text),
     ("cpu_shares", "cpu-shares", FlagSyntax::Text),
-    ("cpus", "cpus", FlagSyntax::Text),
+    ("cpus", "cpus", FlagSyntax::CpuCount),
     ("cpuset", "cpuset-cpus", FlagSyntax::Text),
     ("device_cgroup_rules", "device-cgroup-rule", FlagSyntax::Each),
     ("devices", "device", FlagSyntax::Devices),
@@ -156,6 +158,7 @@ fn values(node: &Node, syntax: FlagSyntax, diagnostics: &mut Diagnostics) -> Vec
     match syntax {
         FlagSyntax::Switch => Vec::new(),
         FlagSyntax::Text => diagnostics.parse_text(node).into_iter().collect(),
+        FlagSyntax::CpuCount => diagnostics.parse_cpu_count(node).into_iter().collect(),
         // -1 stands for no limit.
         FlagSyntax::Bytes if node.text() == Some("-1") => vec!["-1".to_owned()],
         FlagSyntax::Bytes => {

@@ -6,6 +6,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::str::FromStr;
 
+use crate::deploy;
 use crate::dotenv::Variables;
 use crate::yaml::{Location, Map, Node, Value};
 
@@ -55,7 +56,7 @@ pub(super) struct SourceFile {
 pub(super) struct Diagnostics {
     pub sources: Vec<SourceFile>,
     pub warnings: BTreeSet<Finding>,
-    pub refusals: BTreeSet<Finding>,
+    pub errors: BTreeSet<Finding>,
 }
 
 impl Diagnostics {
@@ -67,7 +68,7 @@ impl Diagnostics {
     /// Records an error, which prevents the deploy. `advice` may be empty.
     pub(super) fn reject(&mut self, location: Location, reason: impl Into<String>, advice: &str) {
         let finding = self.finding(location, reason.into(), advice);
-        self.refusals.insert(finding);
+        self.errors.insert(finding);
     }
 
     fn finding(&self, location: Location, reason: String, advice: &str) -> Finding {
@@ -80,12 +81,12 @@ impl Diagnostics {
         }
     }
 
-    /// Returns the directory against which a relative path written at `place` is resolved.
+    /// Returns the directory against which a relative path written at `location` is resolved.
     pub(super) fn base_directory_at(&self, location: Location) -> &str {
         self.sources.get(location.source).map_or("/", |source| &source.directory)
     }
 
-    /// Looks up the variable `name` in the environment of the file that contains `place`.
+    /// Looks up the variable `name` in the environment of the file that contains `location`.
     pub(super) fn lookup_variable(&self, location: Location, name: &str) -> Option<String> {
         self.sources.get(location.source)?.variables.get(name).cloned()
     }
@@ -122,6 +123,16 @@ impl Diagnostics {
         match node.text().and_then(|text| text.parse().ok()) {
             Some(number) => Some(number),
             None => self.expected(node, "a number"),
+        }
+    }
+
+    /// Checks a number of CPUs, such as `0.5`, and returns it as it was written.
+    pub(super) fn parse_cpu_count(&mut self, node: &Node) -> Option<String> {
+        let is_count =
+            |text: &&str| text.parse().is_ok_and(|count: f64| count.is_finite() && count >= 0.0);
+        match node.text().filter(is_count) {
+            Some(text) => Some(text.to_owned()),
+            None => self.expected(node, "a number of CPUs, such as 0.5"),
         }
     }
 
@@ -425,6 +436,9 @@ impl Diagnostics {
                 continue;
             }
             let advice = match closest_match(key, known) {
+                _ if known == SERVICE_KEYS && deploy::KEYS.contains(&key.as_str()) => {
+                    "Move it below `deploy`".to_owned()
+                }
                 Some(known) => format!("Did you mean `{known}`?"),
                 None if COPY_POLICY_KEYS.contains(&key.as_str()) => {
                     "Move it to the `x-raptor` of a volume, or to `x-raptor.volumes` at the top of the file".to_owned()
@@ -432,6 +446,21 @@ impl Diagnostics {
                 None => String::new(),
             };
             self.reject(node.location, format!("unknown key `{key}`"), &advice);
+        }
+    }
+
+    /// Warns of each key of `map` that differs by one character from one of raptor's `extensions`.
+    ///
+    /// Other extension keys are ignored silently, because they belong to other tools or hold YAML anchors.
+    pub(super) fn warn_of_misspelt_extensions(&mut self, map: &Map, extensions: &[&str]) {
+        for (key, node) in map {
+            if !key.starts_with("x-") {
+                continue;
+            }
+            if let Some(meant) = extensions.iter().find(|own| strsim::osa_distance(key, own) == 1) {
+                let advice = format!("Did you mean `{meant}`?");
+                self.warn(node.location, format!("`{key}` is ignored"), &advice);
+            }
         }
     }
 

@@ -123,7 +123,7 @@ pub trait ProjectFiles {
 /// The result of reading a Compose project: the app, the work to do before deploying it, and all findings.
 #[derive(Debug, Default)]
 pub struct ParsedProject {
-    /// The app that the files describe. It is incomplete unless `refusals` is empty.
+    /// The app that the files describe. It is incomplete unless `errors` is empty.
     pub app: AppSpec,
     /// The names of the app's services that are included only because one of their profiles is active.
     pub behind_profile: BTreeSet<String>,

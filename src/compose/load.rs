@@ -17,7 +17,7 @@ pub(super) use raptor_model::manifest::resolve_lexically;
 const FILES_MAX: usize = 200;
 
 /// The advice for a file that does not exist.
-const CHECK_PATH: &str = "Check the file's name, extension and directory";
+const MISSING_FILE_ADVICE: &str = "Check the file's name, extension and directory";
 /// The advice shown when `include` or `extends` refers to a remote file.
 const REMOTE_FILE_ADVICE: &str = "Copy it to this computer, and write its path";
 const EXTENDS_MAX: usize = 32;
@@ -97,7 +97,7 @@ impl<'r> Loader<'r> {
                 Ok(Some(text)) => text,
                 Ok(None) if !required => continue,
                 Ok(None) => {
-                    self.diagnostics.reject(location, "there is no such file", CHECK_PATH);
+                    self.diagnostics.reject(location, "there is no such file", MISSING_FILE_ADVICE);
                     continue;
                 }
                 Err(error) => {
@@ -195,7 +195,7 @@ impl<'r> Loader<'r> {
         let text = match self.files.read(path) {
             Ok(Some(text)) => text,
             Ok(None) => {
-                self.diagnostics.reject(location, "there is no such file", CHECK_PATH);
+                self.diagnostics.reject(location, "there is no such file", MISSING_FILE_ADVICE);
                 return None;
             }
             Err(error) => {

@@ -32,7 +32,8 @@ pub(super) const PORTS_MAX: usize = 65_536;
 /// A published port as parsed from one entry of `ports`.
 struct ParsedPort {
     port: PublishedPort,
-    /// Whether the entry offered a range of host ports for one target, of which `port` uses the first.
+    /// Whether the entry gave a range of host ports for one target port, as in `8000-8010:80`.
+    /// `port` then uses the first port of the range.
     has_choice: bool,
 }
 
@@ -335,10 +336,11 @@ fn add_routes(
     Ok(())
 }
 
-/// Warns if a target port that one route restricts with `allow` or `basic_auth` is also reachable without them.
+/// Warns if one route protects a target port with `allow` or `basic_auth`, but the same port is
+/// also published without that protection.
 ///
-/// Other paths of the same origin are assumed to be open on purpose. Other origins are easy to overlook, and so
-/// is a route with `strip_prefix`, which reaches every path of the task.
+/// Other paths under the same scheme, host and port are assumed to be open on purpose. The
+/// exception is a route with `strip_prefix`, which reaches every path of the task.
 fn warn_of_unrestricted_access(
     location: Location,
     ports: &[PublishedPort],
@@ -423,6 +425,10 @@ fn with_options(
 
 /// Parses one route of `x-ports`, such as `app.example.com/api:8000/https`.
 fn parse_route(text: &str) -> Result<PublishedPort, &'static str> {
+    if text.contains("://") {
+        return Err("a route is not a URL, so the protocol comes last");
+    }
+
     let (prefix, target) = text.rsplit_once(':').unwrap_or(("", text));
     let (target, scheme) = target.split_once('/').unwrap_or((target, ""));
     let target = parse_port(target)?;

@@ -13,7 +13,7 @@ pub(super) fn is_absolute(written: &str) -> bool {
     written.starts_with(['/', '~'])
 }
 
-/// Resolves a path that appears at `place` in a Compose file to an absolute path, expanding `~`.
+/// Resolves a path that appears at `location` in a Compose file to an absolute path, expanding `~`.
 pub(super) fn resolve_absolute(reader: &Reader<'_>, written: &str, location: Location) -> String {
     let Some(rest) = written.strip_prefix('~') else {
         return resolve_lexically(reader.diagnostics.base_directory_at(location), written);
@@ -59,8 +59,9 @@ pub(super) fn require_exists(
     }
 }
 
-/// Marks a project path as written in every service that mounts it if any service can write to it, so that all of
-/// them see the same data. Also warns about mounts that will not behave as they do under Compose.
+/// If any service can write to a project path, marks that path as written in every service that
+/// mounts it. All of them then see the same data. Also warns about mounts that will not behave as
+/// they do under Compose.
 pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
     let written = writable_paths(&reader.reading.app);
     let directory = &reader.request.directory;

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The advice shown when a needed service belongs to an inactive profile.
-const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
+const INACTIVE_PROFILE_ADVICE: &str = "Name the profile: raptor deploy --profile NAME";
 /// The maximum length of an app's or service's name, which becomes part of file names.
 const NAME_LENGTH_MAX: usize = 100;
 
@@ -126,7 +126,7 @@ pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
     }
 
     reading.warnings = diagnostics.warnings.into_iter().collect();
-    reading.errors = diagnostics.refusals.into_iter().collect();
+    reading.errors = diagnostics.errors.into_iter().collect();
     reading
 }
 
@@ -165,6 +165,7 @@ impl Reader<'_> {
     fn read(&mut self, profiles: &BTreeSet<String>) {
         let root = self.root;
         self.diagnostics.check_keys(root, fields::TOP_LEVEL_KEYS);
+        self.diagnostics.warn_of_misspelt_extensions(root, &["x-raptor"]);
         if let Some(models) = root.get("models") {
             self.diagnostics.reject(
                 models.location,
@@ -184,6 +185,7 @@ impl Reader<'_> {
         let Some(services) = self.diagnostics.parse_section(node, &key_names(node)) else { return };
 
         let mut inactive = BTreeSet::new();
+        let mut known_profiles = BTreeSet::new();
         for (name, node) in services {
             let wanted = node.get("profiles").map(|node| self.diagnostics.parse_string_list(node));
             let wanted = wanted.unwrap_or_default();
@@ -200,10 +202,12 @@ impl Reader<'_> {
             } else {
                 inactive.insert(name.as_str());
             }
+            known_profiles.extend(wanted);
         }
+        self.warn_of_unknown_profiles(&known_profiles, node.location);
         if self.reading.app.services.is_empty() {
             let reason = "all services have a profile that is not active";
-            self.diagnostics.reject(node.location, reason, CHOOSE_PROFILE);
+            self.diagnostics.reject(node.location, reason, INACTIVE_PROFILE_ADVICE);
         }
 
         mounts::read_volumes_from(self, services);
@@ -222,6 +226,25 @@ impl Reader<'_> {
         differences::warn_of_unsupported_keys(self);
     }
 
+    /// Warns of each `--profile` that no service has, because a deploy removes the services of inactive profiles.
+    fn warn_of_unknown_profiles(&mut self, known: &BTreeSet<String>, location: Location) {
+        let names: Vec<&str> = known.iter().map(String::as_str).collect();
+        for profile in &self.request.profiles {
+            if profile == "*" || known.contains(profile) {
+                continue;
+            }
+            let advice = match fields::closest_match(profile, &names) {
+                Some(meant) => format!("Did you mean `{meant}`?"),
+                None => "Correct or remove `--profile`".to_owned(),
+            };
+            self.diagnostics.warn(
+                location,
+                format!("no service has the profile {profile}"),
+                &advice,
+            );
+        }
+    }
+
     /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are
     /// missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
@@ -237,7 +260,7 @@ impl Reader<'_> {
                 if !names.contains(other) && dependency.required {
                     if inactive.contains(other.as_str()) {
                         let reason = format!("{name} needs {other}, whose profile is not active");
-                        self.diagnostics.reject(location(name), reason, CHOOSE_PROFILE);
+                        self.diagnostics.reject(location(name), reason, INACTIVE_PROFILE_ADVICE);
                     } else {
                         let reason = format!("{name} needs {other}, which does not exist");
                         let advice = match fields::closest_match(other, &known) {

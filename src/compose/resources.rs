@@ -64,6 +64,7 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
                 .get("labels")
                 .map(|node| diagnostics.parse_plain_pairs(node))
                 .unwrap_or_default();
+            diagnostics.warn_of_misspelt_extensions(map, &["x-raptor"]);
             if let Some(node) = map.get("x-raptor") {
                 let policy = read_copy_policy(reader, key, node);
                 if is_unmanaged(&volume)
@@ -143,7 +144,9 @@ struct FailoverSetting<'n> {
     node: &'n Node,
 }
 
-/// Returns the name of a service and of a volume or host path that it uses which cannot move in a failover.
+/// Finds data that cannot move to another member in a failover: a writable host path, or a volume
+/// that raptor does not replicate. Returns the name of the service, and the path or the volume's
+/// key.
 fn find_immovable_data(app: &AppSpec) -> Option<(&str, &str)> {
     for (name, service) in &app.services {
         if service.replicas == Replicas::Global {

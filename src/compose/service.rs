@@ -282,7 +282,7 @@ fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, Stri
         .map(|node| reader.diagnostics.parse_located_pairs(node))
         .unwrap_or_default();
     let mut result = match map.get("env_file") {
-        Some(node) => read_files(reader, node, &own_values(&own)),
+        Some(node) => read_files(reader, node, &pairs_with_values(&own)),
         None => BTreeMap::new(),
     };
     for (key, PairValue { value, location }) in own {
@@ -306,7 +306,7 @@ fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, Stri
 }
 
 /// Returns the entries of `pairs` that have a value.
-fn own_values(pairs: &BTreeMap<String, PairValue>) -> BTreeMap<String, String> {
+fn pairs_with_values(pairs: &BTreeMap<String, PairValue>) -> BTreeMap<String, String> {
     let values = pairs.iter().filter_map(|(key, pair)| Some((key.clone(), pair.value.clone()?)));
     values.collect()
 }
@@ -410,10 +410,11 @@ fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSp
         .extend(closed.filter(|port| port.protocol == PortProtocol::Tcp).map(|port| port.target));
 }
 
-/// Unpublishes each port that the task itself binds on the host, because the gateway cannot bind it too.
+/// Unpublishes each port that the task itself binds on the host, because the gateway cannot bind it
+/// too.
 ///
-/// Compose discards all `ports` of such a container. Restrictions on such a port could not be enforced, so they
-/// are errors.
+/// Compose discards all `ports` of such a container. If the port has an HTTP route, the PROXY
+/// protocol or access limits, raptor could not apply those settings, so that is an error.
 fn unpublish_host_bound_ports(
     service: &Node,
     spec: &mut ServiceSpec,
@@ -672,6 +673,7 @@ fn health_test(node: &Node, diagnostics: &mut Diagnostics) -> HealthTest {
 
 /// Reads raptor's own settings of a service, such as `x-raptor: {schedule: "0 3 * * *", exclusive: true}`.
 pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
+    diagnostics.warn_of_misspelt_extensions(service, &["x-machines", "x-ports", "x-raptor"]);
     for (key, advice) in [("x-caddy", "Use `x-ports`"), ("x-pre_deploy", "Use `pre_start`")] {
         if let Some(node) = service.get(key) {
             diagnostics.warn(node.location, format!("`{key}` is ignored"), advice);

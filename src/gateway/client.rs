@@ -135,7 +135,8 @@ impl GatewayClient {
         Self { socket: directory.join(SOCKET_NAME) }
     }
 
-    /// Replaces everything that the member `owner` publishes, and returns a report for each listener.
+    /// Replaces the listeners and routes that the member `owner` publishes, and returns a report
+    /// for each listener.
     ///
     /// The change is in effect when this returns, so draining backends get no new requests. A listener that cannot
     /// be opened has an error in its report, and the gateway retries it.

@@ -79,7 +79,8 @@ impl Client {
 pub(crate) enum CallerRole {
     FullMember,
     Worker {
-        /// Whether the worker may run tasks in a network of the service.
+        /// Whether the worker may run tasks in one of the service's networks, so that its clients
+        /// may be containers.
         has_neighbours: bool,
     },
 }
@@ -87,8 +88,9 @@ pub(crate) enum CallerRole {
 impl CallerRole {
     /// Returns `client` without the claims that this caller is not trusted to make.
     ///
-    /// A worker cannot claim a client that a task might trust: one from a private network, or one from the cluster,
-    /// unless the worker's own tasks could be such a client.
+    /// A full member is always believed. For a worker, the client is treated as external and a
+    /// private address is replaced, because a task might trust it. The exception is a client inside
+    /// the cluster, if the worker may run tasks in one of the service's networks.
     pub(crate) fn limit_trust(self, client: Client) -> Client {
         match self {
             Self::FullMember => client,
@@ -136,8 +138,8 @@ struct HostNetwork {
     /// The addresses at which other hosts reach this host, outside the mesh.
     external: Vec<IpAddr>,
     read_at: Option<Instant>,
-    /// Whether the rules for transparent sockets were installed at the last attempt. `None` if they have not been
-    /// needed yet.
+    /// Whether the last attempt to install the routing and firewall rules for transparent sockets
+    /// succeeded. `None` if the rules have not been needed yet.
     has_rules: Option<bool>,
     has_changed_network: bool,
 }
@@ -259,7 +261,8 @@ impl TaskSockets {
         host_network.read_at = None;
     }
 
-    /// Restores the rules that open connections depend on.
+    /// Restores the routing and firewall rules for transparent sockets, on which open connections
+    /// depend.
     pub(crate) fn restore_network_rules(&self) {
         let mut host_network = lock(&self.0);
         if host_network.has_rules.is_some() {

@@ -24,8 +24,8 @@ use crate::tls::{self, CertificateTable};
 /// this.
 const MEMORY_PER_CONNECTION: u64 = 64 * 1024;
 
-/// The file descriptors that are budgeted for two connections. Each connection takes two, and the fifth is for UDP,
-/// listeners and idle backend connections.
+/// The number of file descriptors that are budgeted for every two connections. Each connection
+/// takes two, and the fifth is for UDP, listeners and idle backend connections.
 const DESCRIPTORS_PER_PAIR: u64 = 5;
 
 /// How many connections of a client are compared to find an idle one, as in Redis's approximated LRU.
@@ -80,7 +80,8 @@ impl FairTable {
         loser
     }
 
-    /// Closes the least recently used of a sample of the top client's connections, and returns that client.
+    /// Closes one connection of the client that has the most, and returns that client. The least
+    /// recently used connection in a sample is chosen.
     fn evict(&mut self) -> Option<IpAddr> {
         let greediest = self.ranking.last()?.client;
         let open = self.by_client.get(&greediest)?;

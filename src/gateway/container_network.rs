@@ -349,7 +349,8 @@ mod tests {
 
     use super::*;
 
-    /// The only blocking thread is kept busy, so a call can finish only if it does its work on the request thread.
+    /// Opening and removing a network must run `ip` on a blocking thread. The test occupies the
+    /// only such thread, so neither call may finish.
     #[test]
     fn thread_of_the_requests_never_runs_ip() {
         let mut builder = tokio::runtime::Builder::new_current_thread();

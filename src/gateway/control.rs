@@ -218,7 +218,8 @@ impl Predecessor {
         self.connection.ask(&GatewayRequest::Leave).await.ok().map(|_| self)
     }
 
-    /// Forwards a member's new part to the predecessor. Returns `None` if the predecessor has exited.
+    /// Forwards a member's new part of the routing table to the previous gateway. Returns `None` if
+    /// that gateway has exited.
     pub(crate) async fn put_part(mut self, owner: String, part: RoutingTablePart) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
     }

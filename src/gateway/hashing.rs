@@ -151,7 +151,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// The expected values were computed by an independent implementation.
+    /// Pins the results of the hash, which must be the same in every build. The expected values
+    /// were computed by an independent implementation.
     #[test]
     fn every_build_gives_a_key_the_same_slot() {
         assert_eq!(hash(b"abc"), 0xba78_16bf_8f01_cfea);

@@ -75,9 +75,9 @@ pub(crate) struct HttpConnection {
     /// The other end of the connection: the visitor, or a proxy that has reported the visitor's address.
     pub(crate) peer: Client,
     pub(crate) guard: ConnectionGuard,
-    /// The task on the strength of which another member's gateway was told that this member is ready. That task
-    /// takes the first request even if it is draining by then, because the other gateway may have no copy to send
-    /// elsewhere.
+    /// The task that was reserved when this member told another member's gateway that it is ready.
+    /// That task takes the first request even if it is draining by then, because the other gateway
+    /// may be unable to retry the request elsewhere.
     pub(crate) reserved: Mutex<Option<BackendGuard>>,
 }
 

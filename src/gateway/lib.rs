@@ -152,8 +152,8 @@ async fn limit_logs(directory: &Path) {
     }
 }
 
-/// Waits until the gateway can exit. Returns `true` if it has a successor or will get one: agents replace a gateway
-/// that exits because its helper has died.
+/// Waits until the gateway can exit. Returns `true` if another gateway takes over: either after a
+/// handover, or because the privileged helper has died and the agents will start a new gateway.
 async fn wait_until_unneeded(gateway: &Gateway, directory: &Path) -> bool {
     let mut needed_at = Instant::now();
     loop {

@@ -44,7 +44,7 @@ pub(crate) struct ActiveRoute {
 pub(crate) struct RouteSettings {
     /// The options that a request must satisfy. There are several sets while the members on this host disagree.
     pub(crate) options: BTreeSet<RouteOptions>,
-    /// The access log. Only routes at which visitors enter the cluster have one.
+    /// The access log. Only routes on which external clients enter the cluster have one.
     pub(crate) log: Option<Arc<AccessLog>>,
 }
 
@@ -196,8 +196,9 @@ impl Routes {
         protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
-    /// Returns once a TCP port has been closed to `client` for [`DRAIN_TIMEOUT`]. Under Docker, such a change
-    /// replaces the container and so closes its connections.
+    /// Waits until `client` has been denied access to this TCP port for [`DRAIN_TIMEOUT`], after
+    /// which the caller closes the connection. Docker does the same, because a change of ports
+    /// replaces the container.
     pub(crate) async fn wait_until_closed_to(&self, client: IpAddr, dialed: IpAddr) {
         let is_open = || {
             self.protocol().has_routes()
@@ -235,8 +236,8 @@ const WAITING_MAX: usize = 1024;
 /// first, takes less.
 pub(crate) const BACKEND_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request keeps abandoning slow members for other backends. Without this limit, it would never finish
-/// if all members were slow.
+/// How long a request may keep switching from a slow member to another backend. Without this limit,
+/// it would never finish if all members were slow.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The assumed response time of a member without a recent measurement, in microseconds.
@@ -253,7 +254,8 @@ struct BackendRank {
     is_suspect: bool,
     is_avoided: bool,
     expected_time: u64,
-    /// Whether the backend is another member. At equal times, a local task saves the trip over the mesh.
+    /// Whether the backend is another member. If all else is equal, a local task wins, because it
+    /// saves the trip over the mesh.
     is_member: bool,
 }
 

@@ -68,7 +68,7 @@ pub(crate) struct Gateway {
 /// The gateway's configuration and the resources that implement it. Requests never lock this.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// The part that each member has sent, by owner.
+    /// The part of the routing table that each member on this host has sent, keyed by member.
     parts: BTreeMap<String, RoutingTablePart>,
     /// The members' TLS settings, including the private keys, which are never written to disk.
     pub(crate) tls: TlsParts,
@@ -157,7 +157,8 @@ impl Gateway {
         self.connections.task_sockets.remove_network_rules();
     }
 
-    /// Replaces the part of the member `owner`, and returns a report for each of its listeners.
+    /// Replaces the member `owner`'s part of the routing table, and returns a report for each of
+    /// its listeners.
     pub(crate) async fn put_part(
         &self,
         owner: String,
@@ -193,8 +194,8 @@ impl Gateway {
         Ok(fill_in_port_owners(reports).await)
     }
 
-    /// Writes the table to disk. A failure is only logged, because the members send their parts again after a
-    /// restart.
+    /// Writes the routing table to disk. A failure is only logged, because the members send their
+    /// parts of it again after a restart.
     async fn save(&self, state: &State) {
         let saved = SavedTable {
             version: GATEWAY_VERSION,
@@ -225,7 +226,8 @@ impl Gateway {
         status
     }
 
-    /// Reopens the listeners that have failed or lost their network. Returns whether the table has any part.
+    /// Reopens the listeners that have failed or lost their network. Returns whether any member
+    /// still publishes something through this gateway.
     pub(crate) async fn reopen_failed_listeners(&self) -> bool {
         self.connections.task_sockets.restore_network_rules();
         let mut state = self.state.lock().await;
@@ -327,7 +329,8 @@ impl State {
         WebPorts::of(&self.tls).sockets().map(report).into()
     }
 
-    /// Makes routes, backends and sockets match the parts.
+    /// Updates the routes, backends and sockets to match the routing table that the members have
+    /// sent.
     async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
         if may_listen {
             // DNS comes first. Otherwise a new task could get a request, and cache Docker's response for a service

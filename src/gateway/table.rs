@@ -18,7 +18,8 @@ use crate::route::ClientKind;
 pub(crate) struct SocketKey {
     pub(crate) address: IpAddr,
     pub(crate) is_udp: bool,
-    /// Whether the socket leaves the same IPv4 port to others. HTTP sockets never do, because services share them.
+    /// Whether the socket accepts only IPv6, and leaves the same IPv4 port free. This is never set
+    /// for HTTP sockets, because services share them.
     #[serde(default)]
     pub(crate) is_ipv6_only: bool,
     /// Whether the listener serves only the gateways of other members.
@@ -152,7 +153,7 @@ pub(crate) fn normalise_host(host: &str) -> String {
     host.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// The reason why the gateway rejects a member's part.
+/// The reason why the gateway rejects a member's part of the routing table.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PartError {
     #[error("more than {GATEWAY_ENTRIES_MAX} listeners")]
@@ -165,7 +166,7 @@ pub(crate) enum PartError {
     Listener { name: String, fault: ListenerFault },
 }
 
-/// The reason why one listener of a part is invalid.
+/// The reason why one listener in a member's part of the routing table is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ListenerFault {
     #[error("a tcp or udp listener must have exactly one route")]
@@ -182,7 +183,7 @@ pub(crate) enum ListenerFault {
     InvalidHost { host: String },
 }
 
-/// Validates a part before it enters the table.
+/// Validates a member's part of the routing table before it is merged with the others.
 pub(crate) fn validate_part(part: &RoutingTablePart) -> Result<(), PartError> {
     if part.listeners.len() > GATEWAY_ENTRIES_MAX {
         return Err(PartError::TooManyListeners);
@@ -234,7 +235,7 @@ fn is_host(host: &str) -> bool {
     !name.is_empty() && name.len() <= 253 && name.bytes().all(is_allowed)
 }
 
-/// Merges the members' parts into one table.
+/// Merges the members' parts of the routing table into one table.
 ///
 /// If two services want the same port, host and path, the service that has them in `before` keeps them. Otherwise
 /// the first owner gets them. Backends that point to another member on this host are left out, because that member
@@ -284,7 +285,7 @@ pub(crate) fn merge(
     merged
 }
 
-/// One owner's request for a route on a socket, or for a socket without routes.
+/// One member's request for a route on a socket, or for a socket without routes.
 struct RouteRequest<'a> {
     owner: &'a str,
     listener: &'a Listener,
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn member_of_this_computer_is_no_backend_of_another() {
+    fn member_of_this_host_is_no_backend_of_another() {
         let near = key(1).node_id();
         let far = key(2).node_id();
         let mut own = part("x", Some(80), "web", "1");

@@ -201,7 +201,8 @@ impl Target {
         self.failed_at.clear();
     }
 
-    /// Returns whether the backend stands for all ports of a task, most of which are closed.
+    /// Returns whether the backend forwards each connection to the port that the client asked for,
+    /// instead of a fixed port. Most of those ports are closed.
     pub(crate) fn has_every_port(&self) -> bool {
         matches!(self.dialer, Dialer::Task(_, address) if address.port() == SAME_PORT_AS_CLIENT)
     }
@@ -329,8 +330,8 @@ impl Target {
         }
     }
 
-    /// Returns when the backend's member fails a probe. Never returns for a local task, because the kernel closes
-    /// the connections of a task that dies.
+    /// Waits until the backend's member fails a probe. Never completes for a local task, because
+    /// the kernel closes the connections of a task that dies.
     pub(crate) async fn until_unresponsive(&self) {
         let Dialer::Member(link, _) = &self.dialer else { return std::future::pending().await };
         let mut delay = PROBE_DELAY_MIN;
@@ -487,7 +488,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn latency_follows_the_answers_and_is_forgotten() {
+    async fn latency_follows_the_responses_and_is_forgotten() {
         let latency = Latency::unknown();
         assert_eq!(latency.get(Instant::now()), None);
         latency.add(Instant::now(), Duration::from_micros(800));

@@ -25,7 +25,8 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
-/// The maximum number of backends that are tried for a port that is closed. One of them may still be starting.
+/// The maximum number of backends that are tried if the requested port is closed on them. Trying
+/// several helps if one task is still starting.
 const CLOSED_TRIES_MAX: usize = 3;
 
 /// The minimum time for which other backends are tried after a failure, even if the caller does not wait for a

@@ -83,7 +83,8 @@ impl WebPorts {
         }
     }
 
-    /// Applies [`Self::remap_part`] to all parts. Borrows them if this host uses the standard ports.
+    /// Applies [`Self::remap_part`] to each member's part of the routing table. Returns them
+    /// unchanged and borrowed if this host uses the standard ports.
     pub(crate) fn remap_parts(
         self,
         parts: &BTreeMap<String, RoutingTablePart>,
@@ -96,8 +97,8 @@ impl WebPorts {
         Cow::Owned(parts.iter().map(remap).collect())
     }
 
-    /// Moves a part's HTTP listeners from ports 80 and 443 to this host's ports, unless a route demands its exact
-    /// port.
+    /// Moves a member's HTTP listeners from ports 80 and 443 to the ports that this host uses
+    /// instead, unless a route demands its exact port.
     pub(crate) fn remap_part(self, part: &RoutingTablePart) -> RoutingTablePart {
         let mut part = part.clone();
         let is_web = |listener: &&mut Listener| {
@@ -114,8 +115,8 @@ impl WebPorts {
         part
     }
 
-    /// Adds sockets for both ports unless a service already uses them, because any gateway may receive an ACME
-    /// challenge.
+    /// Adds listening sockets for the HTTP and HTTPS ports unless a service already uses them,
+    /// because any gateway may receive an ACME challenge.
     pub(crate) fn add_missing_sockets(self, parts: &TlsParts, merged: &mut MergedTable) {
         if parts.is_empty() {
             return;

@@ -70,7 +70,7 @@ pub(crate) trait Origin: Send + Sync + 'static {
     /// Sends a reply to `source`. If the buffer is full, the reply is lost, as on a congested network.
     fn reply(&self, source: Self::Source, contents: &[u8]);
 
-    /// Returns when replies can no longer be delivered.
+    /// Waits until replies can no longer be delivered.
     fn gone(&self) -> impl Future<Output = ()> + Send;
 }
 
@@ -249,7 +249,7 @@ impl FlowBackend {
 }
 
 impl Flow {
-    /// Returns when neither the source nor the backend has sent anything for the idle timeout.
+    /// Waits until neither the source nor the backend has sent anything for the idle timeout.
     async fn expired(&self) {
         let target = self.backend_guard.target();
         loop {
@@ -337,7 +337,8 @@ impl Origin for LocalClients {
         let _ = socket.try_io(Interest::WRITABLE, send);
     }
 
-    /// Returns when the listener closes. A flow that kept the socket would keep its port from being opened again.
+    /// Waits until the listener closes. Flows must end then, because they would keep its port from
+    /// being opened again.
     async fn gone(&self) {
         let _ = self.reading.clone().changed().await;
     }

@@ -89,8 +89,8 @@ pub trait Driver: Send + Sync {
     /// A machine with another request id or cluster is never touched. After an error the machine may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
-    /// Reads the data notes on the disk of a machine, even if the machine is stopped or unreachable. Returns `None`
-    /// if this driver cannot read the disk.
+    /// Reads the marker files that say which data the disk of a machine holds, even if the machine
+    /// is stopped or unreachable. Returns `None` if this driver cannot read the disk.
     async fn data_notes(
         &self,
         _machine: &Machine,
@@ -408,7 +408,8 @@ impl ComputeError {
         self.cause.hint()
     }
 
-    /// Returns whether the step tells the user more than that a machine was to be found, created or destroyed.
+    /// Returns whether the name of the failed step is worth showing to the user. It is not for
+    /// generic steps such as "create it" or "destroy it".
     pub(crate) fn is_step_specific(&self) -> bool {
         !matches!(
             self.step,

@@ -30,8 +30,8 @@ pub use schema::{
     InterfaceMode, MeshEngine, NotifyConfig, NotifyTarget,
 };
 
-/// Timers that exist for tests and measurements. They can be set, but the reference of settings and the example
-/// configuration leave them out.
+/// The timing settings that exist for tests and measurements. They can be set, but the reference of
+/// settings and the example configuration leave them out.
 pub const TUNING_TIMERS: [&str; 9] = [
     "fleet.adopt_after_ms",
     "fleet.claim_ms",

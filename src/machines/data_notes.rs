@@ -1,4 +1,5 @@
-//! Reads and writes the [`DataMarker`]s in a member's home. All functions block.
+//! Reads and writes the [`DataMarker`] files in a member's home directory, which say what data the
+//! member holds. All functions block.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +11,7 @@ use raptor_sys::files::{
 
 use crate::config::Home;
 
-/// Returns all notes in `home`.
+/// Returns all data markers that have a file in `home`.
 ///
 /// # Errors
 ///
@@ -22,7 +23,8 @@ pub fn list(home: &Home) -> Result<BTreeSet<DataMarker>, FileError> {
     Ok(names.map(|name| DataMarker::from_file_name(&name.to_string_lossy())).collect())
 }
 
-/// Writes a note, so that it survives a power cut.
+/// Creates the file for the data marker `note` in `home`, and syncs its directory so that the file
+/// survives a power cut.
 ///
 /// # Errors
 ///
@@ -35,8 +37,8 @@ pub fn add(home: &Home, note: &DataMarker) -> Result<(), FileError> {
     sync_directory(&directory)
 }
 
-/// Replaces the existing notes `old` with `new`. Notes are removed last, so that a crash can leave extra notes,
-/// but never too few.
+/// Changes the data marker files in `home` from the set `old` to the set `new`. Files are removed
+/// last, so that a crash can leave extra markers, but never too few.
 ///
 /// # Errors
 ///

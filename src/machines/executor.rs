@@ -250,8 +250,8 @@ impl MachineExecutor {
         configured_ms.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
     }
 
-    /// Returns whether machines of this compute type are rented from a cloud provider, who can read their user
-    /// data.
+    /// Returns whether machines of this compute type are rented from a cloud provider. The provider
+    /// can read the cloud-init user data of such machines.
     pub(crate) fn is_rented(&self, compute_type: &str) -> bool {
         let settings = self.inner.context.config.compute_types.get(compute_type);
         settings.is_some_and(|settings| CLOUD_DRIVERS.contains(&settings.driver.as_str()))

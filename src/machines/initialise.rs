@@ -41,7 +41,8 @@ pub struct AgentInitResponse {
     pub address: std::net::Ipv6Addr,
     /// The id of the cluster that the machine belongs to, or `None` if it has none yet.
     pub cluster_id: Option<ClusterId>,
-    /// The genesis of the cluster that the machine belongs to, or `None` if it has none yet.
+    /// The founding record of the cluster that the machine belongs to, or `None` if it has no
+    /// cluster yet.
     pub genesis: Option<Genesis>,
     /// The UDP addresses of the machine's agent. Empty if its port is not known yet.
     #[serde(default)]

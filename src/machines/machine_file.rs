@@ -54,7 +54,7 @@ pub struct MachineFile {
     /// The UDP port that the system chose, because the description names none.
     #[serde(default)]
     pub chosen_port: Option<u16>,
-    /// The genesis of the machine's cluster, or `None` until it joins.
+    /// The founding record of the machine's cluster, or `None` until the machine joins.
     #[serde(default)]
     pub genesis: Option<Genesis>,
     /// The members to connect to while the machine has no document yet.
@@ -66,7 +66,8 @@ pub struct MachineFile {
     /// Whether the machine was evicted. Its agent then does not start again by itself.
     #[serde(default)]
     pub evicted: bool,
-    /// Whether another machine with the same key was found, and that machine has kept the key.
+    /// Whether another machine with the same key was found, as after a disk was copied, and that
+    /// machine stays the member. This machine's agent then does not start again.
     #[serde(default)]
     pub copied: bool,
     /// The hardware fingerprint of the machine, once it is recorded. A copy of the disk runs on hardware with a

@@ -16,8 +16,9 @@ use crate::config::{Config, Modules, ProvisioningModule};
 use crate::executor::{MachineExecutor, WithHint};
 use crate::initialise;
 
-/// The name of the default module. It installs nothing that a local machine would miss, so local machines can
-/// have it without being provisioned.
+/// The name of the default provisioning module. It is the only module that the server type of a
+/// `local` machine may have. Such machines are never provisioned, and this module installs nothing
+/// that they would miss.
 pub const BASIC_MODULE: &str = "headless";
 
 /// Returns the modules of a server type and those that they require, in order. The list is empty if the server
@@ -108,8 +109,10 @@ pub fn check_local_server_type(
     ))
 }
 
-/// Returns what the planner must know about the compute types and the server types: the pool hosts, which types
-/// create guests, each server type's needs, and the unsupported combinations.
+/// Returns the parts of the configuration from which the planner decides where new machines can
+/// come from. These are the spare hosts, the compute types whose machines can run inside a member,
+/// the capabilities that each server type needs, and the unsupported combinations of compute type
+/// and server type.
 pub fn source_settings(config: &Config, modules: &Modules) -> SourceSettings {
     let mut settings =
         SourceSettings { spare_hosts: spare_hosts(config), ..SourceSettings::default() };
@@ -161,9 +164,9 @@ impl MachineExecutor {
         self.grant(driver, &record.server_type, cluster).await
     }
 
-    /// Returns whether this member may create privileged containers for `cluster` if their rule does not allow
-    /// that itself. It may if the host's owner has consented, or if a driver other than the local one has
-    /// created this machine.
+    /// Returns whether this member may create privileged containers for `cluster`, even if the
+    /// scaling rule does not allow them. It may if the host's owner has consented. It also may if
+    /// raptor has created this member's machine, unless that is a `local` machine.
     pub fn allows_privileged_containers(&self, cluster: ClusterId) -> bool {
         if self.consents_directory().join(cluster.to_string()).exists() {
             return true;
@@ -178,10 +181,11 @@ impl MachineExecutor {
         self.home().root().join("nesting")
     }
 
-    /// Returns the rights for a new machine of `server_type`, and checks the consent for privileged containers.
+    /// Returns the capabilities that a new machine of `server_type` needs. A container that runs
+    /// containers itself has root access to its host, so that capability needs consent.
     ///
-    /// A command has already asked its user, so it records the consent. A member needs such a record, unless
-    /// raptor has created the member's machine.
+    /// A command has already asked its user, so it records the consent in a file. A member fails
+    /// without that file, unless raptor has created the member's machine.
     async fn grant(
         &self,
         driver: &dyn Driver,

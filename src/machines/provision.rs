@@ -55,8 +55,8 @@ pub struct ProvisionSpec {
     pub requirements: Requirements,
     /// Whether the login user is root. The upload can then start before the probe has finished.
     pub is_root: bool,
-    /// Whether the machine was just created and the login user is root. An early upload can then overwrite
-    /// nothing.
+    /// Whether the machine was just created and the login user is root. The binary can then be
+    /// uploaded before the machine has been checked, because there is nothing to overwrite.
     pub is_new: bool,
     /// The modules of the server type in the order in which they are applied. Empty to apply none.
     pub modules: Vec<ModuleInput>,
@@ -95,7 +95,8 @@ pub struct RemoteAgentInitResponse {
     /// The id of the cluster that the machine belongs to, or `None` if it has none yet.
     #[serde(default)]
     pub cluster_id: Option<ClusterId>,
-    /// The genesis of the cluster that the machine belongs to, or `None` if it has none yet.
+    /// The founding record of the cluster that the machine belongs to, or `None` if it has no
+    /// cluster yet.
     #[serde(default)]
     pub genesis: Option<Genesis>,
     /// The UDP addresses of the machine's agent. Empty if its port is not known yet.
@@ -209,10 +210,10 @@ pub enum ProvisionCause {
     Probe(#[from] ProbeError),
     /// The machine does not meet the requirements, for these reasons.
     #[error("{}", join_problems(.0))]
-    Unfit(Vec<HostProblem>),
+    UnmetRequirements(Vec<HostProblem>),
     /// A module does not support the machine's operating system.
     #[error(transparent)]
-    Steps(#[from] UnsupportedHostError),
+    UnsupportedHost(#[from] UnsupportedHostError),
     /// The files of a module cannot be included in a script.
     #[error(transparent)]
     Script(#[from] ScriptError),
@@ -235,12 +236,12 @@ pub enum ProvisionCause {
     Busy,
     /// The script exited with this status before it had reported its end.
     #[error("the script on the machine exited early, with status {0}")]
-    CutShort(i32),
+    ExitedEarly(i32),
     /// The output of `raptor agent init` is not a valid [`RemoteAgentInitResponse`].
-    #[error("unexpected response from the agent: {answer:?}")]
+    #[error("unexpected response from the agent: {output:?}")]
     BadReply {
         /// The start of the output.
-        answer: String,
+        output: String,
     },
 }
 
@@ -259,7 +260,7 @@ impl ProvisionError {
     /// Returns the machine's architecture if the failure is that the raptor binary was built for a different
     /// one.
     pub(crate) fn mismatched_architecture(&self) -> Option<&str> {
-        let ProvisionCause::Unfit(problems) = &self.cause else { return None };
+        let ProvisionCause::UnmetRequirements(problems) = &self.cause else { return None };
         problems.iter().find_map(|problem| match problem {
             HostProblem::UnsupportedArchitecture { found, .. } => Some(found.as_str()),
             _ => None,
@@ -271,11 +272,11 @@ impl ProvisionError {
         match &self.cause {
             ProvisionCause::Host(error) => error.hint(),
             ProvisionCause::Login(cause) => cause.hint(&self.machine),
-            ProvisionCause::Unfit(problems) => {
+            ProvisionCause::UnmetRequirements(problems) => {
                 let hints: Vec<&str> = problems.iter().map(HostProblem::hint).collect();
                 hints.join("; ")
             }
-            ProvisionCause::Steps(_) => {
+            ProvisionCause::UnsupportedHost(_) => {
                 "remove the module from the server type, or add packages for this system to the module"
                     .to_owned()
             }

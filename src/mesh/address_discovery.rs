@@ -36,7 +36,8 @@ const PAUSE_MAX_ALONE: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The maximum number of addresses in an announcement. Every receiver that acts on it dials all of them.
 const ADDRESSES_MAX: usize = 4;
-/// The expected number of receivers that dial the sender of an announcement, besides its neighbours.
+/// On average, this many members respond to an announcement by dialling its sender, in addition to
+/// the sender's neighbours.
 const EXPECTED_DIALLERS: f64 = 8.0;
 /// The maximum number of UDP ports that an announcement is broadcast to.
 const PORTS_MAX: usize = 4;
@@ -211,7 +212,7 @@ impl Mesh {
     }
 }
 
-/// Encrypts a message from `source` for everybody who knows the cluster.
+/// Encrypts a message from `source`, so that anybody who knows the cluster ID can decrypt it.
 fn seal(cluster: ClusterId, salt: &[u8; 16], source: NodeId, message: &[u8]) -> Option<Vec<u8>> {
     let mut text = source.as_bytes().to_vec();
     text.extend_from_slice(message);

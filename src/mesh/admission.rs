@@ -153,8 +153,8 @@ pub(super) struct JoinClient {
 
 impl Mesh {
     /// Sends a join request to `host` with a ticket's key, and repeats it until the host responds
-    /// ([`MeshOutput::JoinAnswered`]). A new request cancels the previous request. Requests over 64 KiB are never
-    /// accepted.
+    /// ([`MeshOutput::JoinResponseReceived`]). A new request cancels the previous request. Requests over 64 KiB are
+    /// never accepted.
     pub fn request_join(
         &mut self,
         now: Moment,
@@ -245,7 +245,7 @@ impl Mesh {
 
         let mut outputs = Vec::new();
         let request = pending.join_session.receive(now, &frame, &mut outputs);
-        let answered =
+        let is_response_delivered =
             pending.join_session.outgoing.as_ref().is_some_and(OutgoingTransfer::is_done);
         self.outputs.extend(outputs);
 
@@ -258,7 +258,7 @@ impl Mesh {
             });
         }
 
-        if answered || frame == Frame::Close {
+        if is_response_delivered || frame == Frame::Close {
             self.join_server.pending.remove(&index);
             self.indices.release([index]);
         }
@@ -333,7 +333,7 @@ impl Mesh {
         self.outputs.extend(outputs);
 
         if let Some(response) = response {
-            self.outputs.push_back(MeshOutput::JoinAnswered { response: response.into() });
+            self.outputs.push_back(MeshOutput::JoinResponseReceived { response: response.into() });
             self.stop_join();
         }
     }
@@ -354,7 +354,8 @@ impl Mesh {
                     join_client.pinged_at = now;
                     let token = self.random.next_u32();
                     let observed = join_session.endpoint.remote;
-                    let probe = PingPayload { token, wanted: true, observed, padded: 0, clock: 0 };
+                    let probe =
+                        PingPayload { token, wanted: true, observed, padded_pings: 0, clock: 0 };
                     join_session.send(&Frame::Ping(probe), &mut outputs);
                 }
             }

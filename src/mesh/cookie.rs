@@ -26,13 +26,13 @@ use crate::wire::{
     write_challenge, write_endpoint,
 };
 
-/// The rate limit for initiations without a cookie. Each costs two scalar multiplications, and its response two
-/// more.
+/// The rate limit for handshake initiations without a cookie. Each costs two scalar
+/// multiplications, and its response two more.
 const RATE_WITHOUT_COOKIE: Rate = Rate { burst: 128, per_second: 64 };
 /// The rate limit for all initiations with a valid cookie.
 const RATE_WITH_COOKIE: Rate = Rate { burst: 512, per_second: 256 };
 /// The rate limit for initiations with a valid cookie from one IPv4 address or IPv6 /64.
-const FROM_SOURCE: Rate = Rate { burst: 16, per_second: 8 };
+const RATE_PER_SOURCE: Rate = Rate { burst: 16, per_second: 8 };
 /// How often the secret from which cookies are derived is rotated. The previous secret stays valid.
 const SECRET_LIFETIME: Duration = Duration::from_secs(120);
 
@@ -66,7 +66,7 @@ impl CookieChecker {
             rotated_at: now,
             allow_unverified: TokenBucket::new(RATE_WITHOUT_COOKIE, now),
             proven: TokenBucket::new(RATE_WITH_COOKIE, now),
-            sources: SourceBuckets::new(FROM_SOURCE),
+            sources: SourceBuckets::new(RATE_PER_SOURCE),
         }
     }
 

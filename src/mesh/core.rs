@@ -62,7 +62,8 @@ pub struct Mesh {
     pub(super) handshaker: Option<Handshaker>,
     pub(super) initiations: InitiationFilter,
     pub(super) links: Links,
-    /// The owner of the session behind each receiver index.
+    /// The link or join request to which each session index belongs. Incoming packets carry such an
+    /// index.
     pub(super) indices: SessionIndices<SessionIndexOwner>,
     pub(super) selection: NeighbourSelection,
     pub(super) addresses: OwnAddresses,
@@ -154,8 +155,8 @@ impl Mesh {
         self.settings = self.base_settings.slowed_by(factor);
     }
 
-    /// Sets the machines that the document names. If a machine is missing from the list, its link is closed
-    /// at once and its link state is deleted.
+    /// Sets the cluster's members, as the document lists them. If a known machine is missing from
+    /// `peers`, its link is closed at once and its link state is deleted.
     pub fn set_peers(&mut self, now: Moment, peers: Vec<Peer>) {
         let mut removed: BTreeSet<Ipv6Addr> = self.links.keys().copied().collect();
         let mut added = Vec::new();

@@ -11,10 +11,12 @@ use raptor_model::time::{backoff, with_jitter};
 use crate::handshake::InitiatorState;
 use crate::settings::MeshSettings;
 
-/// The maximum number of endpoints, and of waves, in one dial attempt.
+/// The maximum number of endpoints in one dial attempt. It also limits the number of waves, which
+/// are groups of endpoints that are tried together.
 pub const ENDPOINTS_MAX: usize = 16;
 
-/// One handshake initiation, which is sent to one wave of endpoints after another until a response arrives.
+/// One attempt to open a link. The same handshake initiation is sent to one group (wave) of
+/// endpoints after another, until a response arrives.
 pub struct DialAttempt {
     /// The session index that the response will carry.
     pub index: u32,
@@ -161,7 +163,7 @@ impl DialAttempt {
     }
 }
 
-/// Puts each endpoint in a wave of its own.
+/// Splits `endpoints` into groups (waves) of one, so that they are dialled one after the other.
 pub fn one_per_wave(endpoints: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     endpoints.into_iter().map(|endpoint| vec![endpoint]).collect()
 }

@@ -39,7 +39,7 @@ const KIND_REQUEST: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
 const KIND_EXPIRED: u8 = 3;
 
-/// Identifies an echo request, so that the caller can match a [`MeshOutput::Echoed`] to it.
+/// Identifies an echo request, so that the caller can match a [`MeshOutput::EchoReplyReceived`] to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EchoToken(u64);
 
@@ -153,7 +153,7 @@ fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key 
 
 impl Mesh {
     /// Sends an echo request to `destination`. If the path is longer than `ttl` hops, the member at that distance
-    /// responds instead. The response arrives as a [`MeshOutput::Echoed`], unless a datagram is lost.
+    /// responds instead. The response arrives as a [`MeshOutput::EchoReplyReceived`], unless a datagram is lost.
     ///
     /// # Errors
     ///
@@ -272,7 +272,7 @@ impl Mesh {
         self.echoes.pending.remove(&token);
         let hops = hops_passed.saturating_add(1);
         let rtt = now.since(sent_at);
-        self.outputs.push_back(MeshOutput::Echoed { token, by, is_end, hops, rtt });
+        self.outputs.push_back(MeshOutput::EchoReplyReceived { token, by, is_end, hops, rtt });
     }
 }
 

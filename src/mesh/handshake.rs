@@ -52,7 +52,8 @@ pub struct InitiationPayload {
     pub id: [u8; 32],
     /// The initiator's clock in milliseconds since 1970. The value increases with every handshake.
     pub timestamp: u64,
-    /// Random number, drawn whenever the initiator's process starts.
+    /// A random number that identifies this run of the initiator's process, so that the responder
+    /// notices a restart.
     pub boot: u64,
     /// The ciphers that the initiator offers for data packets.
     pub suites: Suites,
@@ -61,7 +62,8 @@ pub struct InitiationPayload {
 /// The payload of a handshake response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResponsePayload {
-    /// Random number, drawn whenever the responder's process starts.
+    /// A random number that identifies this run of the responder's process, so that the initiator
+    /// notices a restart.
     pub boot: u64,
     pub suite: Suite,
     /// The address at which the responder sees the initiator. `None` for end-to-end sessions.
@@ -184,8 +186,9 @@ impl ResponderState {
         write(&mut self.state, &[&EVICTION_PREFIX, notice].concat())
     }
 
-    /// Completes the handshake, and returns the keys and the response to send. `boot` is the responder's boot
-    /// number. `seen` is the address at which the responder sees the initiator, and the responder's clock.
+    /// Completes the handshake, and returns the keys and the response to send. `boot` is the random
+    /// number that identifies this run of the process. `seen` is the address at which the responder
+    /// sees the initiator, and the responder's clock.
     pub fn respond(
         mut self,
         boot: u64,
@@ -304,8 +307,8 @@ impl CryptoResolver for SeededCryptoResolver {
     }
 }
 
-/// The shortest time between two handshakes that old timestamps from one machine can trigger. Each handshake sends
-/// a datagram to an unverified address.
+/// The minimum time between two attempts to dial a machine back after its handshake initiation had
+/// an old timestamp. It is limited because each attempt sends a datagram to an unverified address.
 const DIAL_BACK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The source of handshake timestamps: the last reading of the wall clock plus the time since then.

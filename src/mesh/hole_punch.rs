@@ -18,7 +18,7 @@ use crate::wire::{PROTOCOL_HOLE_PUNCH, Reader, RoutedPayload, write_endpoint};
 
 /// How long both sides dial each other after a request.
 const PUNCH_DURATION: Duration = Duration::from_secs(5);
-/// How many times one dial attempt sends to every address.
+/// How many times one hole-punching attempt sends its handshake to each address.
 const WAVES: usize = 4;
 /// The delay before the second hole-punch request. The delay doubles up to [`REQUEST_PAUSE_MAX`].
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -27,8 +27,8 @@ const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The shortest time between two requests accepted from one machine. Each request causes datagrams to the
 /// addresses that it lists.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(500);
-/// Replaces [`ACCEPT_INTERVAL`] for requests with old timestamps, which may be replays or come from a clock that
-/// was set back.
+/// The shortest time between two accepted requests with old timestamps, in place of
+/// [`ACCEPT_INTERVAL`]. Such requests may be replays, or come from a clock that was set back.
 const ACCEPT_OLD_INTERVAL: Duration = Duration::from_secs(20);
 
 const VERSION: u8 = 1;
@@ -192,8 +192,8 @@ impl HolePunch {
     }
 }
 
-/// Repeats all candidates several times: the first datagram may arrive before the other side's router is
-/// open.
+/// Returns the dial schedule for hole punching, in which all `candidates` are tried together
+/// [`WAVES`] times. The first datagram may arrive before the other side's router is open.
 pub(crate) fn repeated_dial_waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     vec![candidates; WAVES]
 }
@@ -217,7 +217,7 @@ impl Mesh {
     fn send_rendezvous(&mut self, now: Moment, peer: Ipv6Addr, purpose: HolePunchKind) {
         let report = self.nat();
         let mut candidates = report.external;
-        for endpoint in self.addresses.local().iter().chain(&report.shifting) {
+        for endpoint in self.addresses.local().iter().chain(&report.per_observer) {
             if !candidates.contains(endpoint) {
                 candidates.push(*endpoint);
             }

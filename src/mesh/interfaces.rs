@@ -30,7 +30,8 @@ pub struct LocalEndpoints {
 }
 
 impl LocalEndpoints {
-    /// Returns the main addresses, followed by the inner addresses.
+    /// Returns all addresses: first those that other machines can reach, then those in this
+    /// machine's container and VM networks.
     pub fn all(&self) -> Vec<SocketAddr> {
         self.main.iter().chain(&self.inner).copied().collect()
     }
@@ -136,7 +137,8 @@ struct RankedAddress {
     address: IpAddr,
 }
 
-/// Orders the addresses in `own` by how likely others can reach them, and separates the inner addresses.
+/// Orders the addresses in `own` by how likely others can reach them, and sets apart those in this
+/// machine's container and VM networks.
 fn sorted(
     own: &[InterfaceAddress],
     default_sources: &[IpAddr],

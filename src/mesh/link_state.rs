@@ -288,7 +288,7 @@ impl Mesh {
         }
 
         let delay = match change {
-            LinkStateChange::Worse => self.settings.alarm_delay,
+            LinkStateChange::Worse => self.settings.urgent_flood_delay,
             LinkStateChange::None | LinkStateChange::Better => self.settings.flood_delay,
         };
         self.schedule.set_if_earlier(Timer::Flood, now + delay);
@@ -543,7 +543,7 @@ const CLUSTER_COST_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct MetricDamping {
     advertised_at: Moment,
-    /// The next pause is the shortest pause times 2 to the power of this.
+    /// How many times the delay between two advertisements has been doubled.
     doublings: u32,
 }
 

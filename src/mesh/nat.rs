@@ -28,9 +28,10 @@ pub struct NatReport {
     pub kind: NatKind,
     /// External addresses at which others can try to dial this machine, those with the most observers first.
     pub external: Vec<SocketAddr>,
-    /// External addresses with a different port for each observer. Only this machine can open these ports,
-    /// but a firewall that checks only addresses lets replies through.
-    pub shifting: Vec<SocketAddr>,
+    /// The external addresses at which each neighbour sees a different port, as behind a symmetric
+    /// NAT. Others cannot open a connection to these ports, but a firewall that checks only
+    /// addresses lets their replies through.
+    pub per_observer: Vec<SocketAddr>,
 }
 
 /// Determines the kind of NAT of a machine with the `local` addresses from its neighbours' observations.
@@ -81,7 +82,7 @@ pub fn classify_nat(local: &[SocketAddr], observations: &[AddressObservation]) -
         if votes == 1 || best * 2 > votes {
             ranked.push((best, address));
         } else {
-            report.shifting.push(address);
+            report.per_observer.push(address);
         }
         if is_decisive {
             let kind = if votes <= 1 {
@@ -103,7 +104,7 @@ pub fn classify_nat(local: &[SocketAddr], observations: &[AddressObservation]) -
     ranked.sort_by_key(|(votes, address)| (Reverse(*votes), *address));
     report.external = ranked.into_iter().map(|(_, address)| address).collect();
     report.external.truncate(EXTERNAL_MAX);
-    report.shifting.truncate(EXTERNAL_MAX);
+    report.per_observer.truncate(EXTERNAL_MAX);
     report
 }
 
@@ -250,7 +251,7 @@ mod tests {
             decided(&[("192.0.2.1", "203.0.113.1:1024"), ("192.0.2.2", "203.0.113.1:3311")]);
         assert_eq!(symmetric.kind, NatKind::Symmetric);
         assert!(symmetric.external.is_empty());
-        assert_eq!(symmetric.shifting.len(), 1);
+        assert_eq!(symmetric.per_observer.len(), 1);
     }
 
     #[test]

@@ -24,8 +24,8 @@ use crate::session::Session;
 use crate::settings::MeshSettings;
 use crate::wire::Frame;
 
-/// How long this machine dials the source address of an initiation with an old timestamp: the router there
-/// may soon close the port.
+/// How long this machine keeps dialling back the source of a handshake initiation that had an old
+/// timestamp. The time is short, because the sender's router may soon close the port.
 const DIAL_BACK_DURATION: Duration = Duration::from_secs(5);
 
 /// Another machine in the document, with everything needed to keep a link to it.
@@ -40,8 +40,9 @@ pub struct Neighbour {
     /// Whether gossip reports the neighbour as alive.
     pub alive: bool,
     pub mode: LinkMode,
-    /// Whether to dial the neighbour once, although the rings do not select it.
-    pub explored: bool,
+    /// Whether to dial this machine once to look for a path to it, although it is not selected as a
+    /// neighbour.
+    pub wants_exploratory_dial: bool,
     /// The highest timestamp of a handshake that the neighbour initiated. Older timestamps are rejected as
     /// replays.
     pub timestamp: Option<u64>,
@@ -73,7 +74,7 @@ impl Neighbour {
             endpoints: Vec::new(),
             alive: true,
             mode: LinkMode::Full,
-            explored: false,
+            wants_exploratory_dial: false,
             timestamp: None,
             clock: None,
             dial_back_source: None,
@@ -156,10 +157,12 @@ pub struct LinkSessions {
     pub current: Option<Session>,
     /// The previous session, which still decrypts packets sent before the last change of keys.
     pub previous: Option<Session>,
-    /// A session that this machine has accepted and the neighbour has not used yet, with the neighbour's boot
-    /// number. A replayed handshake never gets further than this.
+    /// A session that this machine has accepted and the neighbour has not used yet, with the number
+    /// that identifies the run of the neighbour's agent. A session from a replayed handshake is
+    /// never used, and so never becomes `current`.
     pub next: Option<(Session, u64)>,
-    /// The neighbour's boot number in the current session.
+    /// The random number that identifies the run of the neighbour's agent in the current session.
+    /// It changes with each restart.
     pub boot: Option<u64>,
 }
 
@@ -227,7 +230,7 @@ pub struct ActiveLink {
     pub endpoint: Endpoint,
     pub mtu: PathMtu,
     /// The number of padded pings (path MTU probes) that this machine has sent.
-    pub padded: u32,
+    pub padded_pings: u32,
     /// The number of padded pings that the neighbour reports having sent.
     padded_by_peer: u32,
     pub since: Moment,
@@ -264,7 +267,7 @@ impl ActiveLink {
         Self {
             endpoint,
             mtu: PathMtu::new(now, mtu),
-            padded: 0,
+            padded_pings: 0,
             padded_by_peer: 0,
             since: now,
             received_at: now,

@@ -29,7 +29,8 @@ const DEMANDED_MAX: usize = 16;
 pub(super) struct NeighbourSelection {
     rings_alive: RingTopology,
     rings_all: RingTopology,
-    /// The ring neighbours, or only the parent of a leaf.
+    /// The neighbours on the hash rings. For a machine with the link mode `leaf`, this is only its
+    /// parent.
     wanted: BTreeSet<Ipv6Addr>,
     /// Failed members that this machine keeps dialling.
     failed_neighbours: BTreeSet<Ipv6Addr>,
@@ -54,7 +55,7 @@ impl NeighbourSelection {
         }
     }
 
-    /// Puts all full members on the rings.
+    /// Rebuilds the hash rings from the members whose link mode is `full`.
     pub(super) fn set_members(&mut self, links: &Links) {
         let full = || links.iter().filter(|(_, link)| link.mode == LinkMode::Full);
         let living = full().filter(|(_, link)| link.alive).map(|(peer, _)| *peer);
@@ -172,8 +173,8 @@ impl Mesh {
         }
     }
 
-    /// Returns whether the link modes allow this machine to dial `peer` unasked. It may also dial at the request
-    /// of `peer`.
+    /// Returns whether the link modes allow this machine to dial `peer` on its own initiative. A
+    /// leaf dials only its parent, and other machines dial only members with the link mode `full`.
     pub(super) fn may_dial(&self, peer: Ipv6Addr) -> bool {
         match self.selection.parent {
             Some(parent) => peer == parent,
@@ -181,9 +182,10 @@ impl Mesh {
         }
     }
 
-    /// Returns whether to respond to an initiation from `peer`. An outbound or leaf member responds only to its
-    /// neighbours, which replace keys, and to members with which it is hole punching. While it searches for its
-    /// cluster, it responds to all members.
+    /// Returns whether to accept a link handshake from `peer`.
+    ///
+    /// A member with the link mode `full` always accepts. Other members accept only from a current
+    /// neighbour, during hole punching, or shortly after they have broadcast their addresses.
     pub(super) fn admits_link(&self, now: Moment, peer: Ipv6Addr) -> bool {
         self.settings.link_mode == LinkMode::Full
             || self
@@ -198,7 +200,8 @@ impl Mesh {
         self.settings.link_mode == LinkMode::Full || self.may_dial(peer)
     }
 
-    /// Returns whether the link to `peer` can be closed because the link to the parent works.
+    /// Returns whether this machine is a leaf that does not need its link to `peer`, because the
+    /// link to its parent works.
     pub(super) fn is_redundant_for_leaf(&self, peer: Ipv6Addr) -> bool {
         self.selection
             .parent
@@ -237,7 +240,7 @@ impl Mesh {
         if let Some(peer) = next {
             self.selection.explored_last = peer;
             if let Some(link) = self.links.get_mut(&peer) {
-                link.explored = true;
+                link.wants_exploratory_dial = true;
                 // Ignore the pause after the last failure.
                 link.dial.skip_backoff();
             }
@@ -260,7 +263,7 @@ impl Mesh {
             .collect();
         for peer in missing {
             if let Some(link) = self.links.get_mut(&peer) {
-                link.explored = true;
+                link.wants_exploratory_dial = true;
                 link.dial.skip_backoff();
             }
             self.schedule.set_if_earlier(Timer::Link(peer), now);

@@ -88,7 +88,7 @@ pub enum MeshOutput {
         request: Bytes,
     },
     /// The response to this machine's join request has arrived.
-    JoinAnswered {
+    JoinResponseReceived {
         /// The content of the response, which the mesh does not interpret.
         response: Bytes,
     },
@@ -111,7 +111,7 @@ pub enum MeshOutput {
     /// A neighbour has reported a new address at which it sees this machine.
     ObservedAddress(SocketAddr),
     /// The response to an echo request has arrived. See [`Mesh::send_echo_request`](crate::Mesh::echo).
-    Echoed {
+    EchoReplyReceived {
         /// The token that was returned when the request was sent.
         token: EchoToken,
         /// The member that responded.

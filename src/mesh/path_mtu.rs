@@ -151,12 +151,12 @@ impl PathMtu {
     }
 
     /// Returns the probe to send now, if any. A new probe uses `token`. `wait` is the timeout for a pong, and
-    /// `proven_at` is when the last ping that got a pong was sent.
+    /// `acknowledged_ping_at` is when the last ping that got a pong was sent.
     pub fn step(
         &mut self,
         now: Moment,
         wait: Duration,
-        proven_at: Option<Moment>,
+        acknowledged_ping_at: Option<Moment>,
         token: u32,
     ) -> Option<PathProbe> {
         if now < self.due {
@@ -166,7 +166,7 @@ impl PathMtu {
         if let Some(mut pending) = self.pending {
             self.due = now + wait;
             // If short pings are lost too, a lost probe says nothing about the length.
-            if proven_at.is_none_or(|proven| proven < pending.sent_at) {
+            if acknowledged_ping_at.is_none_or(|proven| proven < pending.sent_at) {
                 return None;
             }
             if pending.tries < PROBE_ATTEMPTS {
@@ -303,10 +303,10 @@ impl Mesh {
 
         let token = self.random.next_u32();
         let wait = live.quality.pong_timeout();
-        let proven_at = live.quality.last_answered_ping_at();
+        let acknowledged_ping_at = live.quality.last_acknowledged_ping_at();
         let before = live.mtu.outcome();
         let observed = live.endpoint.remote;
-        let probe = live.mtu.step(now, wait, proven_at, token);
+        let probe = live.mtu.step(now, wait, acknowledged_ping_at, token);
         self.apply_mtu_result(now, peer, before);
         let Some(PathProbe { token, mtu, is_pair }) = probe else { return };
 
@@ -317,10 +317,15 @@ impl Mesh {
         for _ in 0..=u8::from(is_pair) {
             let Some(link) = self.links.get_mut(&peer) else { return };
             let Some(live) = &mut link.live else { return };
-            live.padded = live.padded.wrapping_add(1);
+            live.padded_pings = live.padded_pings.wrapping_add(1);
             let clock = self.clock.wall_millis(now);
-            let frame =
-                Frame::Ping(PingPayload { token, wanted, observed, padded: live.padded, clock });
+            let frame = Frame::Ping(PingPayload {
+                token,
+                wanted,
+                observed,
+                padded_pings: live.padded_pings,
+                clock,
+            });
             let sealed = link.seal_padded(&frame, length);
             let Some((destination, datagram)) = sealed else { return };
             let destination = Endpoint { offload: is_pair, ..destination };
@@ -347,7 +352,7 @@ impl Mesh {
         self.publish_link(peer);
         self.outputs.push_back(MeshOutput::MtuChanged);
         if outcome.is_blocked != before.is_blocked {
-            self.handle_own_links_change(now, self.settings.alarm_delay);
+            self.handle_own_links_change(now, self.settings.urgent_flood_delay);
         }
     }
 }

@@ -31,8 +31,8 @@ const DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const DECRYPT_GRACE: Duration = Duration::from_secs(10);
 /// Session expiry is rounded up to a multiple of this time, so that one wake-up deletes many sessions.
 const EXPIRY_STEP: Duration = Duration::from_secs(10);
-/// The age below which a session is not replaced because of a packet for an unknown session. Later, such a packet
-/// means that the peer uses keys that this machine has lost.
+/// The minimum age of a session before a packet for an unknown session triggers a new handshake.
+/// After this time, such a packet means that the peer uses keys that this machine has lost.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// Rate limit for handshakes caused by packets for unknown sessions, whose source is not verified.
 const UNKNOWN_SESSION_RATE: Rate = Rate { burst: 64, per_second: 16 };
@@ -54,9 +54,11 @@ pub(super) struct PeerSession {
     pub(super) current: Option<Arc<E2eSession>>,
     /// The previous session, which still decrypts packets sent before the last change of keys.
     pub(super) previous: Option<Arc<E2eSession>>,
-    /// A session that this machine has accepted and the peer has not used yet, with the peer's boot number.
+    /// A session that this machine has accepted and the peer has not used yet, with the number that
+    /// identifies the run of the peer's agent.
     pub(super) next: Option<(Arc<E2eSession>, u64)>,
-    /// The peer's boot number in the current session.
+    /// The random number that identifies the run of the peer's agent in the current session. It
+    /// changes with each restart.
     pub(super) boot: Option<u64>,
     /// The highest timestamp of a handshake that the peer initiated. Older timestamps are rejected as replays.
     pub(super) timestamp: Option<u64>,
@@ -321,8 +323,9 @@ impl Mesh {
         }
     }
 
-    /// Records the boot number of `peer`. If the number is new, the peer has restarted, and all sessions with it
-    /// are deleted. Returns whether a deleted session was in use.
+    /// Records `boot`, the random number that identifies the run of the agent on `peer`. If the
+    /// number is new, the peer has restarted, and all sessions with it are deleted. Returns whether
+    /// a deleted session was in use.
     pub(super) fn record_peer_boot(&mut self, peer: Ipv6Addr, boot: u64) -> bool {
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return false };
         if sessions.boot.replace(boot).is_none_or(|before| before == boot) {
@@ -519,7 +522,7 @@ impl Mesh {
         if !self.queue.has_packets_for(peer)
             && let Some(sender) = self.plane.encryptor_for(now, peer)
         {
-            self.encrypt_and_send(&sender, PayloadType::Nothing, &[]);
+            self.encrypt_and_send(&sender, PayloadType::Empty, &[]);
         }
         self.flush_queue(now);
     }

@@ -13,10 +13,11 @@ use crate::metric::Metric;
 use crate::settings::MeshSettings;
 
 const PINGS_MAX: usize = 32;
-/// A link with only incoming packets is measured once in this many ping intervals.
+/// The longest time between two pings, as a multiple of the ping interval. It keeps the
+/// measurements fresh on a link where incoming packets make other pings unnecessary.
 const MEASURE_INTERVALS: u32 = 10;
-/// The minimum time between advertisements of a link's metric, in ping intervals. While the metric keeps changing,
-/// this time doubles, up to [`CHANGES_MAX`] times.
+/// The minimum time between advertisements of a link's metric, as a multiple of the ping interval.
+/// While the metric keeps changing, this time doubles, up to [`CHANGES_MAX`] times.
 pub(super) const METRIC_INTERVALS: u32 = 5;
 const CHANGES_MAX: u32 = 4;
 /// The round-trip time that is advertised until the first pong, in microseconds.
@@ -39,8 +40,8 @@ const SUSPECT_AFTER_MIN: Duration = Duration::from_millis(400);
 const SUSPECT_MARGIN: Duration = Duration::from_millis(350);
 /// The number of lost pings after which a link is suspect. With a loss of 5 % each way, all of them are lost by
 /// chance once in a hundred million times. A link with more loss gets more pings.
-const UNANSWERED_MIN: u32 = 8;
-const UNANSWERED_MAX: u32 = 16;
+const LOST_PINGS_MIN: u32 = 8;
+const LOST_PINGS_MAX: u32 = 16;
 /// The number of consecutive pongs that are needed to end a suspicion.
 const RECOVERY_PONGS: u32 = 3;
 /// The shortest duration of a suspicion. It doubles with every new suspicion.
@@ -51,7 +52,7 @@ const SUSPICION_DECAY: Duration = Duration::from_secs(60);
 
 /// The pings that were sent since the last pong.
 #[derive(Debug, Clone, Copy)]
-struct UnansweredPings {
+struct OutstandingPings {
     first_sent_at: Moment,
     last_sent_at: Moment,
     count: u32,
@@ -63,14 +64,14 @@ pub struct LinkQuality {
     /// Smoothed round-trip time and its mean deviation in microseconds.
     rtt: Option<(u32, u32)>,
     /// The round-trip time without queues.
-    least: LeastRtt,
+    least_rtt: LeastRtt,
     /// The number of data packets in both directions since the last pong.
-    carried: u64,
+    packets_since_pong: u64,
     /// The token and the send time of each recent ping that has no pong yet.
     pings: VecDeque<(u32, Moment)>,
-    unanswered: Option<UnansweredPings>,
+    outstanding: Option<OutstandingPings>,
     /// When the last ping that got a pong was sent.
-    proven_at: Option<Moment>,
+    acknowledged_ping_at: Option<Moment>,
     /// When the first packet after the last pong was sent.
     used_at: Option<Moment>,
     suspicion: Suspicion,
@@ -79,8 +80,9 @@ pub struct LinkQuality {
     advertised_at: Moment,
     /// How many times the minimum interval between advertisements has been doubled.
     changes: u32,
-    /// Delays the next ping by this many 256ths of a quarter interval. Without the jitter, two neighbours would
-    /// always ping each other at the same moment, although one ping would be enough.
+    /// The random delay of the next ping, from 0 (none) to 255 (about a quarter of the ping
+    /// interval). Without it, two neighbours would always ping each other at the same moment,
+    /// although one ping would be enough.
     ping_jitter: u8,
 }
 
@@ -104,7 +106,7 @@ pub struct Suspicion {
     since: Option<Moment>,
     /// The number of consecutive pongs since the link became suspect.
     pongs: u32,
-    /// The number of recent suspicions, which determines how long the current suspicion lasts at least.
+    /// The number of recent suspicions. The higher it is, the longer the link must stay suspect.
     count: u32,
     ended_at: Moment,
 }
@@ -119,7 +121,7 @@ impl Suspicion {
     }
 
     /// Counts a pong. Returns whether it ends the suspicion.
-    fn answered(&mut self, now: Moment) -> bool {
+    fn record_pong(&mut self, now: Moment) -> bool {
         let Some(since) = self.since else { return false };
         self.pongs += 1;
         let least = SUSPICION_MIN * (1 << (self.count.max(1) - 1));
@@ -148,11 +150,11 @@ impl LinkQuality {
     pub fn new(now: Moment, past: Suspicion) -> Self {
         Self {
             rtt: None,
-            least: LeastRtt::default(),
-            carried: 0,
+            least_rtt: LeastRtt::default(),
+            packets_since_pong: 0,
             pings: VecDeque::new(),
-            unanswered: None,
-            proven_at: None,
+            outstanding: None,
+            acknowledged_ping_at: None,
             used_at: None,
             suspicion: past.carried_over(now),
             loss_tracker: LossTracker::default(),
@@ -182,12 +184,12 @@ impl LinkQuality {
     }
 
     /// Returns when the last ping that got a pong was sent.
-    pub fn last_answered_ping_at(&self) -> Option<Moment> {
-        self.proven_at
+    pub fn last_acknowledged_ping_at(&self) -> Option<Moment> {
+        self.acknowledged_ping_at
     }
 
-    pub fn unanswered(&self) -> u32 {
-        self.unanswered.map_or(0, |pings| pings.count)
+    pub fn outstanding_ping_count(&self) -> u32 {
+        self.outstanding.map_or(0, |pings| pings.count)
     }
 
     /// Returns the suspicion to pass on to the next link.
@@ -206,7 +208,7 @@ impl LinkQuality {
     /// Returns when the next ping is due on a link whose last packet arrived at `received_at`.
     pub fn ping_due(&self, received_at: Moment, settings: &MeshSettings) -> Moment {
         let interval = settings.ping_interval;
-        if let Some(UnansweredPings { last_sent_at, count, .. }) = self.unanswered {
+        if let Some(OutstandingPings { last_sent_at, count, .. }) = self.outstanding {
             let pause = match count {
                 _ if self.suspicion.since.is_some() => interval / 4,
                 1 => self.pong_timeout(),
@@ -215,7 +217,7 @@ impl LinkQuality {
             return last_sent_at + pause.max(settings.ping_retry);
         }
 
-        let Some(proven) = self.proven_at else { return received_at };
+        let Some(proven) = self.acknowledged_ping_at else { return received_at };
         if self.suspicion.since.is_some() {
             return proven + interval / 4;
         }
@@ -250,11 +252,11 @@ impl LinkQuality {
             self.pings.pop_front();
         }
         self.pings.push_back((token, now));
-        self.unanswered = match self.unanswered {
-            None => Some(UnansweredPings { first_sent_at: now, last_sent_at: now, count: 1 }),
+        self.outstanding = match self.outstanding {
+            None => Some(OutstandingPings { first_sent_at: now, last_sent_at: now, count: 1 }),
             Some(pings) => {
                 self.suspicion.pongs = 0;
-                Some(UnansweredPings { last_sent_at: now, count: pings.count + 1, ..pings })
+                Some(OutstandingPings { last_sent_at: now, count: pings.count + 1, ..pings })
             }
         };
     }
@@ -262,9 +264,9 @@ impl LinkQuality {
     /// Marks the link as suspect if enough pings have been lost. Returns whether it has just become suspect. Call
     /// this before each ping.
     pub fn update_suspicion(&mut self, now: Moment) -> bool {
-        let Some(pings) = self.unanswered else { return false };
+        let Some(pings) = self.outstanding else { return false };
         let extra_pings = self.loss_tracker.loss().map_or(0, |loss| loss * 100 / 65_536) / 3;
-        let has_lost_enough = pings.count >= (UNANSWERED_MIN + extra_pings).min(UNANSWERED_MAX);
+        let has_lost_enough = pings.count >= (LOST_PINGS_MIN + extra_pings).min(LOST_PINGS_MAX);
         let is_overdue = now.since(pings.first_sent_at)
             >= SUSPECT_AFTER_MIN.max(self.pong_timeout() + SUSPECT_MARGIN);
         if self.suspicion.since.is_some() || !has_lost_enough || !is_overdue {
@@ -279,8 +281,8 @@ impl LinkQuality {
     /// arrive.
     pub fn is_one_way(&self, now: Moment, settings: &MeshSettings) -> bool {
         self.suspicion.since.is_some()
-            && self.unanswered.is_some_and(|pings| {
-                pings.count >= UNANSWERED_MAX
+            && self.outstanding.is_some_and(|pings| {
+                pings.count >= LOST_PINGS_MAX
                     && now.since(pings.first_sent_at) >= settings.link_timeout
             })
     }
@@ -292,17 +294,17 @@ impl LinkQuality {
         };
         let Some((_, sent_at)) = self.pings.remove(index) else { return PongEffect::Nothing };
 
-        if self.proven_at.is_none_or(|proven| proven < sent_at) {
-            self.proven_at = Some(sent_at);
+        if self.acknowledged_ping_at.is_none_or(|proven| proven < sent_at) {
+            self.acknowledged_ping_at = Some(sent_at);
         }
         self.used_at = None;
-        self.unanswered = None;
+        self.outstanding = None;
         self.loss_tracker.update();
 
         let sample = u32::try_from(now.since(sent_at).as_micros()).unwrap_or(u32::MAX);
         let first = self.rtt.is_none();
-        let carried = std::mem::take(&mut self.carried);
-        self.least.add_sample(sample, now, carried >= BUSY_PACKETS);
+        let packets_since_pong = std::mem::take(&mut self.packets_since_pong);
+        self.least_rtt.add_sample(sample, now, packets_since_pong >= BUSY_PACKETS);
 
         // Smoothing of RFC 6298, section 2.
         self.rtt = Some(match self.rtt {
@@ -313,7 +315,7 @@ impl LinkQuality {
             }
         });
 
-        let recovered = self.suspicion.answered(now);
+        let recovered = self.suspicion.record_pong(now);
         if first || recovered {
             self.advertise(now, settings, true);
             return if recovered { PongEffect::Changed } else { PongEffect::First };
@@ -331,7 +333,7 @@ impl LinkQuality {
 
     /// Returns the measured metric, which excludes the queueing delay of the link's own traffic.
     fn measured(&self) -> Metric {
-        let rtt_us = self.least.rtt_us().unwrap_or(RTT_UNKNOWN_US);
+        let rtt_us = self.least_rtt.rtt_us().unwrap_or(RTT_UNKNOWN_US);
         Metric::new(rtt_us, self.loss_tracker.loss().unwrap_or(0))
     }
 
@@ -390,14 +392,14 @@ impl LinkQuality {
 
     /// Counts data packets in both directions.
     pub fn record_traffic(&mut self, packets: u64) {
-        self.carried = self.carried.saturating_add(packets);
+        self.packets_since_pong = self.packets_since_pong.saturating_add(packets);
     }
 }
 
 /// The minimum round-trip time rises only if all samples within this window were higher.
 const LEAST_RTT_WINDOW: Duration = Duration::from_secs(60);
-/// Replaces [`LEAST_RTT_WINDOW`] on a busy link. Its queue can last for minutes, and another path would have a
-/// queue too.
+/// The window for the minimum round-trip time on a busy link, in place of [`LEAST_RTT_WINDOW`]. It
+/// is longer because queueing delay can last for minutes, and another path would have it too.
 const LEAST_RTT_WINDOW_BUSY: Duration = Duration::from_secs(600);
 
 /// The lowest recent round-trip time of a link. It shows the length of the path without the queues that

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use raptor_model::Moment;
 
-/// Rate limit for all messages. Each costs a handshake or the check of a signature.
+/// The rate limit for the messages from all sources together. Each message costs a handshake or the
+/// check of a signature.
 const TOTAL: Rate = Rate { burst: 512, per_second: 256 };
 /// Rate limit for messages that one neighbour delivers, its own and others'.
 const PER_NEIGHBOUR: Rate = Rate { burst: 256, per_second: 128 };

@@ -252,7 +252,7 @@ impl Mesh {
         link.punch.end();
         link.dial_back_source = None;
         link.clock = welcome.clock.map(|clock| (clock, now));
-        link.explored = false;
+        link.wants_exploratory_dial = false;
 
         let (restarted, dropped) = link.sessions.install(session, welcome.boot, false);
         self.indices.release(dropped);
@@ -305,7 +305,7 @@ impl Mesh {
             });
         let (restarted, dropped) = link.sessions.install(session, boot, decrypt_only);
 
-        link.explored = false;
+        link.wants_exploratory_dial = false;
         link.punch.end();
         link.dial_back_source = None;
         let attempt = link.dial.stop();
@@ -344,7 +344,7 @@ impl Mesh {
         let is_padded = length > MTU_PROBE_THRESHOLD_BYTES && matches!(frame, Some(Frame::Ping(_)));
         live.quality.record_received(opened.advance, u64::from(!is_padded));
         if let Some(Frame::Ping(probe) | Frame::Pong(probe)) = &frame {
-            live.record_padded_pings(probe.padded);
+            live.record_padded_pings(probe.padded_pings);
             if probe.clock != 0 {
                 link.clock = Some((probe.clock, now));
             }
@@ -371,14 +371,15 @@ impl Mesh {
             Frame::Ping(probe) => {
                 let wanted = self.wants_link(peer);
                 let live = self.links.active(peer);
-                let Some((observed, padded)) = live.map(|live| (live.endpoint.remote, live.padded))
+                let Some((observed, padded_pings)) =
+                    live.map(|live| (live.endpoint.remote, live.padded_pings))
                 else {
                     return;
                 };
 
                 let token = probe.token;
                 let clock = self.clock.wall_millis(now);
-                let pong = PingPayload { token, wanted, observed, padded, clock };
+                let pong = PingPayload { token, wanted, observed, padded_pings, clock };
                 self.send_to_neighbour(peer, &Frame::Pong(pong));
                 self.receive_probe(now, peer, probe);
             }
@@ -446,7 +447,7 @@ impl Mesh {
             PayloadType::Gossip => AgentProtocol::Gossip,
             PayloadType::Stream => AgentProtocol::Stream,
             // IP packets need a network interface, and there is none here.
-            PayloadType::Nothing | PayloadType::Ip | PayloadType::IpPartial => return,
+            PayloadType::Empty | PayloadType::Ip | PayloadType::IpPartial => return,
         };
         let payload = Bytes::copy_from_slice(payload);
         self.outputs.push_back(MeshOutput::Deliver { source, protocol, payload });

@@ -157,8 +157,8 @@ mod tests {
             }
         }
 
-        /// Apart from the pairs of the changed member, at most k appear when it leaves and at most k
-        /// disappear when it joins.
+        /// With k rings, a member that leaves causes at most k new links, and removes no link
+        /// between other members.
         #[test]
         fn joining_or_leaving_member_changes_few_ring_links(
             members in members(60), count in 1u8..5, pick in any::<usize>(),

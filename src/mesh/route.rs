@@ -14,13 +14,14 @@ use crate::link_state::LinkStateDb;
 use crate::metric::Metric;
 use crate::output::MeshOutput;
 
-/// How much cheaper a path must be to replace the current path, in microseconds.
-const GAIN_US: u64 = 2_000;
-/// A path must also be cheaper by its cost divided by this number to replace the current path.
-const GAIN_PART: u64 = 8;
+/// The minimum saving, in microseconds, for which a route switches to a cheaper path.
+const SWITCH_SAVING_MIN_US: u64 = 2_000;
+/// The minimum relative saving for which a route switches to a cheaper path, as a divisor of that
+/// path's cost.
+const SWITCH_SAVING_DIVISOR: u64 = 8;
 /// How much cheaper a path through other members must be to replace the direct link, in microseconds. A detour
 /// costs the other members work, and the direct link usually seems worse only because it is busy.
-const GAIN_OVER_OWN_US: u64 = 5_000;
+const DETOUR_SAVING_MIN_US: u64 = 5_000;
 
 /// The chosen path to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,14 +75,16 @@ pub fn compute(
     routes
 }
 
-/// Returns whether to keep a route although `best` costs less.
+/// Returns whether to keep the current route `kept`, because `best` is not better by enough to
+/// justify a switch.
 fn is_kept(kept: &Route, best: &ShortestPath) -> bool {
-    // A detour would otherwise outlive its cause: in a fast network no path is ever better by `GAIN_US`.
+    // A detour would otherwise outlive its cause: in a fast network no path is ever better by
+    // `SWITCH_SAVING_MIN_US`.
     if best.hops < kept.hops {
         return false;
     }
-    let gain_us = if kept.hops == 1 { GAIN_OVER_OWN_US } else { GAIN_US };
-    kept.cost_us <= best.cost_us + (best.cost_us / GAIN_PART).max(gain_us)
+    let gain_us = if kept.hops == 1 { DETOUR_SAVING_MIN_US } else { SWITCH_SAVING_MIN_US };
+    kept.cost_us <= best.cost_us + (best.cost_us / SWITCH_SAVING_DIVISOR).max(gain_us)
 }
 
 /// Returns the route that takes `link` to `first_hop` and then follows `rest`.
@@ -94,8 +97,8 @@ fn through(first_hop: Ipv6Addr, link: Metric, rest: ShortestPath) -> Option<Rout
     })
 }
 
-/// Returns the paths from each current first hop that is not the best one for some destination, computed only as
-/// far as needed.
+/// Computes the shortest paths from each neighbour that is a route's first hop in `before`, but is
+/// no longer its best first hop. The caller needs them to decide whether to keep those routes.
 fn paths_from_kept_hops(
     graph: &Graph,
     best: &[Option<ShortestPath>],

@@ -31,11 +31,13 @@ pub struct MeshSettings {
     pub backoff_max: Duration,
     /// How long changes of the link state are collected before they are sent.
     pub flood_delay: Duration,
-    /// Replaces [`Self::flood_delay`] when a link has gone down or become much worse.
-    pub alarm_delay: Duration,
-    /// Replaces [`Self::flood_delay`] for a new link to a member that was already reachable. The longer delay lets
-    /// the advertisement include further changes and the link's first measurement.
-    pub detour_delay: Duration,
+    /// How long changes of the link state are collected after a link has gone down or become much
+    /// worse, in place of [`Self::flood_delay`].
+    pub urgent_flood_delay: Duration,
+    /// How long changes of the link state are collected after a new link to a member that was
+    /// already reachable, in place of [`Self::flood_delay`]. The longer delay lets the
+    /// advertisement include further changes and the link's first measurement.
+    pub new_link_flood_delay: Duration,
     /// Longest pause between two route computations. While link state keeps changing, the pause doubles from
     /// [`MeshSettings::flood_delay`] up to this.
     pub route_pause_max: Duration,
@@ -79,8 +81,8 @@ impl Default for MeshSettings {
             backoff_min: Duration::from_millis(250),
             backoff_max: Duration::from_secs(30),
             flood_delay: Duration::from_millis(50),
-            alarm_delay: Duration::from_millis(10),
-            detour_delay: Duration::from_millis(500),
+            urgent_flood_delay: Duration::from_millis(10),
+            new_link_flood_delay: Duration::from_millis(500),
             route_pause_max: Duration::from_millis(400),
             flood_retry: Duration::from_millis(500),
             advertise_interval: Duration::from_secs(900),
@@ -110,8 +112,8 @@ impl MeshSettings {
             link_timeout: self.link_timeout * factor,
             response_timeout: self.response_timeout * factor,
             flood_delay: self.flood_delay * factor,
-            alarm_delay: self.alarm_delay * factor,
-            detour_delay: self.detour_delay * factor,
+            urgent_flood_delay: self.urgent_flood_delay * factor,
+            new_link_flood_delay: self.new_link_flood_delay * factor,
             route_pause_max: self.route_pause_max * factor,
             flood_retry: self.flood_retry * factor,
             session_retry: self.session_retry * factor,

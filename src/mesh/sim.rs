@@ -41,7 +41,7 @@ pub struct NetworkSimulation {
     pub noise: Duration,
     /// The length of the longest datagram for each pair of sender and receiver. Longer datagrams are dropped
     /// without an error.
-    pub longest: BTreeMap<(usize, usize), usize>,
+    pub path_mtus: BTreeMap<(usize, usize), usize>,
     /// The additional delay that a queue causes, for each pair of sender and receiver.
     pub queues: BTreeMap<(usize, usize), Duration>,
     /// The length of each data packet that was lost.
@@ -94,7 +94,7 @@ impl NetworkSimulation {
             loss_percent: 0,
             delay: Duration::from_millis(1),
             noise: Duration::ZERO,
-            longest: BTreeMap::new(),
+            path_mtus: BTreeMap::new(),
             queues: BTreeMap::new(),
             lost_data_packets: Vec::new(),
             is_one_network: false,
@@ -232,7 +232,7 @@ impl NetworkSimulation {
 
         let Some(sent) = self.routers.translate(sent) else { return };
         if self
-            .value_for_pair(&self.longest, &sent)
+            .value_for_pair(&self.path_mtus, &sent)
             .is_some_and(|limit| sent.datagram.len() > limit)
         {
             return;

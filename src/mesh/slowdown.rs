@@ -10,15 +10,16 @@ use raptor_model::Moment;
 /// Timeouts grow by at most this factor, as in memberlist's `AwarenessMaxMultiplier`.
 const FACTOR_MAX: u32 = 8;
 
-/// The factor drops by one in this time.
+/// The time after which the factor for timeouts drops by one, if there are no new signs of
+/// overload.
 const DECAY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Each multiple of this lag adds one to the factor. A probe has one second for a handshake and a round trip, which
-/// together take about twelve hops in a large cluster.
+/// The lag of the event loop that adds one to the factor for timeouts. A probe has one second for a
+/// handshake and a round trip, which together take about twelve hops in a large cluster.
 const LAG_STEP: Duration = Duration::from_millis(50);
 
-/// Lag counts only if it recurs within this time. A single late timer is a pause, after which the member is as fast
-/// as before.
+/// The time within which the event loop must lag again for the lag to count as overload. A single
+/// late timer is only a pause.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(5);
 
 /// A factor for timeouts that rises with signs of overload, and returns to 1 without them.

@@ -403,15 +403,15 @@ struct DatagramSender {
     /// When segmentation offload stopped working, or `None` while it works.
     offload_failed_at: Option<Instant>,
     /// The number of segments per call that the kernel supported when the socket was set up.
-    segments_best: usize,
+    initial_segments_max: usize,
 }
 
 impl DatagramSender {
     /// Prepares `io`. `quinn-udp` forbids IP fragments for its datagrams, as RFC 8899 requires.
     fn new<S: AsFd>(io: &S) -> io::Result<Self> {
         let state = UdpSocketState::new(io.into())?;
-        let segments_best = state.max_gso_segments();
-        Ok(Self { state, rejected_source: None, offload_failed_at: None, segments_best })
+        let initial_segments_max = state.max_gso_segments();
+        Ok(Self { state, rejected_source: None, offload_failed_at: None, initial_segments_max })
     }
 
     fn segments_max(&self) -> usize {
@@ -457,7 +457,7 @@ impl DatagramSender {
 
     /// Enables segmentation offload again some time after the kernel has rejected it.
     fn retry_offload<S: AsFd>(&mut self, io: &S) {
-        if self.state.max_gso_segments() >= self.segments_best {
+        if self.state.max_gso_segments() >= self.initial_segments_max {
             return;
         }
         let since = *self.offload_failed_at.get_or_insert_with(Instant::now);

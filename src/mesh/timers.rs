@@ -153,7 +153,7 @@ impl Mesh {
         let Some(live) = self.links.active_mut(peer) else { return };
         if live.ping_due(&self.settings) <= now {
             if live.quality.update_suspicion(now) {
-                self.handle_own_links_change(now, self.settings.alarm_delay);
+                self.handle_own_links_change(now, self.settings.urgent_flood_delay);
             }
             self.ping(now, peer);
         }
@@ -194,16 +194,16 @@ impl Mesh {
 
         // The local address may have lost its route. So after a lost ping, every second ping lets the operating
         // system choose the source address.
-        let uses_default_source = live.quality.unanswered() % 2 == 1;
+        let uses_default_source = live.quality.outstanding_ping_count() % 2 == 1;
         live.quality.record_ping(token, now);
 
         let observed = live.endpoint.remote;
         let local = live.endpoint.local.take_if(|_| uses_default_source);
-        let padded = live.padded;
+        let padded_pings = live.padded_pings;
         let clock = self.clock.wall_millis(now);
         self.send_to_neighbour(
             peer,
-            &Frame::Ping(PingPayload { token, wanted, observed, padded, clock }),
+            &Frame::Ping(PingPayload { token, wanted, observed, padded_pings, clock }),
         );
         if uses_default_source && let Some(live) = self.links.active_mut(peer) {
             live.endpoint.local = local;
@@ -221,7 +221,8 @@ impl Mesh {
         if link.live.is_some() {
             return is_punching || link.rekey_at(&self.settings).is_some_and(|time| time <= now);
         }
-        let initiates = (self.wants_link(peer) || link.explored) && self.may_dial(peer);
+        let initiates =
+            (self.wants_link(peer) || link.wants_exploratory_dial) && self.may_dial(peer);
         (initiates || is_punching) && !link.dial_candidates(now).is_empty()
     }
 
@@ -244,7 +245,7 @@ impl Mesh {
                 self.request_hole_punch(now, peer);
             }
             DialStep::Failed => {
-                link.explored = false;
+                link.wants_exploratory_dial = false;
                 if link.punch.is_active(now) {
                     link.dial.postpone(now + self.settings.backoff_min);
                 }
@@ -360,8 +361,11 @@ impl Mesh {
 
         let route = self.routes.get(&peer);
         let was_reached = route.is_some_and(|route| route.cost_us < u64::from(SUSPECT_COST_US));
-        let MeshSettings { flood_delay, detour_delay, .. } = self.settings;
-        self.handle_own_links_change(now, if was_reached { detour_delay } else { flood_delay });
+        let MeshSettings { flood_delay, new_link_flood_delay, .. } = self.settings;
+        self.handle_own_links_change(
+            now,
+            if was_reached { new_link_flood_delay } else { flood_delay },
+        );
         self.reschedule_link_timer(now, peer);
     }
 
@@ -372,7 +376,7 @@ impl Mesh {
         self.outputs.push_back(MeshOutput::LinkDown(link.id));
         self.publish_link(peer);
         self.reselect_neighbours(now);
-        self.handle_own_links_change(now, self.settings.alarm_delay);
+        self.handle_own_links_change(now, self.settings.urgent_flood_delay);
         self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 

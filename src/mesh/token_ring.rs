@@ -17,20 +17,21 @@ use crate::ring_topology::position;
 /// How long a member may take to respond or to accept the token before it is skipped.
 pub const HOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time that the monitor expects each hop to take, unless the last lap took longer.
+/// The time that the monitor, the member that sends the token out, expects each hop to take, unless
+/// the last lap took longer.
 const HOP_EXPECTED: Duration = Duration::from_millis(50);
 
 /// How many times the timeout for a lap is doubled. It doubles with each lost token.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// The maximum number of ticks that are queued for the `tick` hook.
+/// The maximum number of token arrivals (ticks) that wait for the `tick` hook to run.
 const BACKLOG_MAX: usize = 64;
 
 const MONITORS_REMEMBERED: usize = 16;
 
 const VERSION: u8 = 1;
 
-/// One round of the token, as watchers see it.
+/// One round of the token through all members, as `raptor net ring` shows it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Lap {
     /// The number of the lap.
@@ -52,7 +53,7 @@ pub struct Hop {
     pub member: Name,
     /// The milliseconds since the token arrived at the previous member, including the wait for skipped members.
     pub time_ms: f64,
-    /// The number of times that the member has ticked since its agent started.
+    /// The number of laps in which the token has reached the member since its agent started.
     pub ticks: u64,
     /// The number of ticks whose hook was skipped because earlier hooks took too long.
     pub ticks_dropped: u64,
@@ -69,18 +70,20 @@ pub struct RingMember {
     pub is_alive: bool,
 }
 
-/// The members in the order of ring 0, as one member knows them.
+/// The members in the order in which the token visits them, as one member knows them. This is the
+/// order of the mesh's first hash ring.
 #[derive(Debug, Clone)]
 pub struct Ring(Vec<RingMember>);
 
 impl Ring {
-    /// Sorts `members` into the order of ring 0.
+    /// Sorts `members` into the order of the mesh's first hash ring.
     pub fn new(mut members: Vec<RingMember>) -> Self {
         members.sort_by_cached_key(|member| ring_position(member.id));
         Self(members)
     }
 
-    /// Returns the living members in ring order. The first reachable member among them is the monitor.
+    /// Returns the living members in ring order. The first reachable one acts as the monitor, which
+    /// sends the token out.
     pub fn living(&self) -> impl Iterator<Item = NodeId> {
         self.0.iter().filter(|member| member.is_alive).map(|member| member.id)
     }
@@ -106,8 +109,11 @@ fn ring_position(id: NodeId) -> (u64, Ipv6Addr) {
     (position(0, address), address)
 }
 
-/// A member's response to an offer of the token. The sender signs the challenge together with the token, which
-/// makes the token valid only for this run of the receiving agent, and only for [`HOP_TIMEOUT`] by its clock.
+/// A challenge that protects the token against replays. A member sends it in response to an offer
+/// of the token.
+///
+/// The sender signs the challenge together with the token. That makes the token valid only for this
+/// run of the receiving agent, and only for [`HOP_TIMEOUT`] by its clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenChallenge {
     run: u64,
@@ -131,7 +137,7 @@ struct Token {
 struct SignedTokenPayload {
     token: Token,
     challenge: TokenChallenge,
-    /// The time from the token's arrival at the sender until the sender had the receiver's challenge.
+    /// How long the sender held the token before it received the receiver's challenge.
     held: Duration,
 }
 
@@ -140,7 +146,7 @@ struct SignedTokenPayload {
 pub struct HeldToken {
     token: Token,
     arrived_at: Moment,
-    rest: VecDeque<RingMember>,
+    next_members: VecDeque<RingMember>,
     tried: Option<Name>,
 }
 
@@ -152,7 +158,7 @@ impl HeldToken {
             self.token.passed_over.push(name);
         }
 
-        while let Some(member) = self.rest.pop_front() {
+        while let Some(member) = self.next_members.pop_front() {
             if member.is_alive || member.id == self.token.monitor {
                 self.tried = Some(member.name);
                 return Some(member.id);
@@ -180,7 +186,7 @@ pub enum TokenError {
 /// Counters of a member's ticks and of the tokens that it has rejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TokenCounts {
-    /// The number of laps for which this member has ticked.
+    /// The number of laps in which the token has reached this member.
     pub ticks: u64,
     /// The number of ticks whose hook was skipped because the queue was full.
     pub ticks_dropped: u64,
@@ -211,7 +217,8 @@ pub struct ArrivalActions {
     pub onward: Option<HeldToken>,
 }
 
-/// The monitor's next action for a watcher's request.
+/// What the monitor, the member that sends the token out, must do for a client that watches the
+/// ring.
 #[derive(Debug)]
 pub enum MonitorStep {
     /// Respond with this lap, which the watcher has not seen yet.
@@ -225,8 +232,8 @@ pub enum MonitorStep {
 /// The lap that the monitor has started and is waiting for.
 struct PendingLap {
     lap: u64,
-    /// `false` if the lap number is being repeated for members that may have missed it, such as a lap of another
-    /// monitor.
+    /// Whether the lap has a new number. `false` if the previous number is repeated, because some
+    /// members may have missed that lap.
     is_new: bool,
     began: Moment,
     started_at: Timestamp,
@@ -237,16 +244,17 @@ struct PendingLap {
 pub struct TokenRingNode {
     key: SecretKey,
     run: u64,
-    /// The last lap for which this member has ticked.
+    /// The number of the last lap in which the token has reached this member.
     lap: u64,
     counts: TokenCounts,
     /// The ticks that are queued for the hook. The hook of the first tick is running.
     backlog: VecDeque<Tick>,
-    /// The run and the highest token serial of each recent monitor.
+    /// The tokens seen recently, for detecting duplicates. Each entry has the ID of a monitor's
+    /// run, and the highest serial number from that run.
     seen: VecDeque<(u64, u64)>,
 
     serial: u64,
-    trip: Option<PendingLap>,
+    pending_lap: Option<PendingLap>,
     losses: u32,
     trip_time: Duration,
     /// The last lap that this member sent out and got back.
@@ -256,8 +264,8 @@ pub struct TokenRingNode {
 }
 
 impl TokenRingNode {
-    /// Creates a station that has seen no token. `run` must be a random number, which identifies this run of the
-    /// agent.
+    /// Creates the state of a member that has seen no token. `run` must be a random number, which
+    /// identifies this run of the agent.
     pub fn new(key: SecretKey, run: u64) -> Self {
         Self {
             key,
@@ -267,7 +275,7 @@ impl TokenRingNode {
             backlog: VecDeque::new(),
             seen: VecDeque::new(),
             serial: 0,
-            trip: None,
+            pending_lap: None,
             losses: 0,
             trip_time: Duration::ZERO,
             completed: None,
@@ -275,7 +283,7 @@ impl TokenRingNode {
         }
     }
 
-    /// Returns the counters since the station was created.
+    /// Returns this member's counters of token arrivals and rejected tokens.
     pub fn counts(&self) -> TokenCounts {
         self.counts
     }
@@ -295,9 +303,11 @@ impl TokenRingNode {
         seen: u64,
         every: Duration,
     ) -> MonitorStep {
-        match (&self.latest, &self.trip) {
+        match (&self.latest, &self.pending_lap) {
             (Some((lap, _)), _) if lap.lap != seen => return MonitorStep::Respond(lap.clone()),
-            (_, Some(trip)) if now < trip.lost_at => return MonitorStep::Wait(trip.lost_at),
+            (_, Some(pending_lap)) if now < pending_lap.lost_at => {
+                return MonitorStep::Wait(pending_lap.lost_at);
+            }
             (_, Some(_)) => self.losses = DOUBLINGS_MAX.min(self.losses + 1),
             (Some((_, began)), None) if now < *began + every => {
                 return MonitorStep::Wait(*began + every);
@@ -310,7 +320,7 @@ impl TokenRingNode {
         let members = u32::try_from(ring.0.len()).unwrap_or(u32::MAX);
         let expected = self.trip_time.max(HOP_EXPECTED * members);
         let lost_at = now + (HOP_TIMEOUT + expected) * (2 << self.losses);
-        self.trip = Some(PendingLap { lap, is_new, began: now, started_at: wall, lost_at });
+        self.pending_lap = Some(PendingLap { lap, is_new, began: now, started_at: wall, lost_at });
 
         self.serial += 1;
         let monitor = self.key.node_id();
@@ -377,12 +387,12 @@ impl TokenRingNode {
         let age = age.filter(|age| challenge.run == self.run && *age <= HOP_TIMEOUT);
         let age = age.ok_or(TokenError::Replayed)?;
 
-        let trip = if token.monitor == me.id {
+        let pending_lap = if token.monitor == me.id {
             let is_awaited = token.run == self.run && token.serial == self.serial;
             if !is_awaited {
                 return Err(TokenError::Duplicate);
             }
-            Some(self.trip.take().ok_or(TokenError::Duplicate)?)
+            Some(self.pending_lap.take().ok_or(TokenError::Duplicate)?)
         } else {
             self.remember(&token)?;
             None
@@ -399,10 +409,10 @@ impl TokenRingNode {
             ticks_dropped: self.counts.ticks_dropped,
         });
 
-        let Some(trip) = trip else {
+        let Some(pending_lap) = pending_lap else {
             return Ok(ArrivalActions { tick, onward: Some(self.hold(now, ring, token)) });
         };
-        self.finish_trip(now, &trip, token);
+        self.finish_lap(now, &pending_lap, token);
         Ok(ArrivalActions { tick, onward: None })
     }
 
@@ -435,24 +445,24 @@ impl TokenRingNode {
     }
 
     fn hold(&self, now: Moment, ring: &Ring, token: Token) -> HeldToken {
-        let rest = ring.between(self.key.node_id(), token.monitor);
-        HeldToken { token, arrived_at: now, rest, tried: None }
+        let next_members = ring.between(self.key.node_id(), token.monitor);
+        HeldToken { token, arrived_at: now, next_members, tried: None }
     }
 
-    fn finish_trip(&mut self, now: Moment, trip: &PendingLap, token: Token) {
-        let time = now.since(trip.began);
+    fn finish_lap(&mut self, now: Moment, pending_lap: &PendingLap, token: Token) {
+        let time = now.since(pending_lap.began);
         self.losses = 0;
         self.trip_time = time;
 
         // A different number was raised during the lap, so the earlier members have not seen it yet.
-        if token.lap == trip.lap {
-            self.completed = Some(trip.lap);
-            if trip.is_new {
+        if token.lap == pending_lap.lap {
+            self.completed = Some(pending_lap.lap);
+            if pending_lap.is_new {
                 let Token { lap, hops, passed_over, .. } = token;
-                let started_at = trip.started_at;
+                let started_at = pending_lap.started_at;
                 let time_ms = millis(time);
                 self.latest =
-                    Some((Lap { lap, started_at, time_ms, hops, passed_over }, trip.began));
+                    Some((Lap { lap, started_at, time_ms, hops, passed_over }, pending_lap.began));
             }
         }
     }

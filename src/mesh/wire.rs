@@ -212,7 +212,7 @@ pub struct PingPayload {
     pub observed: SocketAddr,
     /// The number of padded pings that the sender has sent over the link. A lost padded ping was too long for the
     /// path, so it does not count as packet loss.
-    pub padded: u32,
+    pub padded_pings: u32,
     /// The sender's clock, in milliseconds since 1970. It is 0 during a join.
     pub clock: u64,
 }
@@ -315,7 +315,7 @@ fn write_probe(bytes: &mut Vec<u8>, kind: u8, probe: &PingPayload) {
     bytes.extend_from_slice(&probe.token.to_be_bytes());
     bytes.push(u8::from(probe.wanted));
     write_endpoint(bytes, probe.observed);
-    bytes.extend_from_slice(&probe.padded.to_be_bytes());
+    bytes.extend_from_slice(&probe.padded_pings.to_be_bytes());
     bytes.extend_from_slice(&probe.clock.to_be_bytes());
 }
 
@@ -386,9 +386,9 @@ impl<'a> Reader<'a> {
         let token = self.u32()?;
         let wanted = self.u8()? & 1 == 1;
         let observed = self.endpoint()?;
-        let padded = self.u32().unwrap_or(0);
+        let padded_pings = self.u32().unwrap_or(0);
         let clock = self.u64().unwrap_or(0);
-        Some(PingPayload { token, wanted, observed, padded, clock })
+        Some(PingPayload { token, wanted, observed, padded_pings, clock })
     }
 }
 

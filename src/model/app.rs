@@ -44,7 +44,8 @@ pub struct AppRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppIntent {
-    /// The rollout that should be running. It is empty if the app has been removed.
+    /// The rollout attempt that should be running: a revision, with a number if it is a retry. It
+    /// is empty if the app has been removed.
     pub desired: Attempt,
     /// The member that runs the app.
     pub node: Option<NodeId>,
@@ -82,43 +83,49 @@ pub struct AppIntent {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppObservations {
-    /// The revisions that have become ready, by the time of their deploy or rollback (decision 62).
+    /// The revisions that have become ready. The key is the time of the deploy or rollback that
+    /// asked for the revision (decision 62).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub accepted: BTreeMap<Timestamp, Revision>,
-    /// The last command that has asked for the last good revision again. [`AppRecord::read`] adds it to
-    /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
+    /// The record of the latest deploy or rollback that asked for a revision which was already the
+    /// last good revision. [`AppRecord::read`] adds it to [`Self::accepted`]. It is a single value,
+    /// so that repeated deploys do not make the document grow.
     pub reaccepted: Option<RevisionAcceptance>,
     /// The latest revision that has become ready. [`AppRecord::read`] derives this field and
     /// [`Self::previous_good`] from [`Self::accepted`].
     pub last_good: Option<Revision>,
     /// The accepted revision before [`Self::last_good`], which is the target of a rollback.
     pub previous_good: Option<Revision>,
-    /// The attempts that did not become ready, and why.
+    /// The rollout attempts that did not become ready, each with the cause of its failure.
     pub failed: BTreeMap<Attempt, AttemptFailure>,
     /// The members on which each service has tasks. Requests for a service go there from all members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The slot and the member of each task, by service name. Only services with `balance: hash` are listed.
+    /// The replica number (slot) and the member of each task, by service name. Only services with
+    /// `balance: hash` are listed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
-    /// The slots that the coordinator has assigned to each worker, by worker and then by service name. Tasks that a
-    /// worker reports in other slots are ignored.
+    /// The replica numbers (slots) that the coordinator has assigned to each worker, by worker and
+    /// then by service name. Tasks that a worker reports in other slots are ignored.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
     /// The names of the services that have running tasks but no ready task.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unready: BTreeMap<String, bool>,
-    /// The hash of a command with which a service has listened on a port that the Compose file does not declare, by
-    /// service name. With that command the service counts as a server and not as a job, however it exits.
+    /// The services that were seen listening on a port that the Compose file does not declare, by
+    /// name. The value is the hash of the command that the service ran. With that command, the
+    /// service counts as a server and not as a job, however it exits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
     /// The services that have exited with status 0. They count as jobs, although the Compose file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub observed_jobs: BTreeMap<String, bool>,
-    /// The job runs that coordinators have recorded, by service name and then by slot.
+    /// The job runs that coordinators have recorded, by service name and then by replica number
+    /// (slot).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
-    /// The effective run of each job, by service name and then by slot. [`AppRecord::read`] derives this field from
+    /// The job run that counts among those that different coordinators have recorded, by service
+    /// name and then by replica number (slot). [`AppRecord::read`] derives this field from
     /// [`Self::recorded_runs`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
@@ -134,14 +141,17 @@ pub struct DataOwnership {
     ///
     /// The document does not store this field: [`AppRecord::with_volume_histories`] derives it from the histories.
     pub volumes: BTreeMap<String, NodeId>,
-    /// The histories of the app's data, which the document stores at `volumes.<app>`.
+    /// Which members have owned each of the app's volumes over time. The document stores this at
+    /// `volumes.<app>`.
     #[serde(skip_serializing_if = "is_default")]
     pub data: AppVolumeHistories,
     /// For each owner, the members that keep the snapshots of its volumes.
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// For each owner, the members that should grant its lease. Empty unless the app uses automatic failover.
+    /// For each owner of volumes, the two members that should grant its failover lease. Empty
+    /// unless the app uses automatic failover.
     pub grantors: BTreeMap<NodeId, Grantors>,
-    /// The former grantors of each owner. They stay recorded until they have released the lease (decision 63).
+    /// For each owner of volumes, the two members that used to grant its failover lease. They stay
+    /// recorded until they have released the lease (decision 63).
     pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
     /// The members that have snapshots of the app which only a user may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -338,7 +348,9 @@ impl AppRecord {
         self
     }
 
-    /// Returns each owner with each pair of grantors that could start a failover from it.
+    /// Returns each owner of volumes together with its current grantors, and again with its
+    /// outgoing grantors if it has any. Grantors are the two members that grant an owner's lease,
+    /// so each of these pairs could start a failover.
     pub fn possible_grantors(&self) -> impl Iterator<Item = (NodeId, Grantors)> {
         let all = self.ownership.grantors.iter().chain(&self.ownership.outgoing_grantors);
         all.map(|(owner, grantors)| (*owner, *grantors))
@@ -380,8 +392,8 @@ impl AppRecord {
         self.intent.takeover.as_ref()
     }
 
-    /// Returns whether the first deploy over a Compose project has failed. Nothing of the app then runs or is
-    /// published.
+    /// Returns whether the deploy that should take over a running Docker Compose project has
+    /// failed. Nothing of the app then runs or is published.
     pub fn is_takeover_failed(&self) -> bool {
         self.pending_takeover().is_some() && self.observed.failed.contains_key(&self.intent.desired)
     }
@@ -428,7 +440,7 @@ impl DeployRecord {
     }
 }
 
-/// Why an attempt did not become ready.
+/// The reason why an attempt to roll out a revision did not become ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttemptFailure {
     /// The name of the service that caused the failure.
@@ -458,8 +470,8 @@ pub struct RevisionAcceptance {
 pub struct UnnamedVolume {
     /// The name of the service that mounts the volume.
     pub service: String,
-    /// The slot of the replica that uses the volume. It is 0 for a global service, which has one such volume on
-    /// each member and no entry in [`DataOwnership::volumes`].
+    /// The number of the replica that uses the volume. It is 0 for a global service, which has one
+    /// such volume on each member and no entry in [`DataOwnership::volumes`].
     pub slot: u32,
     /// The path at which the task mounts the volume.
     pub target: String,

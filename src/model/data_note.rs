@@ -8,7 +8,8 @@ use crate::snapshot::RepositoryId;
 /// A marker file that says what kind of data a member's disk holds. `Display` prints the file's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DataMarker {
-    /// The member has scheduled snapshots in this repository. They may be the last copy if their owner is gone.
+    /// The member stores scheduled snapshots in this repository. They may be the last copy of the
+    /// data if the owner of the volumes is gone.
     Copies(RepositoryId),
     /// The member has named snapshots or forks, or snapshots that it cannot list.
     KeptSnapshots,

@@ -93,7 +93,8 @@ pub enum EventDetail {
         began: String,
         /// When the problem was first found to be gone.
         at: Timestamp,
-        /// Whether the problem may have ended long before `at`, because no coordinator could observe it just before.
+        /// Whether the problem may have ended long before `at`. That is the case if no coordinator
+        /// saw the problem just before `at`.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_upper_bound: bool,
     },

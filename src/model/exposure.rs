@@ -146,8 +146,8 @@ impl RouteAccess {
 
     /// Returns whether a request that `proxy` forwards for `client` may use the route.
     ///
-    /// A load balancer has a private address, but must not give the internet access to a private route. A proxy on
-    /// loopback is exempt, because it was put in front of the route on purpose.
+    /// A load balancer has a private address, but must not give the internet access to a private
+    /// route. A proxy on loopback is exempt, because it was put in front of the route on purpose.
     pub fn admits_forwarded(&self, proxy: IpAddr, client: IpAddr) -> bool {
         self.scope != Scope::Private
             || proxy.to_canonical().is_loopback()

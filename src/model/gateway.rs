@@ -35,7 +35,8 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The part of the gateway's routing table that one member contributes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RoutingTablePart {
-    /// The member's cluster. Only members of one cluster share a service's backends or an `any` port.
+    /// The member's cluster. Only members of one cluster share a service's backends, or a free port
+    /// that the gateway has picked for a listener.
     pub cluster: String,
     /// The ports that the member publishes. An empty list withdraws all of them.
     #[serde(default)]
@@ -69,7 +70,8 @@ pub struct WorkerAccess {
     /// The services, as `APP/SERVICE`, that share a network with the worker's tasks. The worker may reach all their
     /// ports.
     pub services: BTreeSet<String>,
-    /// The [`service_port_name`] behind each port that the worker publishes.
+    /// The service ports to which the worker's published ports lead, each as a
+    /// [`service_port_name`].
     pub ports: BTreeSet<String>,
 }
 
@@ -102,8 +104,8 @@ pub struct ResolvableServiceNames {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GatewayNetwork {
-    /// The member's addresses on the mesh interface. If there are none, the gateway reaches other members through
-    /// streams.
+    /// The member's addresses on the mesh's network interface. If there are none, the gateway
+    /// reaches other members through byte streams that the agent opens.
     pub mesh_addresses: Vec<IpAddr>,
     /// The address ranges that contain the IPv4 mesh addresses of all members.
     pub mesh_ranges: Vec<RangeInclusive<IpAddr>>,
@@ -337,7 +339,8 @@ pub enum GatewayRequest {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         worker: Option<NodeId>,
     },
-    /// Starts a handover: a newer gateway asks for the list of listening sockets.
+    /// Starts a handover, in which a newer gateway process takes over the listening sockets of the
+    /// running gateway. This request asks for the list of those sockets.
     StartHandover,
     /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte. No JSON
     /// response follows.
@@ -363,8 +366,8 @@ pub enum GatewayResponse {
     HandOver {
         /// The sockets that [`GatewayRequest::Sockets`] will transfer, in this order.
         sockets: Vec<HandedSocket>,
-        /// The TLS settings of each member, with the member's id. They must be sent because they are never written
-        /// to disk.
+        /// The TLS settings of each member, with the member's id. The old gateway must send them to
+        /// the new gateway, because they are never written to disk.
         #[serde(default)]
         tls: Vec<(String, GatewayTls)>,
     },

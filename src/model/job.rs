@@ -31,17 +31,17 @@ pub struct JobTrigger {
 impl JobTrigger {
     /// Returns a new trigger if a job with `schedule` is due at `now`, or `None` if it is not due or already triggered.
     ///
-    /// `previous` is the job's stored trigger, which the new trigger replaces. `answered` is the
+    /// `previous` is the job's stored trigger, which the new trigger replaces. `last_run_trigger` is the
     /// [`JobRun::trigger`] of the job's last run.
     pub fn next_scheduled(
         schedule: &Schedule,
         now: Timestamp,
         revision: &Revision,
         previous: Option<&Self>,
-        answered: Option<Timestamp>,
+        last_run_trigger: Option<Timestamp>,
     ) -> Option<Self> {
         let waiting =
-            previous.filter(|trigger| trigger.is_scheduled && answered != Some(trigger.at));
+            previous.filter(|trigger| trigger.is_scheduled && last_run_trigger != Some(trigger.at));
 
         // A deploy has finished within the minute of a run that had to wait for that deploy.
         if let Some(waiting) = waiting
@@ -52,7 +52,7 @@ impl JobTrigger {
         }
 
         // `raptor service stop` deletes the trigger, so the last run may be the only record of this minute.
-        let last = previous.map(|trigger| trigger.at).or(answered);
+        let last = previous.map(|trigger| trigger.at).or(last_run_trigger);
         Some(Self {
             at: schedule.due_minute(now, last)?,
             revision: revision.clone(),
@@ -61,10 +61,10 @@ impl JobTrigger {
         })
     }
 
-    /// Returns whether this trigger applies to `revision` and no run has started for it yet. `answered` is the
+    /// Returns whether this trigger applies to `revision` and no run has started for it yet. `last_run_trigger` is the
     /// [`JobRun::trigger`] of the job's last run.
-    pub fn awaits_run(&self, revision: &Revision, answered: Option<Timestamp>) -> bool {
-        self.revision == *revision && answered != Some(self.at)
+    pub fn awaits_run(&self, revision: &Revision, last_run_trigger: Option<Timestamp>) -> bool {
+        self.revision == *revision && last_run_trigger != Some(self.at)
     }
 }
 
@@ -88,11 +88,13 @@ pub struct RecordedRuns(BTreeMap<NodeId, RecordedRun>);
 /// One coordinator's entry in [`RecordedRuns`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedRun {
-    /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
+    /// A Lamport clock that orders the entries. It is greater than the `serial` of every entry that
+    /// the coordinator knew when it wrote this entry.
     serial: u64,
     run: JobRun,
-    /// Whether `run` is a retry: it has not finished yet, and the job's last finished run has failed. The entry of
-    /// a new run replaces that of the failed run, so only this flag keeps the job's problem open.
+    /// Whether `run` is a retry: it has not finished yet, and the job's last finished run has
+    /// failed. A new run replaces the entry of the failed run, so only this flag shows that the
+    /// failure is not resolved yet.
     #[serde(default)]
     follows_failure: bool,
 }
@@ -121,7 +123,8 @@ impl RecordedRuns {
         RecordedRun { serial: latest.saturating_add(1), run, follows_failure }
     }
 
-    /// Returns whether the latest run is active, and the last run that has finished has failed.
+    /// Returns whether the latest run is a retry: it has not finished yet, and the last finished
+    /// run has failed.
     pub fn is_retry(&self) -> bool {
         self.0.values().max_by_key(|entry| entry.serial).is_some_and(|entry| entry.follows_failure)
     }
@@ -174,11 +177,11 @@ mod tests {
         seconds: u64,
         revision: &str,
         previous: Option<&JobTrigger>,
-        answered: Option<Timestamp>,
+        last_run_trigger: Option<Timestamp>,
     ) -> Option<JobTrigger> {
         let schedule = Schedule { cron: "* * * * *".to_owned(), timezone: None };
         let now = Timestamp::from_millis(seconds * 1000);
-        JobTrigger::next_scheduled(&schedule, now, &revision.into(), previous, answered)
+        JobTrigger::next_scheduled(&schedule, now, &revision.into(), previous, last_run_trigger)
     }
 
     #[test]

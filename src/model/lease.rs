@@ -47,13 +47,15 @@ impl From<Grantors> for (NodeId, NodeId) {
     }
 }
 
-/// Identifies a period during which a member has lost none of an app's volumes to a move or a recovery. A lease is
-/// valid only within one tenure.
+/// Identifies one period of a member's ownership of an app's volumes. A new period begins whenever
+/// the member loses one of those volumes to a move or a recovery. A lease is valid only within one
+/// period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct OwnerTenure {
     /// When the app was created, which distinguishes it from an earlier app of the same name.
     pub app_created_at: Timestamp,
-    /// The number of generations that name the member as the previous owner.
+    /// How often the member has lost one of the app's volumes: the number of entries in the volume
+    /// histories that name it as the previous owner.
     pub losses: usize,
 }
 
@@ -64,7 +66,8 @@ pub struct LeaseTerms {
     pub grantors: Grantors,
     /// The milliseconds for which both grantors must have received no renewal before they start a failover.
     pub failover_ms: u64,
-    /// The period of ownership in which the lease is valid.
+    /// The period of ownership in which the lease is valid. It ends when the owner loses one of the
+    /// app's volumes.
     pub tenure: OwnerTenure,
 }
 
@@ -92,11 +95,13 @@ impl LeaseTerms {
 pub struct Lease {
     /// A number that increases with each new lease of the owner.
     pub serial: u64,
-    /// The grantors, the failover delay and the tenure.
+    /// The members that grant the lease, the failover delay, and the period of ownership in which
+    /// the lease is valid.
     pub terms: LeaseTerms,
 }
 
-/// The operation that an owner requests from a grantor.
+/// What the owner of a volume asks a grantor, one of the two members that grant its lease, to do
+/// with that lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseAction {

@@ -33,10 +33,11 @@ impl RequestId {
         Self(bytes)
     }
 
-    /// Binds the request to a pool host, by replacing the last 32 bits of the id with a hash of the host's name.
+    /// Returns this id with its last 32 bits replaced by a hash of `spare_host`. That ties the
+    /// machine request to one host of the pool.
     ///
-    /// A driver must find a machine by the id alone, and a host that is switched off cannot be asked who has
-    /// claimed it.
+    /// A driver must find a machine by the id alone, and a host that is switched off cannot be
+    /// asked who has claimed it.
     #[must_use]
     pub fn bound_to(mut self, spare_host: &str) -> Self {
         self.0[6..].copy_from_slice(&Sha256::digest(spare_host)[..4]);
@@ -252,7 +253,8 @@ pub struct Lifecycle {
     /// The name of the scaling rule that manages the machine, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
-    /// Whether the rule created the machine inside a member, because no better compute type was available.
+    /// Whether the machine is a stand-in: a scaling rule created it inside a member, because no
+    /// better compute type was available.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stand_in: bool,
     /// The claim of the member that is creating the machine. `None` once the machine has joined.
@@ -272,17 +274,19 @@ pub struct Lifecycle {
         skip_serializing_if = "Option::is_none"
     )]
     pub removal: Option<RemovalMark>,
-    /// The removal for which the machine's member was evicted. Once this is set, the machine is destroyed even if
-    /// another member has cancelled the removal meanwhile. If a user evicts the member, this stays `None` and the
-    /// machine is kept.
+    /// Why the machine's member was evicted, if that was done in order to remove the machine. Once
+    /// this is set, the machine is destroyed even if another member has cancelled the removal
+    /// meanwhile. If a user evicts the member, this stays `None` and the machine is kept.
     #[serde(
         default,
         deserialize_with = "none_if_incomplete",
         skip_serializing_if = "Option::is_none"
     )]
     pub evicted_for: Option<RemovalMark>,
-    /// Whether a member was evicted while it was unreachable, and so could not report data on this machine. That
-    /// is the machine's own member, or a member that may have completed the machine's creation.
+    /// Whether the machine may hold data that the document does not record. This is set when an
+    /// unreachable member is evicted, because that member cannot report its data. The evicted
+    /// member is either the machine's own member, or a member that may have completed the machine's
+    /// creation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_have_unknown_data: bool,
     /// When the compute type listed the machine as stopped, or stopped listing it.

@@ -25,14 +25,16 @@ pub type Tree = BTreeMap<String, Entry>;
 /// The list of the project files that a revision mounts, with the location of their contents.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The key that decrypts the sealed (encrypted) pieces. The manifest itself is stored encrypted.
+    /// The key that decrypts the encrypted file contents in the packs. The manifest itself is
+    /// stored encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     /// The size of each pack in bytes, by the pack's SHA-256.
     pub packs: BTreeMap<String, u64>,
     /// The location of each file's content, by the content's SHA-256.
     pub pieces: BTreeMap<String, PackLocation>,
-    /// The user's version of the paths that services write to. The keys are formed by [`path_in_app_directory`].
+    /// The files that the user has deployed at the paths that services write to. The keys are
+    /// formed by [`path_in_app_directory`].
     pub written: Tree,
     /// The trees of the paths that no service writes to, by the digest of their mount. After `deploy --service`,
     /// one path may have two trees.
@@ -210,7 +212,8 @@ pub struct ProjectPath<'s> {
     pub path: &'s str,
     /// The hash of the user's files at this path.
     pub digest: &'s str,
-    /// Whether a service writes, or has written, at, above or below this path.
+    /// Whether a service writes to this path, or has done so. Writes to a parent directory or to a
+    /// path inside it count too.
     pub is_written: bool,
     /// Whether this mount is read-only.
     pub read_only: bool,

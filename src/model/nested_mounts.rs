@@ -1,19 +1,22 @@
-//! Finds the mounts whose source another task can replace with a link.
+//! Finds the mounts whose source another task can replace with a symbolic link.
 //!
-//! If a task writes `./data` and a container mounts `./data/sub`, the task can replace `sub` with a link to any
-//! directory of the host, and the engine follows that link. The agent therefore pins such a mount (decision 52).
+//! If a task writes `./data` and a container mounts `./data/sub`, the task can replace `sub` with a
+//! link to any directory of the host, and Docker follows that link. The agent therefore protects
+//! such a mount against being redirected, which is called pinning it (decision 52).
 
 use crate::service::{Mount, MountSource, Runtime, paths_overlap};
 use crate::{AppSpec, ServiceSpec};
 
-/// Returns whether `path` is a system directory, below which mounts are not pinned. A task that can write to such a
-/// directory controls its host anyway, and these directories contain legitimate links.
+/// Returns whether `path` is a system directory. Mounts below such a directory are not protected
+/// against symbolic links. A task that can write there controls its host anyway, and these
+/// directories contain legitimate links.
 pub fn is_system_directory(path: &str) -> bool {
     ["/", "/dev", "/etc", "/proc", "/run", "/sys", "/var/run"].contains(&path)
 }
 
-/// The error for a volume whose `device` lies below a path that a task can write to. Docker mounts the `device` by
-/// itself, so the agent cannot pin it.
+/// The error for a volume whose `device` lies below a path that a task can write to. The task could
+/// replace the `device` with a symbolic link. The agent cannot prevent that, because Docker mounts
+/// the `device` by itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{service} mounts {inner} through a volume, and a service that writes {outer} could replace it with a link to \
@@ -62,8 +65,9 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
     Ok(())
 }
 
-/// Finds a service with a runtime plug-in that has a mount which a task could replace with a link, and returns the
-/// service's name and that mount. The agent can pin such mounts only for containers.
+/// Finds a service with a runtime plug-in that has a mount which a task could replace with a
+/// symbolic link. Returns the service's name and that mount. The agent can protect such mounts only
+/// for containers.
 pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
     let writable = writable_paths_of_app(app);
     let is_replaceable = |mount: &&Mount| {

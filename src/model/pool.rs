@@ -23,7 +23,8 @@ pub const SPARE_HOSTS_MAX: usize = 100;
 pub const NO_WORKERS_MESSAGE: &str = "a spare host cannot become a worker, because it could be a \
     full member the next time it is used";
 
-/// The hint for a host that is rejected because it has the key of a pool.
+/// The hint for a host that is rejected because it accepts the SSH key of a pool, and so is a spare
+/// host.
 pub const LEAVE_POOL_HINT: &str = "run `raptor pool rm HOST` first; if that pool is gone, delete the line with \
     `raptor-pool` from the host's authorized_keys";
 
@@ -74,19 +75,21 @@ pub fn machine_on<'m>(machines: &'m MachineRecords, spare_host: &str) -> Option<
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SpareState {
-    /// This cluster has claimed the host.
+    /// This cluster has claimed the host, which means that it uses the host as one of its machines.
     Claimed,
     /// Another cluster has claimed the host, or raptor was installed there in another way.
     Occupied,
-    /// The host has volumes that no operator has agreed to.
+    /// The host has leftover volumes, and no operator has agreed to use the host despite them.
     HasVolumes,
     /// The host is reachable and available for use.
     Free,
-    /// The host responds, but has another host key, rejects the pool's key, or does not grant root.
+    /// The host responds, but raptor cannot use it: its SSH host key differs, it rejects the pool's
+    /// SSH key, or the login cannot become root.
     Unusable,
     /// The host does not respond.
     Unreachable,
-    /// The host must not be used, because a thief may still have access. See [`SpareHost::quarantined`].
+    /// The host must not be used, because whoever stole a member may still have access to it. See
+    /// [`SpareHost::quarantined`].
     Quarantined,
     /// The member could not check the host.
     Unknown,

@@ -65,7 +65,7 @@ pub enum Severity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
-    /// A stolen member knows a secret, or has made changes that no user has reviewed.
+    /// A member was stolen, and it knows a secret or has made changes that no user has reviewed.
     Theft,
     /// A member is unreachable, has left or is unstable.
     Member,
@@ -138,7 +138,8 @@ impl Problem {
         }
     }
 
-    /// Creates a problem whose remedy is "`raptor COMMAND` EFFECT", and [offers](Self::offering) that command.
+    /// Creates a problem whose remedy is "`raptor COMMAND` EFFECT". The command is also stored for
+    /// users to paste, as by [`Self::with_suggested_command`].
     pub fn with_command(
         reason: Reason,
         subjects: impl IntoIterator<Item = Subject>,

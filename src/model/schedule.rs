@@ -24,7 +24,7 @@ pub struct Schedule {
 #[derive(Debug, thiserror::Error)]
 pub enum ScheduleError {
     /// The cron expression cannot be parsed.
-    #[error("{expression:?} is not a schedule: {cause}")]
+    #[error("{expression:?} is not a schedule: {}", cause.to_string().trim_end_matches('.'))]
     Cron {
         /// The rejected expression.
         expression: String,

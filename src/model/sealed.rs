@@ -50,7 +50,7 @@ impl AppSpec {
                 service.mounts.iter().filter_map(|mount| volume_values.get(mount.volume()?));
             let mut values: SealedValues = mounted.flat_map(Clone::clone).collect();
             let is_process = service.runtime == Runtime::Process;
-            for (place, text) in private_texts(service) {
+            for (place, text) in sensitive_strings(service) {
                 // The planner must still see whether a process listens on an assigned port.
                 let has_port = is_process && text.contains(PORT_VARIABLE);
                 seal(format!("service {name} {place}"), text, &mut values);
@@ -75,7 +75,7 @@ impl AppSpec {
         let Some(mut service) = self.services.get(service).cloned() else { return error };
 
         let options = self.volumes.values().flat_map(|volume| volume.driver_options.values());
-        let texts = private_texts(&mut service).into_iter().map(|(_, text)| &*text);
+        let texts = sensitive_strings(&mut service).into_iter().map(|(_, text)| &*text);
         for text in texts.chain(options).map(|text| text.trim()) {
             if let Some((program, _)) = text.split_once(' ') {
                 error = error.replace(text, &format!("{program} ***"));
@@ -109,7 +109,7 @@ impl AppSpec {
                 is_complete &= unseal(text, &values);
             }
         }
-        for (_, text) in private_texts(service) {
+        for (_, text) in sensitive_strings(service) {
             is_complete &= unseal(text, &values);
         }
 
@@ -134,7 +134,7 @@ fn unseal(text: &mut String, values: &SealedValues) -> bool {
 ///
 /// This is not limited to strings that come from variables, because users also write passwords directly into the
 /// Compose file.
-fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
+fn sensitive_strings(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     fn words<'t>(place: &str, words: &'t mut [String]) -> Vec<(String, &'t mut String)> {
         words
             .iter_mut()

@@ -52,8 +52,9 @@ pub struct SecretRecord {
     /// The encrypted values, by id. There are several if different members have set the secret concurrently.
     #[serde(default, deserialize_with = "skip_remnants")]
     pub values: BTreeMap<String, EncryptedValue>,
-    /// The former recipients that still know a value, in the format of earlier versions, which has one value for
-    /// each member.
+    /// The members that know a value although they may no longer read the secret. This is the
+    /// format of earlier versions, which records only one value for each member.
+    /// [`EncryptedValue::exposed`] is the current format.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
     /// A stolen member that knows the current value. The document does not store this field: [`mark_stolen`] sets
@@ -76,8 +77,8 @@ pub enum SecretOwner {
     App(String),
     /// The members create and replace the secret themselves.
     Members,
-    /// The record has no `owner`, for example because an incompatible build wrote it. The value could be a key of the
-    /// members or of any app, so no app may use the secret.
+    /// The record has no `owner`, for example because an incompatible build wrote it. The value
+    /// could be one of raptor's own keys or belong to any app, so no app may use the secret.
     Unknown,
 }
 
@@ -133,7 +134,7 @@ pub struct EncryptedValue {
     /// The data key, encrypted for each recovery key. The map's keys are the public recovery keys.
     #[serde(default)]
     pub recovery: BTreeMap<String, String>,
-    /// The former recipients, which know the value but may no longer read it.
+    /// The members that know this value, although they may no longer read the secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
     /// The fields that this version of raptor does not know, preserved for newer versions.
@@ -157,7 +158,8 @@ pub struct SecretExposure {
 /// The secrets of the cluster, by name.
 pub type SecretRecords = BTreeMap<Name, Arc<SecretRecord>>;
 
-/// The [`SecretExposure::reason`] that marks a theft even if the member's record is gone, as in a restored cluster.
+/// The value of [`SecretExposure::reason`] which says that the member was stolen. It keeps the
+/// theft known even if the member's record is gone, as in a restored cluster.
 pub const STOLEN_REASON: &str = "it was stolen";
 
 /// Sets [`SecretRecord::stolen_by`] for each secret whose current value is known to one of the `stolen` members.
@@ -187,8 +189,9 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 
 /// Returns whether the members create and replace the secret `name` themselves.
 ///
-/// A stolen member can forge `owner`, so the name decides wherever possible. Otherwise the thief could stop the members
-/// from replacing their keys, or hide a change of a user's secret from `evict --stolen`.
+/// A stolen member can forge `owner`, so the name decides wherever possible. Otherwise an attacker
+/// could stop the members from replacing their keys, or hide a change of a user's secret from
+/// `evict --stolen`.
 pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
     if INTERNAL_SECRETS.contains(&name) {
         // The user's commands derive this key from the recovery key.
@@ -264,13 +267,15 @@ impl SecretRecord {
         }
     }
 
-    /// Applies [`is_managed`] to this record, which is stored as `name`.
+    /// Returns whether the members create and replace this secret themselves. `name` is the name
+    /// under which the record is stored. See [`is_managed`].
     pub fn is_managed(&self, name: &str) -> bool {
         is_managed(name, &self.owner)
     }
 
-    /// Returns true if nothing says who may read this record, which is stored as `name`. A rotation that races with a
-    /// removal leaves such a value without its owner and its selector.
+    /// Returns whether this secret, which is stored as `name`, has no recorded owner and is not one
+    /// of raptor's own keys. Nothing then says who may read it. This happens if one member rotates
+    /// the secret while another member removes it.
     pub fn is_orphaned(&self, name: &str) -> bool {
         self.owner.is_unknown() && !INTERNAL_SECRETS.contains(&name)
     }
@@ -324,7 +329,7 @@ mod tests {
 
     #[test]
     fn no_app_may_use_a_secret_without_an_owner() {
-        let refusal_of = |json: Value| {
+        let rejection_of = |json: Value| {
             let record: SecretRecord = from_value(json).unwrap();
             access_denial_reason(
                 &[("token".parse().unwrap(), Arc::new(record))].into(),
@@ -335,13 +340,13 @@ mod tests {
         let unknown = Some(SecretAccessError::UnknownOwner { name: "token".to_owned() });
 
         let ownerless = json!({"note": "of the app shop"});
-        assert_eq!(refusal_of(ownerless.clone()), unknown);
+        assert_eq!(rejection_of(ownerless.clone()), unknown);
 
         // A restore writes the record again, and must not give it an owner.
         let copied = json!(from_value::<SecretRecord>(ownerless).unwrap());
-        assert_eq!(refusal_of(copied), unknown);
+        assert_eq!(rejection_of(copied), unknown);
 
-        assert_eq!(refusal_of(json!(SecretRecord::default())), None);
+        assert_eq!(rejection_of(json!(SecretRecord::default())), None);
     }
 
     #[test]

@@ -94,11 +94,11 @@ pub struct ServiceSpec {
 
     /// The volumes, host paths, project files and other mounts of each task.
     pub mounts: Vec<Mount>,
-    /// The mounts whose source a task of the app could replace with a link. The key is the mount's target, and the
-    /// value is the outermost writable path above its source.
+    /// The mounts whose source a task of the app could replace with a symbolic link. The key is the
+    /// mount's target, and the value is the outermost writable path above its source.
     ///
-    /// A deploy sets this field, so that a new writer changes the fingerprint of the tasks that it endangers. See
-    /// [`crate::nested_mounts`].
+    /// A deploy sets this field. If a service starts to write above a mount, the tasks with that
+    /// mount therefore get a new fingerprint and are replaced. See [`crate::nested_mounts`].
     pub nested_mounts: BTreeMap<String, String>,
     /// The secrets of the cluster that are mounted as files.
     pub secrets: Vec<SecretMount>,
@@ -900,8 +900,8 @@ pub enum MountSource {
         /// The hash of the user's files at this path. A change of the hash replaces the tasks.
         #[serde(default, skip_serializing_if = "is_default")]
         digest: String,
-        /// Whether a service writes, or has written, at, above or below this path. Such a path is data that one
-        /// member owns.
+        /// Whether a service writes to this path, or has done so. Writes to a parent directory or
+        /// to a path inside it count too. Such a path is data that one member owns.
         #[serde(default, skip_serializing_if = "is_default")]
         is_written: bool,
     },

@@ -223,10 +223,12 @@ pub struct Snapshot {
     pub requested_at: Option<Timestamp>,
     /// The volumes in the snapshot, by name.
     pub volumes: BTreeMap<String, SnapshotVolume>,
-    /// A hash of the names, sizes and times of all files, for detecting changes. `None` if a later write might not
-    /// change this metadata.
+    /// A hash of the names, sizes and times of all files, which shows whether the volumes have
+    /// changed since this snapshot. `None` if the hash is unreliable, because a later write might
+    /// not change this metadata.
     pub listing: Option<String>,
-    /// An id of the host, which is equal for members that share their files and their Docker engine.
+    /// An id of the host on which the snapshot was taken. Members that share their files and their
+    /// Docker engine have the same id.
     pub computer: Option<String>,
     /// The number of bytes that the snapshot added to its repository.
     pub sent_bytes: u64,
@@ -242,8 +244,12 @@ impl Snapshot {
         !self.is_damaged && self.volumes.get(volume).is_some_and(|taken| !taken.is_incomplete)
     }
 
-    /// Returns whether this snapshot can stand in for `volume` of the named snapshot `other`. The name alone does
-    /// not prove that, because a name can be reused while a member with an older snapshot is unreachable.
+    /// Returns whether this snapshot and the named snapshot `other` are copies of the same snapshot
+    /// of `volume`. They must have the same name, and either the same content of `volume` or the
+    /// same request time.
+    ///
+    /// The name alone is not enough, because a name can be reused while a member with an older
+    /// snapshot is unreachable.
     pub fn is_copy_of(&self, other: &Self, volume: &str) -> bool {
         let Some(own) = self.volumes.get(volume) else { return false };
         let has_same_content =
@@ -268,7 +274,8 @@ pub struct SnapshotVolume {
     /// A hash of the names, owners, modes and contents of the files, but not of their times. It is the same in all
     /// repositories.
     pub content: String,
-    /// The epoch of the [`crate::volume_history::Generation`] in which the snapshot was taken.
+    /// The number of the volume's ownership period in which the snapshot was taken: the epoch of
+    /// its [`crate::volume_history::Generation`].
     pub epoch: u64,
     /// True for a Docker volume, and false for a directory that raptor manages.
     pub is_container: bool,
@@ -298,8 +305,8 @@ pub struct MemberReplicationReport {
     /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots, the latest
     /// snapshot of each volume, and the latest snapshot that does not expire.
     pub repositories: Vec<RepositoryReport>,
-    /// Whether `stores` lists all repositories. It is false until the agent has listed them, and while the listing
-    /// fails.
+    /// Whether `repositories` lists all of the member's repositories. It is false until the agent
+    /// has listed them, and while the listing fails.
     pub is_complete: bool,
     /// Whether the member's disk has too little free space for more snapshots.
     pub is_short_of_room: bool,
@@ -307,7 +314,8 @@ pub struct MemberReplicationReport {
     pub owned: BTreeMap<String, OwnerReplicationReport>,
     /// The state of the member's lease for each app with automatic failover, by app.
     pub leases: BTreeMap<String, LeaseReport>,
-    /// Why a failover does not happen, by app and owner. Only a grantor of the lease reports this.
+    /// Why a failover does not happen, by app and owner. Only the two members that grant the
+    /// owner's lease report this.
     pub failover_errors: BTreeMap<RepositoryId, String>,
 }
 
@@ -323,13 +331,16 @@ pub struct OwnerReplicationReport {
     pub errors: BTreeMap<NodeId, String>,
     /// The volumes that the snapshots omit, by name, each with the reason.
     pub left_out: BTreeMap<String, OmissionReason>,
-    /// When each present or recent standby last had too little space for one of the volumes.
+    /// For each current or recent standby, when it last had too little free space for one of the
+    /// volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub too_small: BTreeMap<NodeId, Timestamp>,
-    /// Why the member cannot save, as a fork, its writes to a volume that another member owns now.
+    /// The error that keeps the member from saving a fork: a snapshot of its writes to a volume
+    /// that another member owns now.
     pub fork_error: Option<String>,
-    /// The volumes that the member used to own and has checked for missing writes, by their keys in
-    /// [`crate::DataOwnership::volumes`]. The coordinator records the checks, because a worker cannot.
+    /// The results of checking the member's former volumes for writes that the current data lacks.
+    /// The keys are those of [`crate::DataOwnership::volumes`]. The coordinator records these
+    /// results in the document, because a worker cannot write there.
     pub fork_checks: BTreeMap<String, ForkCheck>,
     /// The milliseconds for which the last snapshot paused the app's tasks.
     pub pause_ms: u64,
@@ -381,7 +392,8 @@ pub const LONGER_PAUSE_REMEDY: &str =
     "set a longer `pause` in the volume's `x-raptor` in the Compose file, and deploy again";
 
 impl OmissionReason {
-    /// Describes the omission to an operator who has asked for the snapshot. `status` has its own remedies.
+    /// Describes why the volume was omitted, and what to do about it, for an operator who has asked
+    /// for the snapshot. `raptor status` words its advice separately.
     pub fn describe_with_remedy(&self) -> String {
         match self {
             Self::PauseTooShort { .. } => format!("{self}; {LONGER_PAUSE_REMEDY}"),
@@ -408,10 +420,10 @@ impl fmt::Display for OmissionReason {
                 Duration::from_millis(*needed_ms).as_secs_f64()
             ),
             // These texts come from another member, and a container chooses the paths in them.
-            Self::Failed { cause } => &without_advice(cause, 400),
+            Self::Failed { cause } => &sanitise_untrusted_text(cause, 400),
             Self::Incomplete { path } => &format!(
                 "it has paths that are too long, too deep or too large for a snapshot, starting with {}",
-                quote_for_hint(without_advice(path, 100))
+                quote_for_hint(sanitise_untrusted_text(path, 100))
             ),
         };
         formatter.write_str(text)
@@ -420,7 +432,7 @@ impl fmt::Display for OmissionReason {
 
 /// Shortens untrusted text and replaces its semicolons and backticks, so that it cannot pose as raptor's own
 /// advice. In messages, a semicolon starts the remedy and backticks mark a command.
-fn without_advice(text: &str, length_max: usize) -> String {
+fn sanitise_untrusted_text(text: &str, length_max: usize) -> String {
     printable_prefix(text, length_max).replace(';', ",").replace('`', "'")
 }
 
@@ -429,8 +441,8 @@ fn without_advice(text: &str, length_max: usize) -> String {
 pub struct RepositorySpace {
     /// The free space of the disk, minus the reserve and the space that must be left for other repositories.
     pub free_bytes: u64,
-    /// The part of `free_bytes` that only small uploads may use, so that one large volume cannot crowd out the
-    /// others.
+    /// The part of `free_bytes` that only small uploads may use, so that one large volume cannot
+    /// take the space that the other volumes need.
     pub headroom_bytes: u64,
 }
 

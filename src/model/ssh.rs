@@ -322,7 +322,8 @@ mod tests {
         }
     }
 
-    /// OpenSSH itself checks the key.
+    /// Checks the generated key file with OpenSSH itself, which must derive the same public key
+    /// from it.
     #[test]
     #[ignore = "needs the OpenSSH client: run by ./runtests.sh"]
     fn openssh_derives_the_public_key_from_the_secret_key_file() {

@@ -75,8 +75,8 @@ impl TaskId {
         self.slot == 0
     }
 
-    /// Returns the task's sequence number within its slot. An update replaces a task with a task that has a higher
-    /// number.
+    /// Returns the task's sequence number among the successive tasks of one replica. An update
+    /// replaces a task with a task that has a higher number.
     pub fn serial(&self) -> u64 {
         self.serial
     }
@@ -146,8 +146,9 @@ pub struct TaskSpec {
     /// The app's networks that the service joins, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// The local source paths of the mounts that the agent has prepared, by the mount's target: project files,
-    /// inline configs and pinned nested mounts.
+    /// The local source paths of the mounts that the agent has prepared, by the mount's target.
+    /// These are project files, inline configs, and mounts that the agent protects against symbolic
+    /// links (see [`crate::nested_mounts`]).
     #[serde(default)]
     pub carried: BTreeMap<String, PathBuf>,
     /// The environment variables of the task. For a container, they include the values of secrets.

@@ -37,7 +37,8 @@ pub struct AppVolumeHistories {
 pub struct RestoredFork {
     /// The name of the fork that was restored.
     pub name: String,
-    /// The id of the generation that was current at the time.
+    /// The id of the volume's ownership period ([`Generation`]) that was current when the fork was
+    /// restored.
     pub generation: String,
 }
 
@@ -112,7 +113,7 @@ impl AppVolumeHistories {
             && history.includes_writes_of(generation)
     }
 
-    /// Returns the generations of all volumes of the app.
+    /// Returns the ownership periods of all volumes of the app.
     pub fn generations(&self) -> impl Iterator<Item = &Generation> {
         self.histories.values().flat_map(|history| history.generations.values())
     }
@@ -134,15 +135,17 @@ impl AppVolumeHistories {
 pub struct VolumeHistory {
     /// Every period of ownership, by its [`Generation::id`].
     pub generations: BTreeMap<String, Generation>,
-    /// The checks of former owners for lost writes, by the [`Generation::id`] of the checked files. A malformed
-    /// check is ignored, which only causes a new comparison.
+    /// The results of checking former owners' files for writes that the current data lacks. The key
+    /// is the [`Generation::id`] of the period in which the files were written. A malformed entry
+    /// is ignored, which only causes a new check.
     #[serde(deserialize_with = "readable_entries")]
     pub checks: BTreeMap<String, ForkCheck>,
 }
 
 impl VolumeHistory {
-    /// Returns the generation that services use: the one with the highest epoch, and then the highest id. Clocks
-    /// play no part, so a member that was cut off cannot win the volume back with a later write.
+    /// Returns the ownership period whose data the services use: the period with the highest epoch,
+    /// and then the highest id. Clocks play no part, so a member that was cut off cannot win the
+    /// volume back with a later write.
     pub fn current(&self) -> Option<&Generation> {
         self.generations.values().max_by_key(|generation| generation.epoch)
     }
@@ -152,7 +155,8 @@ impl VolumeHistory {
         self.current().filter(|current| !current.is_end()).map(|current| current.owner)
     }
 
-    /// Returns the first epoch of the present volume. Earlier epochs belong to a deleted volume of the same name.
+    /// Returns the [`Generation::epoch`] at which the present volume began. Earlier epochs belong
+    /// to a deleted volume of the same name.
     pub fn first_epoch(&self) -> u64 {
         self.generations
             .values()
@@ -167,13 +171,15 @@ impl VolumeHistory {
         self.generations.values().any(|generation| generation.owner == node)
     }
 
-    /// Returns the latest generation that `node` owned, which wrote the files that `node` has or had last.
+    /// Returns the latest period in which `node` owned the volume. The files that `node` has, or
+    /// had last, were written in that period.
     pub fn last_generation_owned_by(&self, node: NodeId) -> Option<&Generation> {
         let own = self.generations.values().filter(|generation| generation.owner == node);
         own.max_by_key(|generation| generation.epoch)
     }
 
-    /// Returns the current generation and the generations that its data descends from, newest first.
+    /// Returns the current ownership period, followed by the periods that its data descends from,
+    /// newest first.
     pub fn lineage(&self) -> impl Iterator<Item = &Generation> {
         std::iter::successors(self.current(), |child| {
             let parent = self.generations.get(child.origin.parent()?)?;
@@ -202,8 +208,9 @@ impl VolumeHistory {
             || self.lineage().any(|later| later.continues(generation))
     }
 
-    /// Returns the check of the files of `generation` for lost writes. Returns `None` if there is no check, or if a
-    /// later recovery has gone back to older data than the files were compared with.
+    /// Returns the recorded result of checking the files of `generation` for writes that the
+    /// current data lacks. Returns `None` if there is no result, or if it is outdated because a
+    /// later recovery has gone back to older data.
     pub fn valid_fork_check(&self, generation: &Generation) -> Option<&ForkCheck> {
         let check = self.checks.get(&generation.id())?;
         self.lineage().any(|later| later.id() == check.compared_with).then_some(check)
@@ -213,11 +220,13 @@ impl VolumeHistory {
 /// A period during which one member owns a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// A counter that is greater than the epoch of every generation that the writer of this entry knew.
+    /// A counter that orders the ownership periods of a volume. It is greater than the epoch of
+    /// every period that the writer of this entry knew.
     pub epoch: u64,
     /// The member that has the volume during this period.
     pub owner: NodeId,
-    /// The member whose failover lease this generation ends, if any.
+    /// The member that owned the volume before this period, and whose failover lease therefore
+    /// ends. `None` if there was no owner, or if the owner stays and keeps its lease.
     pub previous_owner: Option<NodeId>,
     /// The data with which the owner started.
     pub origin: DataOrigin,
@@ -242,7 +251,8 @@ impl Generation {
         matches!(self.origin, DataOrigin::Ended { .. })
     }
 
-    /// Returns whether this generation directly follows `earlier` and accounts for all its writes.
+    /// Returns whether this ownership period directly follows `earlier`, in such a way that no
+    /// write of `earlier` counts as lost. That is false after a recovery from a snapshot.
     pub fn continues(&self, earlier: &Self) -> bool {
         match &self.origin {
             DataOrigin::SameVolume { parent }
@@ -258,9 +268,11 @@ impl Generation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum DataOrigin {
-    /// An empty volume, or whatever the owner had under that name.
+    /// The data has no known predecessor: the owner started with an empty volume, or with whatever
+    /// files it had under that name.
     Unrelated,
-    /// The very same files: the owner stays, or both members use one Docker engine.
+    /// The new period uses the same files as the previous period. Either the owner stays the same,
+    /// or both owners use one Docker engine.
     SameVolume {
         /// The id of the generation that wrote the files.
         parent: String,
@@ -311,11 +323,13 @@ impl DataOrigin {
     }
 }
 
-/// The record that the files of a former owner contain no lost writes: they were saved as a fork, were identical
-/// to an earlier state of the current data, were deleted by a user, or did not exist.
+/// The record that a former owner's files contain no writes that could still be lost. There are
+/// four ways to reach that result: the files were saved as a fork, they equal an earlier state of
+/// the current data, a user deleted them, or they did not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkCheck {
-    /// The id of the generation that was current at the time.
+    /// The id of the volume's ownership period ([`Generation`]) that was current when the files
+    /// were checked.
     pub compared_with: String,
     /// Whether the former owner still had the files. If not, a snapshot may be the only trace of their writes.
     pub had_files: bool,

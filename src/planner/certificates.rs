@@ -127,9 +127,9 @@ pub enum HttpProbeResult {
     /// A gateway of this cluster responded.
     Gateway,
     /// Some other server responded.
-    Other,
+    OtherServer,
     /// There was no response. Contains the error message.
-    Nobody(String),
+    NoResponse(String),
 }
 
 /// The IP addresses of the cluster's members.
@@ -176,14 +176,14 @@ pub fn reachability_problem(
         let reason = match (response, members.all.get(address)) {
             (HttpProbeResult::Gateway, _) => return None,
             _ if members.own.contains(address) => return None,
-            (HttpProbeResult::Nobody(reason), Some(member)) => {
+            (HttpProbeResult::NoResponse(reason), Some(member)) => {
                 return Some(format!(
                     "{host} points to {member} ({address}), whose port 80 is unreachable ({reason}): open \
                      ports 80 and 443 in its firewall, or forward them in its router"
                 ));
             }
-            (HttpProbeResult::Nobody(reason), None) => format!("whose port 80 is unreachable ({reason})"),
-            (HttpProbeResult::Other, _) => "where another server responds on port 80".to_owned(),
+            (HttpProbeResult::NoResponse(reason), None) => format!("whose port 80 is unreachable ({reason})"),
+            (HttpProbeResult::OtherServer, _) => "where another server responds on port 80".to_owned(),
         };
         let suggested_addresses = members.suggested_addresses();
         Some(format!("{host} points to {address}, {reason}: change its DNS record to {suggested_addresses}"))
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn dns_record_that_leads_elsewhere_is_reported_with_what_to_do() {
-        let nobody = || HttpProbeResult::Nobody("timed out".to_owned());
+        let nobody = || HttpProbeResult::NoResponse("timed out".to_owned());
         assert_eq!(problem(&[("192.0.2.1", HttpProbeResult::Gateway)]), None);
         // A router may not let a member reach itself by its public address.
         assert_eq!(problem(&[("203.0.113.9", nobody())]), None);
@@ -338,7 +338,7 @@ mod tests {
                 "shop.org has no DNS record: add a record that points to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),
             (
-                &[("192.0.2.1", HttpProbeResult::Other)],
+                &[("192.0.2.1", HttpProbeResult::OtherServer)],
                 "shop.org points to 192.0.2.1, where another server responds on port 80: change its DNS \
                  record to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),

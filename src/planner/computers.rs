@@ -19,7 +19,9 @@ pub fn recorded_guests(machine: &MachineRecord) -> BTreeSet<NodeId> {
     BTreeSet::deserialize(guests).unwrap_or_default()
 }
 
-/// A place on one host where a driver creates machines. Each variant holds the driver's scope.
+/// The place on one host where a driver creates its machines, such as a directory or a Docker
+/// engine. Each variant holds the string with which the driver identifies that place, called its
+/// scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DriverSite {
     /// A directory of `local` members, as `HOSTNAME:DIRECTORY`.
@@ -63,34 +65,34 @@ pub struct HostEvidence {
     /// The site at which the member's machine was created.
     pub site: Option<DriverSite>,
     /// The sites at which the member can create machines.
-    pub drives: Vec<DriverSite>,
+    pub driver_sites: Vec<DriverSite>,
     /// The members that are recorded as running inside this member's machine.
     pub guests: BTreeSet<NodeId>,
 }
 
 /// The members of a cluster, grouped by host. An unknown member counts as having its own host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Computers {
+pub struct HostGroups {
     /// A union-find forest. Each member points to a member with a lower id on the same host.
     parents: BTreeMap<NodeId, NodeId>,
     /// For each member, the members that run directly inside its machine.
     guests: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
-impl Computers {
+impl HostGroups {
     /// Groups the members by host, and works out which members run inside which.
     pub fn new(locations: &BTreeMap<NodeId, HostEvidence>) -> Self {
-        let mut computers = Self::default();
+        let mut host_groups = Self::default();
         let mut first_on_host = BTreeMap::<&str, NodeId>::new();
         let mut created_at_site = BTreeMap::<&DriverSite, BTreeSet<NodeId>>::new();
         for (node, location) in locations {
             let host_ids =
                 [location.root.as_deref(), location.site.as_ref().map(DriverSite::host_id)];
             for host_id in host_ids.into_iter().flatten() {
-                computers.record_same_host(*node, *first_on_host.entry(host_id).or_insert(*node));
+                host_groups.record_same_host(*node, *first_on_host.entry(host_id).or_insert(*node));
             }
             if !location.guests.is_empty() {
-                computers.guests.insert(*node, location.guests.clone());
+                host_groups.guests.insert(*node, location.guests.clone());
             }
             if let Some(site) = &location.site {
                 created_at_site.entry(site).or_default().insert(*node);
@@ -100,24 +102,26 @@ impl Computers {
         for (site, guests) in created_at_site {
             let hosts: Vec<(&NodeId, &HostEvidence)> = locations
                 .iter()
-                .filter(|(node, location)| location.drives.contains(site) && !guests.contains(node))
+                .filter(|(node, location)| {
+                    location.driver_sites.contains(site) && !guests.contains(node)
+                })
                 .collect();
             // An engine that several hosts use is a remote engine, and its own host is unknown.
-            if hosts.windows(2).any(|pair| !computers.are_on_same_host(*pair[0].0, *pair[1].0)) {
+            if hosts.windows(2).any(|pair| !host_groups.are_on_same_host(*pair[0].0, *pair[1].0)) {
                 continue;
             }
 
             for (host, location) in hosts {
                 if let Some(guest) = guests.first() {
-                    computers.record_same_host(*host, *guest);
+                    host_groups.record_same_host(*host, *guest);
                 }
                 // A `local` member is only a process, so the machines beside it outlive it.
                 if !matches!(location.site, Some(DriverSite::Local(_))) {
-                    computers.guests.entry(*host).or_default().extend(&guests);
+                    host_groups.guests.entry(*host).or_default().extend(&guests);
                 }
             }
         }
-        computers
+        host_groups
     }
 
     /// Returns whether both members are on the same host. A member shares its host with itself.
@@ -150,7 +154,8 @@ impl Computers {
         hosts.map(|(host, _)| *host).min_by_key(|host| self.nested_in(*host).len())
     }
 
-    /// Returns the machine of `host` and the new value of its [`GUESTS_KEY`], if the recorded value is outdated.
+    /// Returns the update to write if the list of nested members ([`GUESTS_KEY`]) in the machine
+    /// record of `host` is outdated. The update consists of the record's id and the new list.
     pub fn guest_record_update(
         &self,
         host: NodeId,
@@ -161,8 +166,8 @@ impl Computers {
         (guests != recorded_guests(machine)).then_some((*id, guests))
     }
 
-    /// Extends `data`, which describes the service data on each member, with the members whose machines contain a
-    /// member with data. No rule may destroy those machines either.
+    /// Adds an entry to `data` for each member that hosts a nested member with service data, so
+    /// that no rule destroys the hosting machine. `data` describes the service data on each member.
     pub fn with_nested_data(&self, mut data: BTreeMap<NodeId, String>) -> BTreeMap<NodeId, String> {
         for host in self.guests.keys() {
             if self.nested_in(*host).iter().any(|guest| data.contains_key(guest)) {
@@ -202,7 +207,7 @@ mod tests {
     }
 
     /// Sites are written as `DRIVER SCOPE`.
-    fn location(root: &str, site: &str, drives: &str) -> HostEvidence {
+    fn location(root: &str, site: &str, driver_sites: &str) -> HostEvidence {
         let parse = |text: &str| {
             let (compute_type, scope) = text.split_once(' ')?;
             DriverSite::new(compute_type, scope)
@@ -210,18 +215,18 @@ mod tests {
         HostEvidence {
             root: Some(root.to_owned()),
             site: parse(site),
-            drives: Vec::from_iter(parse(drives)),
+            driver_sites: Vec::from_iter(parse(driver_sites)),
             guests: BTreeSet::new(),
         }
     }
 
-    fn computers<const N: usize>(locations: [HostEvidence; N]) -> Computers {
-        Computers::new(&(1..).map(node).zip(locations).collect())
+    fn host_groups<const N: usize>(locations: [HostEvidence; N]) -> HostGroups {
+        HostGroups::new(&(1..).map(node).zip(locations).collect())
     }
 
     #[test]
-    fn everything_that_a_laptop_spawns_shares_its_computer() {
-        let computers = computers([
+    fn everything_that_a_laptop_spawns_shares_its_host() {
+        let host_groups = host_groups([
             location("a", "local laptop:/machines", "docker outer"),
             location("a", "", ""),
             location("b", "docker outer", ""),
@@ -232,32 +237,32 @@ mod tests {
             location("nas", "", "docker other"),
         ]);
 
-        assert!((1..=7).all(|number| computers.are_on_same_host(node(1), node(number))));
-        assert!(!computers.are_on_same_host(node(1), node(8)));
-        assert_eq!(computers.nested_in(node(4)), [5, 6, 7].map(node).into());
-        assert!(computers.nested_in(node(1)).is_empty());
-        assert!(computers.nested_in(node(5)).is_empty());
+        assert!((1..=7).all(|number| host_groups.are_on_same_host(node(1), node(number))));
+        assert!(!host_groups.are_on_same_host(node(1), node(8)));
+        assert_eq!(host_groups.nested_in(node(4)), [5, 6, 7].map(node).into());
+        assert!(host_groups.nested_in(node(1)).is_empty());
+        assert!(host_groups.nested_in(node(5)).is_empty());
 
-        let data = computers.with_nested_data([(node(7), "shop_db".to_owned())].into());
+        let data = host_groups.with_nested_data([(node(7), "shop_db".to_owned())].into());
         assert_eq!(data.into_keys().collect::<BTreeSet<_>>(), [4, 6, 7].map(node).into());
     }
 
     #[test]
-    fn cloud_account_or_remote_engine_does_not_make_one_computer() {
-        let computers = computers([
+    fn cloud_account_or_remote_engine_does_not_make_one_host() {
+        let host_groups = host_groups([
             location("a", "hetzner account", "docker remote"),
             location("b", "hetzner account", "docker remote"),
             location("c", "docker remote", ""),
         ]);
 
-        assert_eq!(computers, Computers::default());
+        assert_eq!(host_groups, HostGroups::default());
     }
 
     #[test]
     fn host_without_facts_keeps_its_recorded_guests() {
         let evicted = HostEvidence { guests: [node(2)].into(), ..HostEvidence::default() };
-        let computers = computers([evicted, location("b", "docker inner", "")]);
+        let host_groups = host_groups([evicted, location("b", "docker inner", "")]);
 
-        assert_eq!(computers.nested_in(node(1)), [node(2)].into());
+        assert_eq!(host_groups.nested_in(node(1)), [node(2)].into());
     }
 }

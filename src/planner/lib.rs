@@ -10,7 +10,7 @@
 //! - [`services`] places the tasks of apps, and plans rolling updates, replication and failover.
 //! - [`machines`] plans the commands that add and remove machines. [`machines::fleet::reconcile`] plans what the
 //!   members do by themselves to satisfy the scaling rules.
-//! - [`computers`] finds the members that share a host, and therefore fail together.
+//! - [`host_groups`] finds the members that share a host, and therefore fail together.
 //! - [`workers`] derives the services, secrets and ports that a worker may use.
 //! - [`secret_recipients`] decides which members can decrypt each secret.
 //! - [`certificates`] schedules the orders of TLS certificates, and diagnoses DNS records.

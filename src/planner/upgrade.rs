@@ -83,8 +83,8 @@ impl Upgrade {
         }
     }
 
-    /// Returns how far `member` is with this upgrade. Progress in another upgrade counts only while the member is
-    /// switching binaries.
+    /// Returns the phase that `member` has reached in this upgrade. A phase that it reports for
+    /// another upgrade counts only while the member is switching binaries.
     pub fn phase_of(&self, member: &UpgradeMember) -> UpgradePhase {
         match &member.progress {
             Some(progress) if progress.upgrade == self.id || progress.phase.is_switching() => {
@@ -207,11 +207,11 @@ pub struct UpgradeView {
     pub members: Vec<UpgradeMember>,
 }
 
-/// Divides the members into batches of `size`. Returns the batches, and the members that are in no batch because
-/// they are unreachable or cannot upgrade.
+/// Divides the members into batches of `size`. Returns the batches, and the members that are in no
+/// batch because they are unreachable or cannot upgrade.
 ///
-/// The first member of each architecture goes alone. All full members go before the first worker, because a worker
-/// could lie about its health.
+/// The first member of each architecture gets a batch of its own. All full members come before the
+/// first worker, because a worker could lie about its health.
 pub fn split_into_batches(
     members: &[UpgradeMember],
     size: Option<usize>,

@@ -28,7 +28,8 @@ pub struct Worker {
     pub member: MemberAttributes,
     /// The resources that the worker may access.
     pub grant: Grant,
-    /// Whether the worker's compute type is `local`. No other worker shares a host with another member.
+    /// Whether the worker's compute type is `local`. Only such a worker is believed to share a host
+    /// with another member.
     pub is_local: bool,
 }
 

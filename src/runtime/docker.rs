@@ -56,7 +56,8 @@ pub use images::{
 /// The delay before resubscribing to the engine's events after the connection was lost.
 const EVENTS_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// The step named in errors from fetching, creating or starting a container, which users see as one step.
+/// The value of [`TaskError::step`] for errors from fetching, creating or starting a container,
+/// which users see as one step.
 const START_STEP: &str = "start its container";
 
 /// The configuration of a [`DockerRuntime`].

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest delay between checks of a task that has never been healthy.
 const START_INTERVAL: Duration = Duration::from_secs(1);
-/// The default delay between health checks. This and the next two defaults are Docker's.
+/// The default delay between health checks, which is the same as Docker's.
 const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
@@ -156,8 +156,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the second and value of each health change within `limit` seconds. `is_healthy` gives the
-    /// check's result for each second.
+    /// Returns each health change within `limit` seconds, with its time in seconds. `is_healthy`
+    /// gives the check's result for each second.
     async fn changes(
         check: Healthcheck,
         limit: u64,

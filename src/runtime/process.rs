@@ -309,6 +309,7 @@ pub fn exec_in_task(directory: &Path, argv: &[String]) -> io::Error {
         )?;
         command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
         run_as(user.as_ref(), || Err(command.exec()))
+            .map_err(|error| program::explain_spawn_error(&command, error))
     };
     let Err(error) = run();
     error

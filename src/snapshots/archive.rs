@@ -73,10 +73,12 @@ fn hash_content(hash: &mut Sha256, node: &Node) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Writes the volumes to the repository, and returns the ID of the root tree. `volumes` must be sorted by name.
+/// Writes the volumes to the repository, and returns the ID of the root tree. `volumes` must be
+/// sorted by name.
 ///
-/// Captured entries are read from the shadow, and changed entries from the volume itself. Afterwards, the
-/// entries that had settled are [`EntryState::Stored`], and the others are [`EntryState::Changed`].
+/// Captured entries are read from their copies in the shadow directory, and changed entries from
+/// the volume itself. Afterwards, an entry is [`EntryState::Stored`] if a later write would be
+/// detected, and otherwise [`EntryState::Changed`].
 pub(crate) fn archive_volumes(
     volumes: &mut [ScannedVolume],
     phase: WriterState,

@@ -28,15 +28,15 @@ use crate::watch::{Watch, open_inodes};
 /// changed more recently may therefore change again without getting a new timestamp.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_millis(1100);
 
-/// The number of extra passes to try before pausing: one to reread unsettled files, and one that may find no
-/// change.
+/// The number of extra passes over the files before the writers are paused: one to reread recently
+/// modified files, and one that may find no change.
 const REPEATED_PASSES: usize = 2;
 
 /// The most files to flush one by one. For more files, flushing the whole file system is cheaper.
 const SINGLE_FLUSHES_MAX: usize = 200;
 
-/// The number of files from which a volume is watched with fanotify. Below that, scanning all files is as fast as
-/// listing the writers' open files.
+/// The minimum number of files for which a volume is watched with fanotify. Below that, scanning
+/// all files is as fast as listing the writers' open files.
 pub(crate) const WATCHED_FILES_MIN: usize = 10_000;
 
 /// Pauses and resumes the processes that write to the volumes of a snapshot.
@@ -78,8 +78,9 @@ pub(crate) struct CapturePoint {
     pub(crate) pause: Duration,
 }
 
-/// Copies every entry that the repository lacks into the shadow, so that all entries reflect the same point in
-/// time. The writers are paused only if the volumes keep changing.
+/// Copies every file that the repository lacks into the shadow directory, a local staging area, so
+/// that all files reflect the same point in time. The writers are paused only if the volumes keep
+/// changing.
 pub(crate) fn capture_to_shadow(
     volumes: &mut [ScannedVolume],
     writers: &mut dyn Writers,
@@ -149,7 +150,8 @@ struct Capture<'a> {
 }
 
 impl Capture<'_> {
-    /// Brings the entries and the shadow up to date, and returns whether anything was out of date.
+    /// Rescans the volumes and copies changed files to the shadow directory. Returns whether
+    /// anything had changed.
     ///
     /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file
     /// is scanned.
@@ -223,7 +225,8 @@ pub(crate) struct OpenNode {
     pub(crate) file: Option<File>,
 }
 
-/// Opens the changed files of a volume, and decides whether each has settled (see [`SETTLING_TIME`]).
+/// Opens the changed files of a volume, and decides for each whether its timestamps would reveal a
+/// later write (see [`SETTLING_TIME`]).
 pub(crate) struct NodeReader<'a> {
     root: &'a VolumeRoot,
     phase: WriterState,

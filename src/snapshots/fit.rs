@@ -27,7 +27,8 @@ const CHUNK_ID_BYTES: u64 = 35;
 /// The bytes that encryption, the pack's header and the index add to each chunk.
 const CHUNK_OVERHEAD: u64 = 130;
 
-/// A measurement that rejected a volume stays valid for this many times as long as it took to make.
+/// How long a volume that was measured as too large is not measured again, as a multiple of the
+/// time that the measurement took.
 const REUSE_FACTOR: u32 = 50;
 
 /// An estimate of how many bytes a volume would add to a repository, made by reading its changed files.

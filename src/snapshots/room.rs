@@ -52,7 +52,8 @@ pub fn is_low_on_space(path: &Path) -> bool {
     Disk::of(path).is_some_and(|disk| disk.free < disk.reserve)
 }
 
-/// Returns whether the reserve would still be free after writing `bytes` to the disk with `path`.
+/// Returns whether `bytes` fit on the disk that holds `path`, without using the space that is
+/// reserved for apps.
 pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
     space_for_uploads(path).is_none_or(|space| space.free_bytes >= bytes)
 }
@@ -93,7 +94,8 @@ impl SpaceGuard {
         space_guard
     }
 
-    /// Accounts for a write of `bytes`. Fails if the write would leave less free space than the floor.
+    /// Accounts for a write of `bytes`. Fails if the write would leave too little free space on the
+    /// disk.
     pub(crate) fn account_for_write(&mut self, bytes: usize) -> Result<(), SnapshotError> {
         self.unchecked += (bytes as u64).max(FILE_SIZE_MIN);
         if self.unchecked >= CHECK_STEP {

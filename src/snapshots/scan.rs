@@ -37,8 +37,8 @@ pub(crate) struct ScannedVolume {
     pub(crate) tree: Directory,
     /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes do not.
     pub(crate) trusts_times: bool,
-    /// Whether another file system is mounted inside the volume. A watch covers only one, so it cannot be used
-    /// then.
+    /// Whether another file system is mounted inside the volume. A fanotify watch covers only one
+    /// file system, so it cannot be used then.
     has_mounts: bool,
     /// The first path that was skipped because it is too long, too deep or too large for a snapshot.
     pub(crate) skipped: Option<PathBuf>,
@@ -146,8 +146,9 @@ impl Directory {
         has_marks
     }
 
-    /// Marks the entries whose names `changes` reports for this directory, or without `changes`, all names that
-    /// the directory now contains. Creates entries for new names.
+    /// Marks the entries of this directory that the scan must examine, and creates entries for new
+    /// names. With `changes`, only the names reported there are marked. Otherwise all names in the
+    /// directory are.
     fn mark_names(
         &mut self,
         handle: &OwnedFd,
@@ -205,8 +206,8 @@ impl ScannedVolume {
         Ok(volume)
     }
 
-    /// Rescans the volume and updates its entries. With `changes`, settled entries that are not listed there
-    /// are skipped.
+    /// Rescans the volume and updates its entries. With `changes`, an entry is skipped if it is not
+    /// listed there and is known to be up to date.
     pub(crate) fn rescan(
         &mut self,
         changes: Option<&Changes>,

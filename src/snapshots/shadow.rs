@@ -77,8 +77,8 @@ impl ShadowLocations {
     }
 }
 
-/// Returns the disk usage of a shadow directory. It counts as available space when the location is chosen, because
-/// the shadow would otherwise alternate between similar disks.
+/// Returns the disk usage of a shadow directory, in bytes. It counts as free space when the
+/// directory's disk is chosen, because the choice would otherwise alternate between similar disks.
 fn used_bytes(shadow: &Path) -> u64 {
     let files = fs::read_dir(shadow).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * 512).sum()

@@ -317,7 +317,7 @@ fn snapshot_shows_the_moment_of_the_pause() {
 }
 
 #[test]
-fn large_import_needs_no_room_in_the_shadow_and_few_requests_later() {
+fn large_import_needs_no_space_in_the_shadow_and_few_requests_later() {
     let mut fixture = Fixture::new();
     for number in 0..1100 {
         fixture.write(format!("{number}/file"), number.to_string());
@@ -479,7 +479,7 @@ fn store_takes_no_file_under_a_wrong_name() {
     }
 }
 
-/// A source of arbitrary nodes below `db`, such as a malicious owner could write.
+/// A snapshot source with arbitrary files below `db`, as a malicious volume owner could write them.
 struct Forged(Vec<(&'static str, Node)>);
 
 impl ReadSource for Forged {
@@ -628,9 +628,9 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
 
 #[test]
 fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
-    /// Changes the file while the snapshot is uploaded.
-    struct Meddler(Link, PathBuf);
-    impl RepositoryFiles for Meddler {
+    /// A repository connection that changes a file of the volume while the snapshot is uploaded.
+    struct FileChangingLink(Link, PathBuf);
+    impl RepositoryFiles for FileChangingLink {
         fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
             self.0.list(kind)
         }
@@ -645,7 +645,7 @@ fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
     }
     let fixture = Fixture::new();
     let repository = SnapshotRepository::new(
-        Meddler(fixture.link.clone(), fixture.write("table", "rows")),
+        FileChangingLink(fixture.link.clone(), fixture.write("table", "rows")),
         PASSWORD,
         None,
     );

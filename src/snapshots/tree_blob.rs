@@ -27,7 +27,8 @@ pub(crate) const TREE_SIZE_MAX: usize = LocalRepository::FILE_SIZE_MAX - 2 * PAC
 /// The limit in bytes for a tree's uncompressed JSON, which a restore and a prune hold in memory.
 const JSON_SIZE_MAX: usize = 1 << 30;
 
-/// The amount of JSON that is compressed at a time. Most trees are smaller, and need no encoder of their own.
+/// The number of bytes of a tree's JSON that are compressed at a time. Most trees are smaller, and
+/// need no streaming encoder.
 const BUFFER_SIZE: usize = 256 << 10;
 
 pub(crate) struct TreeReader {

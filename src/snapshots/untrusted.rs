@@ -61,7 +61,8 @@ pub(crate) fn verify_tree(
     Ok(())
 }
 
-/// The repository that a prune or a copy writes to. It rejects writes beyond slightly more than the source's size.
+/// The repository that a prune or a copy writes to. It rejects further writes once their total is
+/// slightly above the size of the source repository.
 ///
 /// A forged index can list the same bytes under any number of IDs. Writing each of them would fill the disk.
 pub(crate) struct RewriteTarget {

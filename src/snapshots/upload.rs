@@ -21,11 +21,12 @@ use crate::repository::SnapshotRepository;
 use crate::scan::{ScannedVolume, listing_hash};
 use crate::shadow::{ShadowLocations, remove_older};
 
-/// The amount of new data above which a draft is uploaded first, so that the shadow needs space only for busy
-/// files.
+/// The amount of changed data above which files are first uploaded directly from the running
+/// volume, as a draft. The shadow directory then only needs space for the files that keep changing.
 const DRAFT_BYTES_MIN: u64 = 32 << 20;
 
-/// The minimum size that each changed file counts as, so that about a thousand small files also trigger a draft.
+/// The minimum size that each changed file counts as towards [`DRAFT_BYTES_MIN`], so that about a
+/// thousand small files also reach that threshold.
 const DRAFT_BYTES_PER_FILE: u64 = 32 << 10;
 
 /// How long a file stays in the shadow directory after its last change.
@@ -241,8 +242,8 @@ fn prepare(
     check_fit(volumes, space, packs, &cache.join(format!("fit-{}", repository.config().id)))
 }
 
-/// Uploads changed files directly from the running volume, to shrink what the shadow must hold. Repeats for as
-/// long as each round halves the backlog.
+/// Uploads changed files directly from the running volume, so that fewer files have to be copied to
+/// the shadow directory. Repeats for as long as each round halves the amount of changed data.
 fn send_drafts(volume: &mut ScannedVolume, packs: &mut PackStore) -> Result<(), SnapshotFailure> {
     let mut previous_backlog = u64::MAX;
     while volume.trusts_times {

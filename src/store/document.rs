@@ -92,8 +92,8 @@ pub struct ReceiveResult {
     pub batches: Vec<Batch>,
     /// One error for each batch that was rejected.
     pub refused: Vec<DocumentError>,
-    /// The number of batches that were ignored because they are dated too far in the future. Their author keeps
-    /// them, and the caller should notify the sender.
+    /// The number of batches that were ignored because they are dated too far in the future. Their
+    /// author keeps them, and the caller should notify the sender.
     pub ahead: usize,
     /// The members that wrote a batch without knowing one of their own earlier batches. Either their disk was reset
     /// to an older state, or two machines use the same key.
@@ -292,7 +292,8 @@ impl Document {
         Ok(Some(batch))
     }
 
-    /// Applies a batch that is not on disk yet. `records_history` is false during a new member's first sync.
+    /// Applies a batch in memory, and records it as not yet saved to disk. `records_history` is
+    /// false during a new member's first sync.
     fn stage(&mut self, batch: &Batch, author: NodeId, records_history: bool) {
         self.admit(batch);
         self.newest = self.newest.max(batch.time());

@@ -32,12 +32,13 @@ const AUTHOR_SIZE_MAX: usize = 1024 * 1024;
 /// The maximum total size of all events, in bytes.
 const SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// The number of bytes by which a series can exceed its share, because it keeps the event that crosses the limit.
+/// The number of bytes by which a series (one author's events of one kind) can exceed its size
+/// limit, because it keeps the event that crosses the limit.
 const EXCESS_MAX: usize = SIGNED_SIZE_MAX + USER_WEIGHT;
 const AUTHOR_BUDGET: usize = AUTHOR_SIZE_MAX - KINDS_MAX as usize * EXCESS_MAX;
 
-/// How many times larger the share of user events is than that of another kind. Members may still have to run hooks
-/// for user events.
+/// How many times more space user events get than events of another kind. They are kept longer
+/// because members may still have to run their hooks.
 const USER_WEIGHT: usize = 4;
 
 /// The maximum time after a user event at which its hooks may still start.
@@ -122,7 +123,7 @@ impl Series {
     }
 }
 
-/// One author's series, by the number of their event kind.
+/// The events of one author, grouped by the number of their event kind.
 type Kinds = BTreeMap<u8, Series>;
 
 /// A filter for listing the journal's events.
@@ -316,10 +317,11 @@ impl Journal {
         self.count() < before
     }
 
-    /// Drops the oldest events of the largest series until the journal is within its limits (max-min fairness).
+    /// Drops the oldest events until the journal is within its size limits. The largest series (one
+    /// author's events of one kind) are cut first, which is max-min fairness.
     ///
-    /// A series keeps at least its share, so trimming does not change the level. An event that was dropped once
-    /// would therefore be dropped again.
+    /// No series is cut below its limit, so trimming does not change the limits. An event that was
+    /// dropped once would therefore be dropped again.
     fn trim(&mut self) {
         let common = self.common_level();
         for kinds in self.authors.values_mut() {
@@ -334,7 +336,8 @@ impl Journal {
         }
     }
 
-    /// Returns the level at which the series of all authors together fill the journal.
+    /// Returns the size limit per series, in bytes, at which the events of all authors together
+    /// fill the journal.
     fn common_level(&self) -> usize {
         let excess = (self.series().count() * EXCESS_MAX).min(SIZE_MAX / 2);
         fill_level(SIZE_MAX - excess, |level| {
@@ -343,18 +346,20 @@ impl Journal {
     }
 }
 
-/// Returns how many bytes a series of `kind` may keep at `level`.
+/// Returns how many bytes a series of `kind` may keep if the basic limit per series is `level`
+/// bytes.
 fn share(kind: u8, level: usize) -> usize {
     if kind_of(kind) == EventKind::User { level * USER_WEIGHT } else { level }
 }
 
-/// Returns how many bytes one author's series take if each is limited to its share at `level`.
+/// Returns how many bytes one author's events would take if the basic limit per series were `level`
+/// bytes.
 fn used(kinds: &Kinds, level: usize) -> usize {
     kinds.iter().map(|(kind, series)| series.size.min(share(*kind, level))).sum()
 }
 
-/// Finds by binary search the lowest level at which `used` reaches `budget`. Returns the highest possible level if
-/// it never does.
+/// Finds by binary search the lowest size limit per series at which `used` reaches `budget`.
+/// Returns the highest possible limit if it never does.
 fn fill_level(budget: usize, used: impl Fn(usize) -> usize) -> usize {
     let mut low = 1;
     let mut high = AUTHOR_BUDGET;

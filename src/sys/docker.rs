@@ -183,7 +183,7 @@ struct DockerOutput {
     stderr: Vec<u8>,
 }
 
-/// The words that complete "waiting for" when a call is slow.
+/// The end of the message "waiting for ...", which the user sees when a call to Docker is slow.
 const WAITING_FOR: &str = "Docker to respond";
 
 impl DockerClient {
@@ -918,7 +918,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusal_keeps_its_status_and_message() {
+    async fn rejection_keeps_its_status_and_message() {
         let response = "HTTP/1.1 403 Forbidden\r\ncontent-length: 16\r\n\r\n{\"message\":\"no\"}";
         let error = get_from(response).await.unwrap_err();
         assert!(

@@ -156,8 +156,8 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// If this process is root, gives `file` to the owner in the metadata `before`, or else to the owner of
-/// `directory`.
+/// Changes the owner of the new `file` to that of the file it replaces, whose metadata is `before`.
+/// Without `before`, the owner of `directory` is used. Does nothing unless this process is root.
 fn keep_owner(file: &File, directory: &Path, before: Option<&Metadata>) {
     if !rustix::process::geteuid().is_root() {
         return;

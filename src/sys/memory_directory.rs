@@ -98,10 +98,11 @@ pub fn remove(link: &Path) {
     let _ = fs::remove_file(link);
 }
 
-/// Gives `directory` the `SELinux` label of shared volumes, which new files inherit.
+/// Gives `directory` the `SELinux` label that lets containers read it. New files inherit the label.
 ///
-/// Docker only labels the source of a `--volume`. With that option, it would replace a secret that is missing
-/// after a boot with an empty directory, and start the container.
+/// Docker itself only labels the source of a `--volume`. That option is unsuitable for secrets: if
+/// a secret is missing after a boot, Docker would create an empty directory in its place and start
+/// the container.
 fn label_for_containers(directory: &Path) {
     const LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
 

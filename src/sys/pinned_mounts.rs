@@ -27,7 +27,8 @@ pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
 /// container, instead of starting it on an empty directory.
 const READY: &str = "ready";
 
-/// The pins of one task. They last until they are removed or the host reboots.
+/// The pins of one task: bind mounts that give the sources of its mounts a path that no task can
+/// replace with a link. They last until they are removed or the host reboots.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MountPins {
     directory: PathBuf,

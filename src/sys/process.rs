@@ -122,7 +122,8 @@ pub(crate) fn all_stats() -> Vec<Stat> {
     pids.filter_map(|pid| Stat::from_file(format!("/proc/{pid}/stat")).ok()).collect()
 }
 
-/// Returns the result of [`groups_with_descendants`] for the processes in `all`, which were read before.
+/// Like [`groups_with_descendants`], but searches the process list `all` instead of reading `/proc`
+/// again.
 pub(crate) fn groups_with_descendants_in(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
     loop {
@@ -175,10 +176,10 @@ pub fn descends_from(name: &str) -> bool {
     ancestors().any(|process| process.comm.starts_with(name))
 }
 
-/// Returns whether `inodes` is not empty, and each of these sockets is known to belong to processes outside a
-/// container.
+/// Returns whether each socket in `inodes` is known to belong only to processes outside the
+/// container whose first process is `init`. Returns `false` if `inodes` is empty.
 ///
-/// `init` is the container's first process. All processes of the container descend from the parent of `init`.
+/// A process counts as inside the container if it descends from the parent of `init`.
 pub fn are_sockets_outside_container(init: i32, inodes: &[u64]) -> bool {
     // If the container has just exited, there is no shim, and every socket is outside.
     let shim = stat(init).map(|init| init.ppid);

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! (|| client.status())
-//!     .retry(Backoff::constant(INTERVAL).until(TIMEOUT))
+//!     .retry(Backoff::constant(INTERVAL).delays_within(TIMEOUT))
 //!     .when(ClientError::is_temporary)
 //!     .await
 //! ```

@@ -7,8 +7,9 @@ const PROGRAM: &str = "systemd-run";
 /// The units that stop the containers at a shutdown. systemd ignores those that do not exist.
 pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service";
 
-/// The slice of containers that outlive their engine, as with Podman or Docker's `live-restore`. A shutdown
-/// stops them with this slice. The engines' default slices start too early to be ordered after the agent.
+/// The systemd slice for containers that outlive their engine, as with Podman or Docker's
+/// `live-restore`. At a shutdown, systemd stops these containers with the slice. The engines'
+/// default slices cannot be used, because they start too early to be ordered after the agent.
 pub const TASK_SLICE: &str = "raptor_tasks.slice";
 
 /// The purpose of a unit, which decides when it stops during a shutdown. systemd stops units in the reverse of

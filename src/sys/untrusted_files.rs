@@ -21,7 +21,8 @@ const DEPTH_MAX: usize = 32;
 /// The maximum number of links that are followed in one path, as in `path_resolution(7)`.
 const LINKS_MAX: usize = 40;
 
-/// A path that must be opened with [`locate_below`].
+/// A path that enters a directory which a task can write, and so may contain planted links. It must
+/// be opened with [`locate_below`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct UntrustedPath {
     /// The real path of the first directory on the way whose entries a task can change.
@@ -71,8 +72,8 @@ impl From<LocateError> for io::Error {
     }
 }
 
-/// Follows the links in `path` until it enters a directory that `is_untrusted` accepts, given its real path.
-/// The path need not exist.
+/// Resolves the symbolic links in `path`, but follows none inside an untrusted directory.
+/// `is_untrusted` gets the real path of each directory on the way. The path need not exist.
 ///
 /// # Errors
 ///

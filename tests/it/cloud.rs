@@ -1,8 +1,9 @@
-//! A stub of the cloud providers' APIs. It checks every request against the provider's own description, keeps
-//! a list of machines (as real containers on request), and can inject faults.
+//! A stub of the cloud providers' APIs. It validates every request against the provider's API
+//! description, keeps a list of servers (optionally backed by real containers), and can inject
+//! faults.
 //!
-//! The unit tests of the drivers include this folder by its path, so it must not use anything else from the
-//! integration tests.
+//! The unit tests of the drivers include this module by its path, so it must not use anything else
+//! from the integration tests.
 #![allow(dead_code, reason = "each of its two users needs only a part")]
 
 mod description;
@@ -37,7 +38,7 @@ const VULTR: &str = include_str!("../descriptions/vultr.json");
 
 pub use self::ec2::ACCESS_KEY_ID;
 
-/// The accepted token; for EC2, the secret of [`ACCESS_KEY_ID`].
+/// The API token that the stub accepts. For EC2, it is the secret of [`ACCESS_KEY_ID`].
 pub const TOKEN: &str = "stub-token-0123456789";
 
 /// The provider whose API the stub implements.
@@ -50,9 +51,9 @@ pub enum Dialect {
     Vultr,
 }
 
-/// An error in the provider's format.
+/// An error that the stub can return. Each provider's module renders it in that provider's format.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum No {
+pub enum ApiError {
     Unauthorized,
     Limited,
     Broken,
@@ -64,7 +65,7 @@ pub enum No {
 }
 
 /// A parsed request.
-pub struct Asked {
+pub struct ApiRequest {
     pub method: String,
     pub path: String,
     pub query: BTreeMap<String, String>,
@@ -74,26 +75,26 @@ pub struct Asked {
     pub raw: Vec<u8>,
 }
 
-impl Asked {
-    /// Method and path, such as `POST /v2/droplets`.
+impl ApiRequest {
+    /// Returns the method and path, such as `POST /v2/droplets`.
     pub fn title(&self) -> String {
         format!("{} {}", self.method, self.path)
     }
 
-    /// A number in the query, or `otherwise`.
+    /// Returns the numeric query parameter `key`, or `otherwise` if it is missing or invalid.
     pub fn number(&self, key: &str, otherwise: usize) -> usize {
         self.query.get(key).and_then(|text| text.parse().ok()).unwrap_or(otherwise)
     }
 }
 
-/// An answer.
+/// The status and body of a response.
 #[derive(Debug)]
-pub struct Said {
+pub struct ApiResponse {
     pub status: u16,
     pub body: Value,
 }
 
-impl Said {
+impl ApiResponse {
     pub fn new(status: u16, body: Value) -> Self {
         Self { status, body }
     }
@@ -117,14 +118,15 @@ pub struct Stub {
 
 struct Inner {
     dialect: Dialect,
-    /// None if the provider publishes no description. The provider's own file then checks the requests.
+    /// `None` if the provider publishes no API description. Only the provider's module validates
+    /// requests then.
     description: Option<Description>,
     world: Mutex<World>,
     boot: Option<Arc<dyn Boot>>,
 }
 
 impl Stub {
-    /// Starts the stub on a free port of this computer.
+    /// Starts the stub on a free loopback port.
     pub async fn start(dialect: Dialect, weather: Weather) -> Self {
         Self::start_with(dialect, weather, None).await
     }
@@ -152,7 +154,7 @@ impl Stub {
         Self { dialect, address, inner, server }
     }
 
-    /// The value for the compute type's setting `api`.
+    /// Returns the URL for the compute type's `api` setting.
     pub fn api(&self) -> String {
         format!("http://{}{}", self.address, prefix(self.dialect))
     }
@@ -161,11 +163,15 @@ impl Stub {
         self.inner.world.lock().unwrap()
     }
 
-    /// Number of existing servers with `part` in one of their tags.
+    /// Counts the servers that have not been destroyed and have `part` in one of their tags.
     pub fn rented(&self, part: &str) -> usize {
         let world = self.world();
-        let bears = |tags: &[String]| tags.iter().any(|tag| tag.contains(part));
-        world.servers.iter().filter(|it| it.is_rented() && bears(&it.tags)).count()
+        let has_matching_tag = |tags: &[String]| tags.iter().any(|tag| tag.contains(part));
+        world
+            .servers
+            .iter()
+            .filter(|server| server.is_rented() && has_matching_tag(&server.tags))
+            .count()
     }
 }
 
@@ -191,129 +197,129 @@ async fn handle(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let answer = inner.answer(&method, &uri, headers, &body);
-    match answer {
-        Some(said) => respond(said),
+    let reply = inner.handle_request(&method, &uri, headers, &body);
+    match reply {
+        Some(reply) => respond(reply),
         None => std::future::pending().await,
     }
 }
 
-fn respond(said: Said) -> Response {
-    let status = StatusCode::from_u16(said.status).unwrap();
-    let mut response = match said.body {
+fn respond(reply: ApiResponse) -> Response {
+    let status = StatusCode::from_u16(reply.status).unwrap();
+    let mut response = match reply.body {
         Value::Null => status.into_response(),
         Value::String(text) => (status, text).into_response(),
         body => (status, axum::Json(body)).into_response(),
     };
-    if said.status == 429 {
+    if reply.status == 429 {
         response.headers_mut().insert("retry-after", "0".parse().unwrap());
     }
     response
 }
 
 impl Inner {
-    /// The answer; None if there will never be one.
-    fn answer(
+    /// Returns the response to a request, or `None` if an injected fault makes the request hang.
+    fn handle_request(
         self: &Arc<Self>,
         method: &Method,
         uri: &Uri,
         headers: HeaderMap,
         body: &[u8],
-    ) -> Option<Said> {
-        let asked = Asked {
+    ) -> Option<ApiResponse> {
+        let request = ApiRequest {
             method: method.to_string(),
             path: uri.path().strip_prefix(prefix(self.dialect)).unwrap_or("/").to_owned(),
             // The parameters of EC2 are in the body.
             query: match self.dialect {
-                Dialect::Ec2 => pairs(&String::from_utf8_lossy(body)),
-                _ => pairs(uri.query().unwrap_or_default()),
+                Dialect::Ec2 => parse_query(&String::from_utf8_lossy(body)),
+                _ => parse_query(uri.query().unwrap_or_default()),
             },
             headers,
             body: serde_json::from_slice(body).unwrap_or(Value::Null),
             raw: body.to_vec(),
         };
         let mut world = self.world.lock().unwrap();
-        *world.asked.entry(asked.title()).or_default() += 1;
-        if world.is_revoked || !self.is_authorized(&asked) {
-            return Some(self.no(No::Unauthorized));
+        *world.asked.entry(request.title()).or_default() += 1;
+        if world.is_revoked || !self.is_authorized(&request) {
+            return Some(self.error_response(ApiError::Unauthorized));
         }
-        let faults = self.faults(&asked);
+        let faults = self.faults(&request);
         if !faults.is_empty() {
             world.violations.extend(faults.iter().cloned());
-            return Some(self.no(No::Invalid(faults.join("; "))));
+            return Some(self.error_response(ApiError::Invalid(faults.join("; "))));
         }
         let before: Vec<u64> = world.servers.iter().map(|server| server.number).collect();
-        let fault = world.weather.fault(self.is_create(&asked));
-        let said = match fault {
-            Some(Fault::Limited) => return Some(self.no(No::Limited)),
-            Some(Fault::BrokenBefore) => return Some(self.no(No::Broken)),
+        let fault = world.weather.fault(self.is_create(&request));
+        let reply = match fault {
+            Some(Fault::Limited) => return Some(self.error_response(ApiError::Limited)),
+            Some(Fault::BrokenBefore) => return Some(self.error_response(ApiError::Broken)),
             Some(Fault::SilentBefore) => return None,
-            Some(Fault::Quota) => return Some(self.no(No::Quota)),
-            Some(Fault::SoldOut) => return Some(self.no(No::SoldOut)),
+            Some(Fault::Quota) => return Some(self.error_response(ApiError::Quota)),
+            Some(Fault::SoldOut) => return Some(self.error_response(ApiError::SoldOut)),
             _ => match self.dialect {
-                Dialect::DigitalOcean => digitalocean::answer(&mut world, &asked),
-                Dialect::Ec2 => ec2::answer(&mut world, &asked),
-                Dialect::Hetzner => hetzner::answer(&mut world, &asked),
-                Dialect::Linode => linode::answer(&mut world, &asked),
-                Dialect::Vultr => vultr::answer(&mut world, &asked),
+                Dialect::DigitalOcean => digitalocean::handle_request(&mut world, &request),
+                Dialect::Ec2 => ec2::handle_request(&mut world, &request),
+                Dialect::Hetzner => hetzner::handle_request(&mut world, &request),
+                Dialect::Linode => linode::handle_request(&mut world, &request),
+                Dialect::Vultr => vultr::handle_request(&mut world, &request),
             },
         };
-        self.tend(&mut world, &before);
+        self.sync_machines(&mut world, &before);
         match fault {
-            Some(Fault::BrokenAfter) => Some(self.no(No::Broken)),
+            Some(Fault::BrokenAfter) => Some(self.error_response(ApiError::Broken)),
             Some(Fault::SilentAfter) => None,
-            _ => Some(said.unwrap_or_else(|no| self.no(no))),
+            _ => Some(reply.unwrap_or_else(|error| self.error_response(error))),
         }
     }
 
-    fn is_authorized(&self, asked: &Asked) -> bool {
+    fn is_authorized(&self, request: &ApiRequest) -> bool {
         if self.dialect == Dialect::Ec2 {
-            return ec2::is_authorized(asked);
+            return ec2::is_authorized(request);
         }
-        let given = asked.headers.get("authorization").and_then(|value| value.to_str().ok());
+        let given = request.headers.get("authorization").and_then(|value| value.to_str().ok());
         given == Some(&format!("Bearer {TOKEN}"))
     }
 
-    fn faults(&self, asked: &Asked) -> Vec<String> {
+    fn faults(&self, request: &ApiRequest) -> Vec<String> {
         let described = self.description.iter().flat_map(|description| {
-            description.faults(&asked.method, &asked.path, &asked.query, &asked.body)
+            description.faults(&request.method, &request.path, &request.query, &request.body)
         });
         let mut faults: Vec<String> = described.collect();
         faults.extend(match self.dialect {
-            Dialect::DigitalOcean => digitalocean::faults(asked),
-            Dialect::Ec2 => ec2::faults(asked),
-            Dialect::Hetzner => hetzner::faults(asked),
-            Dialect::Linode => linode::faults(asked),
-            Dialect::Vultr => vultr::faults(asked),
+            Dialect::DigitalOcean => digitalocean::faults(request),
+            Dialect::Ec2 => ec2::faults(request),
+            Dialect::Hetzner => hetzner::faults(request),
+            Dialect::Linode => linode::faults(request),
+            Dialect::Vultr => vultr::faults(request),
         });
         faults
     }
 
-    fn is_create(&self, asked: &Asked) -> bool {
+    fn is_create(&self, request: &ApiRequest) -> bool {
         let path = match self.dialect {
             Dialect::Ec2 => {
-                return asked.query.get("Action").is_some_and(|it| it == "RunInstances");
+                return request.query.get("Action").is_some_and(|action| action == "RunInstances");
             }
             Dialect::DigitalOcean => "/v2/droplets",
             Dialect::Hetzner => "/servers",
             Dialect::Linode => "/linode/instances",
             Dialect::Vultr => "/instances",
         };
-        asked.method == "POST" && asked.path == path
+        request.method == "POST" && request.path == path
     }
 
-    fn no(&self, no: No) -> Said {
+    fn error_response(&self, error: ApiError) -> ApiResponse {
         match self.dialect {
-            Dialect::DigitalOcean => digitalocean::no(no),
-            Dialect::Ec2 => ec2::no(no),
-            Dialect::Hetzner => hetzner::no(no),
-            Dialect::Linode => linode::no(no),
-            Dialect::Vultr => vultr::no(no),
+            Dialect::DigitalOcean => digitalocean::error_response(error),
+            Dialect::Ec2 => ec2::error_response(error),
+            Dialect::Hetzner => hetzner::error_response(error),
+            Dialect::Linode => linode::error_response(error),
+            Dialect::Vultr => vultr::error_response(error),
         }
     }
 
     /// Starts machines for new servers, and stops those of destroyed ones.
-    fn tend(self: &Arc<Self>, world: &mut World, before: &[u64]) {
+    fn sync_machines(self: &Arc<Self>, world: &mut World, before: &[u64]) {
         let Some(boot) = &self.boot else {
             for server in &mut world.servers {
                 let host = u8::try_from(server.number % 250 + 1).unwrap();
@@ -326,7 +332,8 @@ impl Inner {
             let number = server.number;
             let boot = Arc::clone(boot);
             if !before.contains(&number) {
-                let (inner, user_data) = (Arc::clone(self), server.user_data.clone());
+                let inner = Arc::clone(self);
+                let user_data = server.user_data.clone();
                 server.runs_at = None;
                 let _detached = raptor_sys::task::spawn_blocking(move || {
                     let address = boot.boot(number, &user_data);
@@ -348,13 +355,13 @@ impl Inner {
     }
 }
 
-/// The parameters of a query.
-fn pairs(query: &str) -> BTreeMap<String, String> {
+/// Parses the parameters of a query string.
+fn parse_query(query: &str) -> BTreeMap<String, String> {
     let url = reqwest::Url::parse(&format!("http://x/?{query}")).unwrap();
     url.query_pairs().map(|(key, value)| (key.into_owned(), value.into_owned())).collect()
 }
 
-/// A list of `count` items for a catalogue.
+/// Builds a catalogue of `count` items, numbered from 1.
 fn several(count: u64, make: impl Fn(u64) -> Value) -> Vec<Value> {
     (1..=count).map(make).collect()
 }

@@ -1,5 +1,5 @@
-//! The cases of `tests/compose`: what Docker Compose has answered, and where raptor is meant to differ.
-//! `e2e::hosts::compose` runs them.
+//! The Compose compatibility cases in `tests/compose`. They record how Docker Compose behaves, and
+//! where raptor differs on purpose. `e2e::hosts::compose` runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -29,7 +29,7 @@ pub struct Difference {
 
 pub struct Case {
     pub name: String,
-    /// Compose's value of each behaviour.
+    /// The result of each behaviour under Docker Compose.
     answers: BTreeMap<String, String>,
 }
 
@@ -43,7 +43,7 @@ pub fn differences() -> Vec<Difference> {
     lists.remove("difference").unwrap()
 }
 
-/// All cases, by name. One that was never recorded has no answers.
+/// Returns all cases, sorted by name. A case that was never recorded has no `answers`.
 pub fn cases() -> Vec<Case> {
     let paths = fs::read_dir(directory()).unwrap().map(|entry| entry.unwrap().path());
     let directories: BTreeSet<PathBuf> = paths.filter(|path| path.is_dir()).collect();
@@ -51,23 +51,25 @@ pub fn cases() -> Vec<Case> {
     for path in directories {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let text = fs::read_to_string(path.join("answers.txt")).unwrap_or_default();
-        let answers = values(&text);
+        let answers = parse_values(&text);
         assert_eq!(answers.len(), text.lines().count(), "{name} has a behaviour twice");
         cases.push(Case { name, answers });
     }
     cases
 }
 
-/// Reads `name: value` lines. Any other line is a name, so that it is reported.
-fn values(text: &str) -> BTreeMap<String, String> {
+/// Parses `name: value` lines. Any other line becomes a name without a value, so that it is
+/// reported.
+fn parse_values(text: &str) -> BTreeMap<String, String> {
     let pairs = text.lines().map(|line| line.split_once(": ").unwrap_or((line, "")));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 impl Case {
-    /// What is wrong with a run under raptor, in which the steps have `seen` and raptor has `printed` this.
+    /// Compares a run under raptor with the recording, and returns the mismatches. `seen` holds the
+    /// values that the steps observed, and `printed` is raptor's output.
     pub fn faults(&self, seen: &str, printed: &str, differences: &[Difference]) -> Vec<String> {
-        let seen = values(seen);
+        let seen = parse_values(seen);
         let unrecorded = seen.keys().filter(|name| !self.answers.contains_key(*name));
         let mut faults: Vec<String> =
             unrecorded.map(|name| format!("{name}: Compose's answer is not recorded")).collect();
@@ -124,7 +126,7 @@ fn listed_differences_have_the_recorded_answers() {
         cases().into_iter().flat_map(|case| case.answers).collect();
     for Difference { behaviour, compose, raptor, .. } in differences() {
         assert_ne!(compose, raptor, "{behaviour}");
-        // It is removed, so that a behaviour that is listed twice fails.
+        // Remove the entry, so that a behaviour that is listed twice fails.
         assert_eq!(answers.remove(&behaviour), Some(compose), "{behaviour}");
     }
 }
@@ -149,7 +151,7 @@ fn documented_differences_are_the_listed_ones() {
 
 #[test]
 fn only_listed_differences_with_their_warnings_pass() {
-    let case = Case { name: "case".to_owned(), answers: values("same: 1\nother: 1\n") };
+    let case = Case { name: "case".to_owned(), answers: parse_values("same: 1\nother: 1\n") };
     let listed = [Difference {
         behaviour: "other".to_owned(),
         compose: "1".to_owned(),

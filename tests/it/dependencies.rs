@@ -43,7 +43,7 @@ struct Package {
     version: semver::Version,
     licence: Option<String>,
     source: Option<String>,
-    /// Whether the released program needs it, at run time or build time.
+    /// Whether the released binary needs the package, at run time or build time.
     shipped: bool,
 }
 
@@ -51,14 +51,15 @@ fn cargo(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO")).args(arguments).current_dir(source::root()).output().unwrap()
 }
 
-/// The target triple of this computer.
+/// Returns the target triple of this host.
 fn host() -> String {
     let output = cargo(&["-vV"]);
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines().find_map(|line| line.strip_prefix("host: ")).unwrap().to_owned()
 }
 
-/// All packages in this computer's build. Works offline, because they are already downloaded.
+/// Returns all packages of a build for this host. This works offline, because they are already
+/// downloaded.
 fn packages() -> Vec<Package> {
     let host = host();
     let output = cargo(&[
@@ -89,7 +90,8 @@ fn packages() -> Vec<Package> {
     packages
 }
 
-/// Ids reachable from the root package without its development dependencies.
+/// Returns the ids of the packages that the root package needs, without its development
+/// dependencies.
 fn shipped_ids(resolve: &Value) -> BTreeSet<&str> {
     let nodes: BTreeMap<&str, &Value> = resolve["nodes"]
         .as_array()
@@ -98,15 +100,15 @@ fn shipped_ids(resolve: &Value) -> BTreeSet<&str> {
         .map(|node| (node["id"].as_str().unwrap(), node))
         .collect();
     let mut reached = BTreeSet::new();
-    let mut open = vec![resolve["root"].as_str().unwrap()];
-    while let Some(id) = open.pop() {
+    let mut pending = vec![resolve["root"].as_str().unwrap()];
+    while let Some(id) = pending.pop() {
         if !reached.insert(id) {
             continue;
         }
         for dependency in nodes[id]["deps"].as_array().unwrap() {
             let kinds = dependency["dep_kinds"].as_array().unwrap();
             if kinds.iter().any(|kind| kind["kind"] != "dev") {
-                open.push(dependency["pkg"].as_str().unwrap());
+                pending.push(dependency["pkg"].as_str().unwrap());
             }
         }
     }
@@ -157,14 +159,15 @@ fn one_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
     allowed.contains(plain)
 }
 
-/// Packages with more than one version, apart from the exceptions in the rules.
-fn unreasoned_duplicates(packages: &[Package], rules: &Rules) -> Vec<String> {
+/// Returns the shipped packages that have more than one version, except those that `deny.toml`
+/// allows.
+fn unexplained_duplicates(packages: &[Package], rules: &Rules) -> Vec<String> {
     let mut versions: BTreeMap<&str, BTreeSet<&semver::Version>> = BTreeMap::new();
     for package in packages.iter().filter(|package| package.shipped) {
-        let reasoned = rules.duplicates.iter().any(|(name, requirement)| {
+        let is_explained = rules.duplicates.iter().any(|(name, requirement)| {
             *name == package.name && requirement.matches(&package.version)
         });
-        if !reasoned {
+        if !is_explained {
             versions.entry(&package.name).or_default().insert(&package.version);
         }
     }
@@ -178,7 +181,8 @@ fn unreasoned_duplicates(packages: &[Package], rules: &Rules) -> Vec<String> {
         .collect()
 }
 
-/// Lists the crates that Cargo builds for these kinds of dependencies, each with its enabled features.
+/// Lists the crates that Cargo builds for these kinds of dependencies, each with its enabled
+/// features.
 fn crates_with_features(kinds: &str) -> BTreeSet<String> {
     let format = "--format={p} with the features [{f}]";
     let output =
@@ -189,7 +193,8 @@ fn crates_with_features(kinds: &str) -> BTreeSet<String> {
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
-/// A crate that gains a feature in the tests is compiled again, and so is every crate that depends on it.
+/// A crate that gains a feature in the tests is compiled again, and so is every crate that depends
+/// on it.
 #[test]
 fn tests_reuse_every_crate_that_cargo_run_has_built() {
     let for_binary = crates_with_features("normal,build");
@@ -206,14 +211,18 @@ fn tests_reuse_every_crate_that_cargo_run_has_built() {
 #[test]
 fn every_dependency_has_an_allowed_licence() {
     let rules = Rules::read();
-    let refused: Vec<String> = packages()
+    let rejected: Vec<String> = packages()
         .iter()
         .filter(|package| {
             !package.licence.as_ref().is_some_and(|text| is_licensed(text, &rules.licences))
         })
         .map(|package| format!("{} {}: {:?}", package.name, package.version, package.licence))
         .collect();
-    assert!(refused.is_empty(), "licences that deny.toml does not allow:\n{}", refused.join("\n"));
+    assert!(
+        rejected.is_empty(),
+        "licences that deny.toml does not allow:\n{}",
+        rejected.join("\n")
+    );
 }
 
 #[test]
@@ -230,7 +239,7 @@ fn every_package_comes_from_the_registry() {
 
 #[test]
 fn every_duplicate_dependency_has_a_reason_in_deny_toml() {
-    let duplicates = unreasoned_duplicates(&packages(), &Rules::read());
+    let duplicates = unexplained_duplicates(&packages(), &Rules::read());
     assert!(
         duplicates.is_empty(),
         "duplicate versions; update, or give the older one a reason in deny.toml:\n{}",
@@ -257,7 +266,7 @@ fn deny_toml_only_skips_duplicates_that_exist() {
     }
 }
 
-/// An unused dependency takes time to compile, and its faults affect raptor too.
+/// An unused dependency wastes compile time, and still exposes raptor to its bugs.
 #[test]
 fn every_dependency_is_used() {
     let read = |directory: &str| -> toml::Table {
@@ -286,7 +295,8 @@ fn every_dependency_is_used() {
         for section in ["dependencies", "dev-dependencies"] {
             let targets = manifest.get("target").and_then(toml::Value::as_table);
             let of_targets = targets.into_iter().flat_map(toml::Table::values);
-            let tables = of_targets.filter_map(|it| it.get(section)).chain(manifest.get(section));
+            let tables =
+                of_targets.filter_map(|target| target.get(section)).chain(manifest.get(section));
             for name in tables.filter_map(toml::Value::as_table).flat_map(toml::Table::keys) {
                 let is_used = !source::find_words(&code, &name.replace('-', "_")).is_empty();
                 assert!(is_used, "{package} does not use {name} of its {section}");
@@ -331,7 +341,7 @@ fn licence_expressions_are_evaluated() {
     ] {
         assert!(is_licensed(met, &allowed), "{met}");
     }
-    for refused in [
+    for rejected in [
         "",
         "GPL-3.0",
         "MIT AND GPL-3.0",
@@ -342,7 +352,7 @@ fn licence_expressions_are_evaluated() {
         "Apache-2.0",
         "MIT WITH GPL-exception",
     ] {
-        assert!(!is_licensed(refused, &allowed), "{refused}");
+        assert!(!is_licensed(rejected, &allowed), "{rejected}");
     }
 }
 
@@ -362,7 +372,7 @@ fn duplicate_dependency_without_a_reason_is_reported() {
         package("b", "2.0.0", false),
     ];
     let mut rules = Rules { licences: BTreeSet::new(), duplicates: Vec::new() };
-    assert_eq!(unreasoned_duplicates(&packages, &rules), ["a: 1.0.0, 2.0.0"]);
+    assert_eq!(unexplained_duplicates(&packages, &rules), ["a: 1.0.0, 2.0.0"]);
     rules.duplicates.push(("a".to_owned(), "^1".parse().unwrap()));
-    assert_eq!(unreasoned_duplicates(&packages, &rules), Vec::<String>::new());
+    assert_eq!(unexplained_duplicates(&packages, &rules), Vec::<String>::new());
 }

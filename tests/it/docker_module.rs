@@ -7,8 +7,8 @@ use crate::source;
 
 const INSTALLED: &str = r#"{"live-restore": true}"#;
 
-/// Rolls back on a host where raptor has installed [`INSTALLED`], and where `daemon.json` now contains `current`.
-/// Returns the contents of that file afterwards, or `None` if it was deleted.
+/// Rolls back on a host where raptor has installed [`INSTALLED`], and where `daemon.json` now
+/// contains `current`. Returns the contents of that file afterwards, or `None` if it was deleted.
 fn roll_back(current: &str) -> Option<String> {
     let root = tempfile::tempdir().unwrap();
     let configuration = root.path().join("etc/docker/daemon.json");

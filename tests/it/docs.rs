@@ -1,4 +1,5 @@
-//! Keeps the documentation true: its links lead somewhere, and raptor accepts its commands and Compose files.
+//! Checks the documentation: its links must resolve, and raptor must accept its commands and
+//! Compose files.
 
 mod commands;
 mod reference;
@@ -16,7 +17,8 @@ use crate::support::sandbox::Sandbox;
 
 const SUMMARY: &str = "docs/SUMMARY.md";
 
-/// Returns the repository path that the relative `link` on `page` leads to. An empty link is the page itself.
+/// Returns the repository path that the relative `link` on `page` leads to. An empty link is the
+/// page itself.
 fn resolve(page: &Path, link: &str) -> PathBuf {
     let mut path = page.to_owned();
     if link.is_empty() {
@@ -108,7 +110,8 @@ fn shown_files_equal_the_originals() {
     }
 }
 
-/// A project with one Compose file. Every file that the Compose file refers to exists and has a variable.
+/// A project with one Compose file. Every file that the Compose file refers to exists and has a
+/// variable.
 struct ShownProject<'a> {
     compose_file: &'a str,
 }

@@ -1,8 +1,8 @@
 //! End-to-end tests, which run the built binary as a user does.
 //!
-//! A few smoke tests run under a plain `cargo test`. All others are marked `#[ignore]`: `./runtests.sh` runs
-//! those in `tests/promises.txt`, and `./runtests.sh --all` runs every one. `tests/support/requirements.sh`
-//! lists what each module needs.
+//! A few smoke tests run under a plain `cargo test`. All others are marked `#[ignore]`:
+//! `./runtests.sh` runs those in `tests/promises.txt`, and `./runtests.sh --all` runs every one.
+//! `tests/support/requirements.sh` lists what each module needs.
 
 mod artefacts;
 mod backups;
@@ -48,7 +48,7 @@ mod volumes;
 
 use serde_json::Value;
 
-/// The content of a JSON string.
+/// Returns the content of a JSON string. Panics if `value` has another type.
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("no text: {value}")).to_owned()
 }

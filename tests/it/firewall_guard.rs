@@ -1,5 +1,5 @@
-//! Which rules the firewall module returns to when runs overlap or a reboot interrupts one. `nft` is a stub
-//! here; `e2e/hosts/modules.rs` tests with the real one.
+//! Tests which rules the firewall module rolls back to when runs overlap, or when a reboot
+//! interrupts a run. `nft` is a stub here. `e2e/hosts/modules.rs` uses the real `nft`.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::support::process::Process;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// A guard's `sleep`: it tells the ids of the guard and of itself.
+/// Replaces `sleep` in the rollback guard. It records the process ids of the guard and of itself.
 const SLEEP: &str =
     "#!/bin/sh\necho $PPID $$ >\"$RAPTOR_STATE/guard-$RULES\"\nexec /bin/sleep 600\n";
 
@@ -24,8 +24,8 @@ struct Guard {
 impl Host {
     fn new(shell: &str) -> Self {
         let sandbox = Sandbox::new();
-        let programs = [("nft", "#!/bin/sh\n"), ("sleep", SLEEP), ("rules.sh", "echo $RULES\n")];
-        for (name, text) in programs {
+        let scripts = [("nft", "#!/bin/sh\n"), ("sleep", SLEEP), ("rules.sh", "echo $RULES\n")];
+        for (name, text) in scripts {
             write_script(&sandbox.path().join(name), text);
         }
         std::os::unix::fs::symlink(shell, sandbox.path().join("sh")).unwrap();
@@ -83,7 +83,7 @@ fn only_the_last_guard_returns_to_the_last_rules_that_let_us_in() {
         third.expire();
         assert_eq!(host.rules(), "a\n", "{shell}");
 
-        // After a reboot the rules stay, and the next run comes in through them.
+        // The rules survive a reboot. The next run connects through them, so it rolls back to them.
         host.apply("d").shell.kill();
         host.apply("e").expire();
         assert_eq!(host.rules(), "d\n", "{shell}");

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use crate::source::{self, Source};
 
-/// The features of the agent, from the bottom to the top. A feature imports only features of lower layers.
+/// The features of the agent, from the bottom to the top. A feature imports only features of lower
+/// layers.
 const AGENT_LAYERS: [&[&str]; 9] = [
     &["cluster", "process"],
     &["hooks", "host", "peers", "secrets"],
@@ -111,7 +112,7 @@ fn page_does_not_import_commands() {
     }
 }
 
-/// A job that is missing there would fail only inside the sandbox of systemd.
+/// A job that is missing from `file_jobs.rs` would fail only inside the sandbox of systemd.
 #[test]
 fn child_process_accepts_every_file_job() {
     let list =

@@ -35,7 +35,7 @@ fn every_test_file_is_compiled() {
     assert!(forgotten.is_empty(), "no `mod` line names:\n{}", forgotten.join("\n"));
 }
 
-/// The files below `directory` that `directory/root_file` does not include by `mod` lines.
+/// Returns the files below `directory` that no `mod` line includes, starting from `root_file`.
 fn forgotten_files(directory: &Path, root_file: &str) -> Vec<String> {
     let parent = fs::read_to_string(directory.join(root_file)).unwrap_or_default();
     let code = source::Source::parse(&parent).code;

@@ -1,5 +1,5 @@
-//! Checks what the crates' dependencies cannot: that code which decides uses no I/O of the standard
-//! library, and that `unsafe` stays in its two files. `ARCHITECTURE.md` explains why.
+//! Checks two rules that crate dependencies cannot enforce: decision-making code uses no I/O from
+//! the standard library, and `unsafe` stays in its two files. `ARCHITECTURE.md` explains why.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const PURE: [&str; 15] = [
     "src/gateway/hashing",
 ];
 
-/// The modules among them that do I/O.
+/// The exceptions within [`PURE`] that may do I/O.
 const IO_MODULES: [&str; 5] = [
     "src/mesh/socket",
     "src/mesh/interfaces",
@@ -67,8 +67,9 @@ const IMPURE: [(&str, &str); 27] = [
 
 const UNSAFE_FILES: [&str; 2] = ["src/machines/ssh/parent_death.rs", "src/mesh/tun/kernel.rs"];
 
-/// The violations in `files` (path in the repository, text), one line each.
-fn check(files: &[(PathBuf, String)]) -> Vec<String> {
+/// Returns one line for each violation in `files`, which are pairs of a repository path and its
+/// text.
+fn find_violations(files: &[(PathBuf, String)]) -> Vec<String> {
     let test_files = declared_test_files(files);
     let mut found = Vec::new();
     for (path, text) in files {
@@ -98,7 +99,7 @@ fn check(files: &[(PathBuf, String)]) -> Vec<String> {
     found
 }
 
-/// Files that a parent declares with `#[cfg(test)] mod name;`.
+/// Returns the files that a parent module declares with `#[cfg(test)] mod name;`.
 fn declared_test_files(files: &[(PathBuf, String)]) -> BTreeSet<PathBuf> {
     let mut declared = BTreeSet::new();
     for (path, text) in files {
@@ -121,19 +122,19 @@ fn code_that_decides_does_no_io_and_unsafe_code_stays_in_its_files() {
         let exists = files.iter().any(|(path, _)| path.with_extension("").starts_with(module));
         assert!(exists, "{module} has moved, so nothing checks it");
     }
-    let violations = check(&files);
+    let violations = find_violations(&files);
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[track_caller]
 fn assert_caught(path: &str, text: &str, part: &str) {
-    let found = check(&[(PathBuf::from(path), text.to_owned())]);
+    let found = find_violations(&[(PathBuf::from(path), text.to_owned())]);
     assert!(found.iter().any(|line| line.contains(part)), "{path}: {text}: {found:?}");
 }
 
 #[track_caller]
-fn assert_sound(path: &str, text: &str) {
-    assert_eq!(check(&[(PathBuf::from(path), text.to_owned())]), [""; 0]);
+fn assert_accepted(path: &str, text: &str) {
+    assert_eq!(find_violations(&[(PathBuf::from(path), text.to_owned())]), [""; 0]);
 }
 
 #[test]
@@ -147,15 +148,18 @@ fn io_in_a_pure_module_is_reported() {
     }
     assert_caught("src/mesh/core.rs", "use tokio::time;", "module without I/O");
     assert_caught("src/model/a.rs", "use std::time::Instant;", "module without I/O");
-    assert_sound("src/mesh/socket.rs", "use tokio::net::UdpSocket;");
-    assert_sound("src/mesh/stream/packet_channel.rs", "use tokio::sync::mpsc;");
-    assert_sound("src/mesh/core.rs", "use std::net::SocketAddr;\nuse rand::rngs::SmallRng;");
-    assert_sound("src/mesh/gossip/a.rs", "#[cfg(test)]\nmod tests {\n fn a() { std::fs::b(); }\n}");
+    assert_accepted("src/mesh/socket.rs", "use tokio::net::UdpSocket;");
+    assert_accepted("src/mesh/stream/packet_channel.rs", "use tokio::sync::mpsc;");
+    assert_accepted("src/mesh/core.rs", "use std::net::SocketAddr;\nuse rand::rngs::SmallRng;");
+    assert_accepted(
+        "src/mesh/gossip/a.rs",
+        "#[cfg(test)]\nmod tests {\n fn a() { std::fs::b(); }\n}",
+    );
     let files = [
         (PathBuf::from("src/mesh/gossip.rs"), "#[cfg(test)]\nmod sim;".to_owned()),
         (PathBuf::from("src/mesh/gossip/sim.rs"), "use std::collections::HashMap;".to_owned()),
     ];
-    assert_eq!(check(&files), [""; 0]);
+    assert_eq!(find_violations(&files), [""; 0]);
 }
 
 #[test]
@@ -163,7 +167,7 @@ fn unsafe_code_outside_the_allowed_files_is_reported() {
     assert_caught("src/machines/ssh.rs", "fn a() { unsafe { b() } }", "outside");
     assert_caught("src/mesh/lib.rs", "#![allow(unsafe_code)]", "outside");
     for path in UNSAFE_FILES {
-        assert_sound(path, "#![allow(unsafe_code)]\nfn a() { unsafe { b() } }");
+        assert_accepted(path, "#![allow(unsafe_code)]\nfn a() { unsafe { b() } }");
     }
 }
 

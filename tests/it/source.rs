@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The top folder of the repository.
+/// Returns the root directory of the repository.
 pub fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The project's files, relative to [`root`]: those that git tracks or would track. In an unpacked archive
-/// without git, everything except build results.
+/// Returns the files that git tracks or would track, relative to [`root`]. In an unpacked archive
+/// without git, it returns everything except build output.
 pub fn project_files() -> Vec<PathBuf> {
     let listing = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -41,7 +41,7 @@ pub fn project_files() -> Vec<PathBuf> {
     files
 }
 
-/// The project's Rust files below `directory`, with their text.
+/// Returns the project's Rust files below `directory`, with their text.
 pub fn rust_files(directory: &str) -> Vec<(PathBuf, String)> {
     project_files()
         .into_iter()
@@ -93,7 +93,7 @@ impl Source {
     }
 }
 
-/// The kind and length of the token at the start of `rest`.
+/// Returns the kind and length of the token at the start of `rest`.
 fn token(rest: &[u8], before: Option<u8>) -> (Kind, usize) {
     let line_end = || rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
     match rest {
@@ -118,11 +118,18 @@ fn token(rest: &[u8], before: Option<u8>) -> (Kind, usize) {
 }
 
 fn block_comment(rest: &[u8]) -> usize {
-    let (mut depth, mut at) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut at = 0;
     while at + 1 < rest.len() {
         match &rest[at..at + 2] {
-            b"/*" => (depth, at) = (depth + 1, at + 2),
-            b"*/" => (depth, at) = (depth - 1, at + 2),
+            b"/*" => {
+                depth += 1;
+                at += 2;
+            }
+            b"*/" => {
+                depth -= 1;
+                at += 2;
+            }
             _ => at += 1,
         }
         if depth == 0 {
@@ -160,7 +167,7 @@ pub fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-/// Positions where `needle` is a whole word in `code`.
+/// Returns the positions at which `needle` occurs as a whole word in `code`.
 pub fn find_words(code: &str, needle: &str) -> Vec<usize> {
     let bytes = code.as_bytes();
     code.match_indices(needle)
@@ -176,12 +183,12 @@ pub fn find_words(code: &str, needle: &str) -> Vec<usize> {
         .collect()
 }
 
-/// The line number of a position, starting at 1.
+/// Returns the line number of a position, starting at 1.
 pub fn line_of(text: &str, place: usize) -> usize {
     1 + text[..place].matches('\n').count()
 }
 
-/// The position after the `}` that closes the `{` at `open`.
+/// Returns the position after the `}` that closes the `{` at `open`.
 pub fn block_end(code: &str, open: usize) -> usize {
     let mut depth = 0_usize;
     for (offset, byte) in code.as_bytes()[open..].iter().enumerate() {
@@ -197,7 +204,8 @@ pub fn block_end(code: &str, open: usize) -> usize {
     code.len()
 }
 
-/// Modules with `#[cfg(test)]`: the positions of inline ones, and the names of those in other files.
+/// Finds the `#[cfg(test)]` modules. Returns the ranges of inline modules, and the names of modules
+/// in other files.
 pub fn test_modules(code: &str) -> (Vec<Range<usize>>, BTreeSet<String>) {
     let mut files = BTreeSet::new();
     let mut inline = Vec::new();
@@ -237,7 +245,7 @@ pub fn blank(text: &str, ranges: &[Range<usize>]) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Whether `path` is a test file: `tests.rs`, `NAME_tests.rs`, or a file below a folder `tests`.
+/// Whether `path` is a test file: `tests.rs`, `NAME_tests.rs`, or a file below a `tests` directory.
 pub fn is_test_file(path: &Path) -> bool {
     path.iter().any(|part| part == "tests" || part == "tests.rs")
         || path.to_string_lossy().ends_with("_tests.rs")

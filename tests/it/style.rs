@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::source;
 use crate::source::Source;
 
-/// Everything that is allowed in the top folder.
+/// Everything that is allowed in the root directory.
 const TOP_LEVEL: [&str; 30] = [
     ".cargo",
     ".ci",
@@ -41,18 +41,18 @@ const TOP_LEVEL: [&str; 30] = [
     "src",
 ];
 
-/// The folder `tests` is allowed too. It certainly exists, because this file is in it.
+/// The `tests` directory is allowed too. It certainly exists, because this file is in it.
 const OWN_DIRECTORY: &str = "tests";
 
 /// The only file that may sleep. All others wait for a condition.
-const SLEEPER: &str = "tests/it/support/wait.rs";
+const FILE_THAT_MAY_SLEEP: &str = "tests/it/support/wait.rs";
 
 /// Fails with one line for each fault.
 pub fn assert_none(found: &[String]) {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
-/// The project's text files with their content.
+/// Returns the project's text files with their content.
 fn text_files() -> Vec<(PathBuf, String)> {
     source::project_files()
         .into_iter()
@@ -93,7 +93,7 @@ fn tests_wait_for_events_and_do_not_sleep() {
     let mut found = Vec::new();
     for (path, text) in text_files().iter().filter(|(path, _)| is_rust(path)) {
         let is_test = path.starts_with("tests") || source::is_test_file(path);
-        if !is_test || path == Path::new(SLEEPER) {
+        if !is_test || path == Path::new(FILE_THAT_MAY_SLEEP) {
             continue;
         }
         let code = Source::parse(text).code;
@@ -108,7 +108,8 @@ fn tests_wait_for_events_and_do_not_sleep() {
 #[test]
 fn no_file_contains_the_path_of_this_checkout() {
     let root = source::root();
-    // A top-level directory such as `/home`, or `/src` in a container, reveals nothing and occurs in many files.
+    // A top-level directory such as `/home`, or `/src` in a container, reveals nothing and occurs
+    // in many files.
     let is_personal = |directory: &&Path| directory.iter().count() > 2;
     let directories = root.ancestors().take(2).filter(is_personal);
     let names: Vec<String> = directories.map(|path| path.display().to_string()).collect();
@@ -129,8 +130,9 @@ fn tests_that_the_security_document_names_exist() {
     let files = text_files();
     let document = fs::read_to_string(source::root().join("docs/internals/security.md")).unwrap();
     let brackets = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
-    let names =
-        brackets.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);
+    let names = brackets
+        .flat_map(|(names, _)| names.split('`'))
+        .filter(|name| name.matches('_').count() > 2);
     let exists = |name: &&str| files.iter().any(|(_, text)| text.contains(&format!("fn {name}(")));
     assert_none(&names.filter(|name| !exists(name)).map(str::to_owned).collect::<Vec<_>>());
 }

@@ -1,5 +1,5 @@
-//! The harness of the end-to-end tests. It runs the built binary as a user does, with homes, hosts and
-//! networks that the test creates and removes.
+//! The harness of the end-to-end tests. It runs the built binary as a user does, with home
+//! directories, hosts and networks that each test creates and removes.
 #![allow(dead_code, reason = "not every test build uses all of the harness")]
 
 pub mod binaries;

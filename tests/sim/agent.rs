@@ -1,4 +1,4 @@
-//! A real agent in a simulated process, and the connection through which other processes call its API.
+//! Runs a real agent in a simulated process, and connects other processes to its API.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,13 +23,14 @@ use crate::invariants::secret_keys;
 use crate::machine::Machine;
 use crate::process::Process;
 
-/// Like the backlog of a listening socket.
+/// The capacity of the channels that stand in for the backlog and buffers of the agent's socket.
 const BACKLOG: usize = 128;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Agent {
-    /// In how many samples in a row the controllers' records have stayed behind the agent's own document.
+    /// The number of consecutive samples in which the controllers' app records lagged behind the
+    /// agent's own document.
     pub lagging_samples: Arc<AtomicU32>,
     /// Empty until the agent has loaded its state.
     context: Arc<OnceLock<AgentContext>>,
@@ -43,7 +44,8 @@ pub struct Call {
 }
 
 impl Agent {
-    /// If `is_checked`, the agent also samples its document for the invariants.
+    /// Starts an agent on `machine`. If `is_checked`, the agent also samples its document for the
+    /// invariants.
     pub fn start(machine: &Arc<Machine>, is_checked: bool) -> Self {
         let context = Arc::new(OnceLock::new());
         let lagging_samples = Arc::default();
@@ -61,7 +63,7 @@ impl Agent {
         self.context.get().is_some_and(AgentContext::is_coordinator)
     }
 
-    /// The apps that this agent's controllers know.
+    /// Returns the app records that this agent's controllers currently see.
     pub fn apps(&self) -> Option<Arc<AppRecords>> {
         self.context.get()?.tasks().app_records()
     }
@@ -89,7 +91,8 @@ async fn run(
     Box::pin(agent.run(true)).await.1
 }
 
-/// This runs inside the agent, so a suspension counts as one sample at most.
+/// Periodically records what the invariants need from the agent's document. This runs inside the
+/// agent, so a suspension counts as one sample at most.
 async fn sample_document(
     machine: Arc<Machine>,
     agent: AgentContext,
@@ -120,7 +123,8 @@ async fn sample_document(
     }
 }
 
-/// Handles a call in the agent's process. As with HTTP, the handler is dropped if the caller disconnects.
+/// Handles a call in the agent's process. As with HTTP, the handler is dropped if the caller
+/// disconnects.
 async fn serve(api: Arc<dyn Transport>, mut call: Call) {
     let result = tokio::select! {
         result = api.send(call.request) => result,
@@ -131,7 +135,8 @@ async fn serve(api: Arc<dyn Transport>, mut call: Call) {
         Err(error) => return drop(call.response.send(Err(error))),
     };
 
-    // The body must be polled here, because it may use the agent's timers. `None` marks its regular end.
+    // The body must be polled here, because it may use the agent's timers. `None` marks its regular
+    // end.
     let (chunks, received) = mpsc::channel(BACKLOG);
     let stream = unfold(received, |mut received| async move {
         let broken = || Some(Err(io::Error::from(io::ErrorKind::ConnectionReset)));

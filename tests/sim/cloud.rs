@@ -1,6 +1,8 @@
-//! The fake cloud. It owns all machines of a run, and creates more for rules and for `raptor spawn`.
+//! The fake cloud. It owns all machines of a run, and creates more for rules and for `raptor
+//! spawn`.
 //!
-//! Its machines are set up like `local` machines, through their home directories, so SSH is not simulated.
+//! Its machines are set up like `local` machines, through their home directories, so SSH is not
+//! simulated.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +28,8 @@ use crate::machine::{Machine, Stage};
 
 /// The only compute type that works in the simulation.
 pub const COMPUTE_TYPE: &str = "hetzner";
-/// No history needs this many machines, so a controller that gets here creates them without end.
+/// No history needs this many machines. Reaching the limit means that a controller creates machines
+/// in an endless loop.
 const MACHINES_MAX: usize = 40;
 
 pub struct Cloud {
@@ -34,9 +37,10 @@ pub struct Cloud {
     seed: u64,
     /// Whether the driver can read the disk of a stopped machine, as Docker's driver can.
     pub reads_disks: AtomicBool,
-    /// In the order of their creation, including the operator's own machines and the destroyed machines.
+    /// All machines in the order of their creation, including the operator's own and the destroyed
+    /// ones.
     machines: Mutex<Vec<Arc<Machine>>>,
-    /// The rented machines that exist.
+    /// The rented machines that have not been destroyed.
     instances: Mutex<BTreeMap<RequestId, Instance>>,
 }
 
@@ -47,7 +51,7 @@ pub struct Instance {
 }
 
 impl Cloud {
-    /// The machines keep their files below `directory`.
+    /// Creates a cloud whose machines keep their files below `directory`.
     pub fn new(directory: &Path, seed: u64) -> Arc<Self> {
         Arc::new(Self {
             directory: directory.to_owned(),
@@ -142,7 +146,7 @@ pub struct FakeDriver {
 }
 
 impl FakeDriver {
-    /// The request and the response each take time, and either can be lost.
+    /// Simulates one API call. The request and the response each take time, and either can be lost.
     async fn call<T>(
         &self,
         handle: impl FnOnce(&Arc<Cloud>) -> T + Send,

@@ -168,7 +168,7 @@ struct LocalCopierHandler(LocalRepository);
 
 #[async_trait]
 impl CopierHandler for LocalCopierHandler {
-    async fn answer(&mut self, request: CopierRequest, content: Bytes) -> CopierResponse {
+    async fn handle(&mut self, request: CopierRequest, content: Bytes) -> CopierResponse {
         let response = match request {
             CopierRequest::List(kind) => {
                 self.0.list(kind).map(|files| (json!(files), Bytes::new()))
@@ -260,8 +260,8 @@ async fn check_copier(
     assert!(take().await.is_err());
 }
 
-/// Checks that a draining task gets no new connection once `put` has returned. `receiver` connects to a port, and
-/// returns the index of the task that gets the connection.
+/// Checks that a draining task gets no new connection once `put` has returned. `receiver` connects
+/// to a port, and returns the index of the task that gets the connection.
 async fn check_gateway(
     addresses: [SocketAddr; 2],
     put: impl AsyncFn(Vec<Listener>) -> Vec<ListenerReport>,

@@ -1,8 +1,8 @@
 //! Turns a seed into a random history.
 //!
-//! A history consists of a few episodes. An episode is a shape in which races occur, filled with random commands,
-//! faults and victims. Each history uses only some apps and operations, so that those meet each other often (Groce et
-//! al., "Swarm Testing", 2012).
+//! A history consists of a few episodes. An episode is a pattern that tends to provoke races,
+//! filled with random commands, faults and victims. Each history uses only some apps and
+//! operations, so that they interact often (Groce et al., "Swarm Testing", 2012).
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ const FLEET_OPERATIONS: &str = "resize resize spawn destroy destroy prune move s
 const ABSENCES: &str =
     "kill-agent suspend-agent suspend-agent power-cut partition partition partition";
 /// The faults that delay or break a step in the life of a task.
-const HICCUPS: &str = "hang-engine hang-engine hang-engine hang-gateway slow-gateway slow-gateway slow-streams slow-disk stall-agent stall-agent";
+const TASK_FAULTS: &str = "hang-engine hang-engine hang-engine hang-gateway slow-gateway slow-gateway slow-streams slow-disk stall-agent stall-agent";
 const RESTARTS: &str = "kill-agent restart-agent";
 const OTHER_FAULTS: &str =
     "cut-link flaky-network full-disk kill-copiers wrong-clock crash-tasks kill-commands";
@@ -51,15 +51,16 @@ struct Generator {
     app: App,
     stateless_operations: &'static str,
     data_operations: &'static str,
-    /// A history with a focus only disturbs commands, and always with this fault.
+    /// If set, every episode is a disturbed command, and always uses this fault.
     focus: Option<&'static str>,
     /// The apps that were removed, and not deployed again.
     removed: BTreeSet<App>,
-    /// The two members that need a relay.
+    /// The two members whose direct link is cut, so that they need a relay.
     unlinked: Option<&'static str>,
-    /// Whether a rule keeps the size of the cluster.
+    /// Whether a rule maintains the size of the cluster.
     has_rule: bool,
-    /// If every fault healed, a cluster that merely waits for that would pass.
+    /// How many more faults may last for ever. If every fault healed, a cluster that merely waits
+    /// for that would pass.
     lasting_faults_left: u8,
 }
 
@@ -93,7 +94,8 @@ pub fn generate(seed: u64) -> History {
     };
     generator.prepare();
 
-    // After several episodes, a volume rarely has the copy and the spare member that both sides need.
+    // After several episodes, a volume rarely has the copy and the spare member that both sides
+    // need.
     if generator.app.has_volume() && seed.is_multiple_of(5) {
         generator.volume_conflict();
         return generator.history;
@@ -127,7 +129,8 @@ impl Generator {
             let size = self.rng.random_range(3..=4);
             self.push(format!("on m1 resize {size}"));
             self.push(format!("await members {size}"));
-            // A new member can survive the others only once it has the document.
+            // Wait until the new members have the document. Until then, they cannot outlive the
+            // others.
             self.push("wait 1s");
         } else if self.rng.random_ratio(1, 5) {
             let pair = self.choose(&["m1 m2", "m2 m3", "m2 m3"]);
@@ -138,7 +141,7 @@ impl Generator {
             self.push(format!("cut-link {right} to {left} for ever"));
             self.push("wait 15s");
         } else if self.rng.random_ratio(1, 3) {
-            self.focus = Some(self.word(HICCUPS));
+            self.focus = Some(self.word(TASK_FAULTS));
         }
     }
 
@@ -152,7 +155,7 @@ impl Generator {
         match self.rng.random_range(0..10) {
             _ if self.focus.is_some() => self.disturbed_command(),
             0..4 if self.app == App::Tool => self.restart(),
-            0..2 => self.turmoil(),
+            0..2 => self.random_overlap(),
             2..4 => self.disturbed_command(),
             4..7 => self.absence(),
             7 => self.loss(),
@@ -161,15 +164,15 @@ impl Generator {
         }
     }
 
-    /// Commands and faults overlap freely.
-    fn turmoil(&mut self) {
+    /// Adds an episode in which commands and faults overlap freely.
+    fn random_overlap(&mut self) {
         for _ in 0..self.rng.random_range(4..10) {
             if self.rng.random() {
                 self.operation("any after-victim");
             } else {
                 let group = self.choose(&[
                     ABSENCES,
-                    HICCUPS,
+                    TASK_FAULTS,
                     RESTARTS,
                     OTHER_FAULTS,
                     if self.has_rule { FLEET_FAULTS } else { OTHER_FAULTS },
@@ -181,19 +184,19 @@ impl Generator {
         }
     }
 
-    /// Faults hit a command at the moment when one of its tasks changes.
+    /// Adds an episode in which faults hit a command just as one of its tasks changes state.
     fn disturbed_command(&mut self) {
-        let hiccups = self.focus.unwrap_or(HICCUPS);
+        let task_faults = self.focus.unwrap_or(TASK_FAULTS);
         for _ in 0..2 {
             if self.rng.random() {
-                self.fault(hiccups, "host host coordinator", 20);
+                self.fault(task_faults, "host host coordinator", 20);
             }
             self.rollout_or_operation("any after-coordinator");
 
             let event = self.word("created ready ready ready stopping");
             self.push(format!("wait-for {event}"));
             self.wait(200);
-            self.fault(hiccups, "there there there coordinator", 20);
+            self.fault(task_faults, "there there there coordinator", 20);
             if self.rng.random_ratio(1, 3) {
                 self.fault(RESTARTS, "there coordinator coordinator", 10);
             }
@@ -203,7 +206,7 @@ impl Generator {
         }
     }
 
-    /// A command meets an agent that has only just started.
+    /// Adds an episode in which a command runs against an agent that has only just started.
     fn restart(&mut self) {
         if self.unlinked.is_none() {
             self.fault("slow-streams slow-streams slow-disk hang-engine", "host", 60);
@@ -216,7 +219,8 @@ impl Generator {
         self.push("heal");
     }
 
-    /// A member is away while commands complete, and returns with an outdated document.
+    /// Adds an episode in which a member is away while commands complete, and returns with an
+    /// outdated document.
     fn absence(&mut self) {
         let name = self.word(ABSENCES);
         let victim = self.machine(if self.app.has_volume() {
@@ -257,7 +261,7 @@ impl Generator {
         }
     }
 
-    /// Operators on both sides of a partition contradict each other.
+    /// Adds an episode in which operators on both sides of a partition contradict each other.
     fn conflict(&mut self) {
         let [first, second] = self.choose(&[
             ["stop", "start"],
@@ -274,7 +278,7 @@ impl Generator {
         self.push("await-commands");
     }
 
-    /// Each side of a partition gives a volume another owner.
+    /// Adds an episode in which each side of a partition gives a volume a different owner.
     fn volume_conflict(&mut self) {
         self.split("standby standby standby host");
         if self.rng.random_ratio(2, 3) {
@@ -287,8 +291,9 @@ impl Generator {
         self.push("await-commands");
     }
 
-    /// The owner is isolated between the checks of a command and its write. The others fail over without knowing
-    /// of that write, and the owner's operator then tries to evict the standby.
+    /// Adds an episode in which the owner is isolated between a command's checks and its write. The
+    /// other members fail over without knowing of that write, and the owner's operator then tries
+    /// to evict the standby.
     fn unshared_change(&mut self) {
         self.push("wait 20s");
         self.push("let owner = host-of-queue");
@@ -310,7 +315,8 @@ impl Generator {
         self.push("await-commands");
     }
 
-    /// One side of a partition replaces a secret, while the other side changes its readers.
+    /// Adds an episode in which one side of a partition replaces a secret, while the other side
+    /// changes its readers.
     fn secret_conflict(&mut self) {
         self.command("set-secret", "any");
         self.split("any");
@@ -320,7 +326,7 @@ impl Generator {
         self.push("await-commands");
     }
 
-    /// Ends all faults and commands, and then isolates one of `victims`.
+    /// Heals the faults, waits for all commands, and then isolates one of `victims`.
     fn split(&mut self, victims: &'static str) {
         let victim = self.machine(victims);
         self.push("heal");
@@ -329,7 +335,8 @@ impl Generator {
         self.wait(10_000);
     }
 
-    /// A machine is lost just after some commands, before the cluster has come to rest.
+    /// Adds an episode in which a machine is lost just after some commands, before the cluster has
+    /// settled.
     fn loss(&mut self) {
         for _ in 0..self.rng.random_range(1..=3) {
             self.pause();
@@ -431,7 +438,7 @@ impl Generator {
         self.push(step);
     }
 
-    /// Returns the word of a history for one of `roles`.
+    /// Picks one of `roles`, and returns the selector that names such a machine in a history.
     fn machine(&mut self, roles: &'static str) -> String {
         match self.word(roles) {
             "any" => format!("member-{}", self.rng.random_range(0..60)),
@@ -442,7 +449,8 @@ impl Generator {
         }
     }
 
-    /// Short pauses put the next step into the middle of a write or an order.
+    /// Waits for a random time. Short pauses put the next step into the middle of a write or a task
+    /// order.
     fn pause(&mut self) {
         let millis_max = self.choose(&[400, 1000, 4000, 20_000]);
         self.wait(millis_max);

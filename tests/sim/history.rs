@@ -1,6 +1,7 @@
-//! The language of histories. `docs/internals/simulation.md` describes it.
+//! Parses the language of histories, which `docs/internals/simulation.md` describes.
 //!
-//! Every fault names its own duration, so any step can be deleted without making the others invalid.
+//! Every fault names its own duration, so any step can be deleted without making the others
+//! invalid.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,13 +10,13 @@ use std::time::Duration;
 use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, Operation};
 
-/// The duration of a fault that stays.
+/// The duration of a fault that never heals.
 pub const FOREVER: Duration = Duration::from_secs(1 << 32);
 
 /// The payload with which [`reject`] unwinds.
 pub struct Mistake(pub String);
 
-/// Ends the run because of a mistake in the history, which must not look like a panic of raptor.
+/// Aborts the run because of a mistake in the history, which must not look like a panic of raptor.
 pub fn reject(reason: impl Into<String>) -> ! {
     std::panic::resume_unwind(Box::new(Mistake(reason.into())))
 }
@@ -26,7 +27,7 @@ pub fn parse_number<T: FromStr>(text: &str) -> T {
 
 #[derive(Debug, Clone)]
 pub struct History {
-    /// Decides everything that the steps leave open: keys, latencies and the order of tasks.
+    /// Determines everything that the steps leave open: keys, latencies and the order of tasks.
     pub seed: u64,
     pub members: u8,
     /// The apps that are deployed before the first step.
@@ -68,28 +69,29 @@ impl fmt::Display for History {
     }
 }
 
-/// Machines are identified by their index.
+/// One line of a history. Machines are identified by their index.
 pub enum Step {
     Wait(Duration),
     /// Waits until all commands have exited.
     AwaitCommands,
-    /// Waits for the next such event of any task, but not for long.
+    /// Waits a few seconds at most for the next event of this kind from any task.
     WaitFor(TaskEventKind),
     /// Waits until all commands have exited. The condition must hold then.
     Expect(String),
     /// Waits until the condition holds.
     Await(String),
-    /// Gives a machine a name that stays when its role changes.
+    /// Gives a machine an alias, which stays valid when its role changes.
     Let {
         alias: String,
         machine: usize,
     },
-    /// Ends the faults, except those that stay for ever.
+    /// Heals all faults except the permanent ones.
     Heal,
     /// Switches the clients of the apps with volumes on or off.
     SetWriting(bool),
     LetCloudReadDisks,
-    /// Lets later steps miss their target. The generator cannot know the state in which its steps will run.
+    /// Lets later steps miss their target. The generator cannot know the state in which its steps
+    /// will run.
     AllowMisses,
     Run {
         machine: usize,
@@ -169,7 +171,7 @@ impl Fault {
         )
     }
 
-    /// Whether the fault can make running agents take each other for dead.
+    /// Whether the fault can make running agents consider each other failed.
     pub fn may_split_cluster(self) -> bool {
         matches!(
             self,
@@ -183,7 +185,8 @@ impl Fault {
 }
 
 impl Step {
-    /// `find` returns the machine that a word such as `m2` or `coordinator` means at this moment.
+    /// Parses one line. `find` returns the machine that a selector such as `m2` or `coordinator`
+    /// means at this moment.
     pub fn parse(line: &str, find: &dyn Fn(&str) -> usize) -> Self {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {

@@ -1,7 +1,8 @@
-//! What must hold in every history. `docs/internals/simulation.md` lists the guarantee behind each invariant.
+//! Checks the invariants that must hold in every history. `docs/internals/simulation.md` lists the
+//! guarantee behind each invariant.
 //!
-//! The checks look at the fake machines: their tasks, gateways and files. They read the document only to learn
-//! what the operators have asked for, and never believe raptor's reports.
+//! The checks look at the fake machines: their tasks, gateways and files. They read the document
+//! only to learn what the operators have asked for, and never believe raptor's reports.
 
 mod commands;
 mod conditions;
@@ -36,14 +37,15 @@ pub enum Invariant {
     HonestStatus,
     RemediesWork,
     NoPanic,
-    /// An `expect` or `await` step of the history.
+    /// The condition of an `expect` or `await` step holds.
     Expectation,
     /// Each step is spelled correctly, and finds its target.
     ValidHistory,
 }
 
 impl Invariant {
-    /// Whether the invariant holds for any steps. The others break when steps are deleted.
+    /// Whether the invariant holds for any sequence of steps. The other invariants break when
+    /// shrinking deletes steps.
     pub fn is_universal(self) -> bool {
         !matches!(self, Self::Expectation | Self::ValidHistory)
     }
@@ -67,7 +69,7 @@ impl fmt::Display for Violation {
 
 pub type Verdict<T = ()> = Result<T, Violation>;
 
-/// What the invariants remember of the past.
+/// The state that the invariants keep from round to round.
 #[derive(Default)]
 pub struct Checker {
     pub tasks: tasks::TaskLog,
@@ -76,7 +78,8 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// `exited` are the indices of the commands that have exited in this round.
+    /// Checks the invariants after a round. `exited` holds the indices of the commands that have
+    /// exited in this round.
     pub fn check_round(&mut self, world: &World, exited: &[usize]) -> Verdict {
         self.tasks.observe_wishes(world)?;
         check_lag(world)?;
@@ -109,7 +112,8 @@ impl Checker {
     }
 }
 
-/// Three samples span four seconds, and a busy agent may delay its records by two seconds.
+/// Fails if an agent's controllers have lagged behind its document for three samples. Three samples
+/// span four seconds, and a busy agent may delay its records by two seconds.
 fn check_lag(world: &World) -> Verdict {
     for (machine, member) in world.machines.iter().zip(&world.members) {
         if member

@@ -56,7 +56,7 @@ const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 const DISK_BYTES: u64 = 100 << 30;
 
 pub struct Machine {
-    /// The name of its member.
+    /// The member name of this machine.
     pub name: String,
     pub address: SocketAddr,
     pub home: Home,
@@ -88,7 +88,7 @@ pub struct Stall {
 
 pub struct State {
     pub stage: Stage,
-    /// It is only set while the agent runs.
+    /// A pending stall. It is only set while the agent's process is being polled.
     pub stall: Option<Stall>,
     /// The true time since the start of the history.
     now: Duration,
@@ -100,7 +100,7 @@ pub struct State {
     pub listener: Option<mpsc::Sender<Call>>,
     subscriber: Option<mpsc::UnboundedSender<HostEvent>>,
     gateway_table: GatewayTable,
-    /// What the agents of this machine have ever had in their documents.
+    /// Every key of the secret that an agent of this machine has ever had in its document.
     pub secret_keys: BTreeSet<WrappedKey>,
     /// The members whose eviction this machine has signed.
     pub evicted_members: BTreeSet<NodeId>,
@@ -111,7 +111,7 @@ pub struct State {
 }
 
 impl Machine {
-    /// `number` counts from 1. The machine keeps its files below `directory`.
+    /// Creates a machine that keeps its files below `directory`. `number` counts from 1.
     pub fn new(
         cloud: &Arc<Cloud>,
         name: String,
@@ -175,7 +175,7 @@ impl Machine {
         self.state().rng.random_range(range)
     }
 
-    /// Lets the agent start. The home must already belong to a cluster.
+    /// Lets the agent start. The home directory must already belong to a cluster.
     pub fn install(&self) {
         if self.state().stage != Stage::Blank {
             return;
@@ -247,14 +247,15 @@ impl Machine {
         self.this.upgrade().unwrap()
     }
 
-    /// Takes as long as a call to another program, which hangs while `fault` is in effect.
+    /// Simulates the latency of a call to another process. The call hangs while `fault` is in
+    /// effect.
     async fn call_delay(&self, fault: Fault) {
         sleep(Duration::from_millis(self.random(1..40))).await;
         drop(self.faults.subscribe().wait_for(|faults| !faults.contains(&fault)).await);
     }
 
-    /// Makes the clock of the running process jump if its [`Stall`] is due. The process is then ahead of the machine,
-    /// and does not run again until the machine has caught up.
+    /// Makes the clock of the running process jump if its [`Stall`] is due. The process is then
+    /// ahead of the machine, and does not run again until the machine has caught up.
     fn stall_if_due(&self) {
         let mut state = self.state();
         let now = state.now;
@@ -296,8 +297,8 @@ impl Kernel for Machine {
     }
 
     fn file_id(&self, path: &Path) -> String {
-        // A resolved path contains the random name of the run's directory. Its last part is enough, because only the
-        // root and the project directories are compared.
+        // A resolved path contains the random name of the run's directory. Its last part is enough,
+        // because only the root and the project directories are compared.
         format!("{}:{}", self.boot_id(), path.file_name().unwrap_or_default().display())
     }
 
@@ -401,7 +402,8 @@ impl Host for Machine {
         copier::Copier { machine: self, handler }.run(job).await
     }
 
-    /// The target is on the internet, like the cloud. It understands only the format `json`.
+    /// Delivers a notification to a target on the simulated internet. The target understands only
+    /// the `json` format.
     async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError> {
         sleep(Duration::from_millis(self.random(20..400))).await;
         if self.has(Fault::Partition) || self.has(Fault::NoInternet) {

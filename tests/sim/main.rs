@@ -1,5 +1,5 @@
-//! Runs whole agents and real commands on fake machines, in simulated time, from a seed. `docs/internals/simulation.md`
-//! explains how to use it.
+//! Runs whole agents and real commands on fake machines, in simulated time, from a seed.
+//! `docs/internals/simulation.md` explains how to use it.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the tests print timelines")]
 #![allow(
@@ -39,7 +39,7 @@ use run::{run, shrink};
 
 const TIMELINE_HEADING: &str = " seconds     event";
 
-/// `HISTORY=outages-7` is the history that [`outages::generate`] makes of the seed 7.
+/// `HISTORY=outages-7` names the history that [`outages::generate`] creates from the seed 7.
 const OUTAGE_PREFIX: &str = "outages-";
 
 /// Reads a range such as `100..200` from an environment variable.
@@ -54,7 +54,8 @@ fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
 
 /// Runs a history in a process of its own. Returns its timeline, or else its violation.
 ///
-/// Threads would disturb each other: a test that starts a program holds the file locks of all threads for a moment.
+/// Threads would disturb each other: a test that starts a child process holds the file locks of all
+/// threads for a moment.
 fn run_in_child(history: &str) -> Result<String, String> {
     let child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "replay", "--nocapture"])
@@ -125,7 +126,8 @@ fn messages_match_random_outages() {
 
 #[test]
 fn two_processes_print_the_same_timeline() {
-    // Some other seeds have late packets of QUIC handshakes, which cannot be replayed yet: see docs/internals/simulation.md.
+    // Some other seeds have late packets of QUIC handshakes, which cannot be replayed yet: see
+    // docs/internals/simulation.md.
     check_all(seeds("COMPARED_SEEDS", 5..7), |seed| {
         let first = run_in_child(seed)?;
         let second = run_in_child(seed)?;
@@ -155,8 +157,8 @@ fn mistakes_in_a_history_are_rejected() {
     }
 }
 
-/// Prints the timeline of `HISTORY`, which is a seed or a file. A failing history is shortened first, unless
-/// `SHRINK` is 0.
+/// Prints the timeline of `HISTORY`, which is a seed or a file. A failing history is shortened
+/// first, unless `SHRINK` is 0.
 #[test]
 fn replay() {
     let name = env::var("HISTORY").unwrap_or_else(|_| "0".to_owned());

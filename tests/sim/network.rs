@@ -1,4 +1,5 @@
-//! Carries datagrams between machines. A datagram arrives in the next round, unless a fault interferes.
+//! Carries datagrams between machines. A datagram arrives in the next round, unless a fault
+//! interferes.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -12,18 +13,19 @@ use crate::history::Fault;
 use crate::machine::Machine;
 use crate::machine::socket::Datagram;
 
-/// The payload of a UDP datagram in an Ethernet frame.
+/// The largest UDP payload that fits into an Ethernet frame.
 const DATAGRAM_BYTES_MAX: usize = 1472;
 /// Probes and pings are shorter than this, and most requests are longer.
 const SMALL_DATAGRAM_BYTES: usize = 400;
 
 pub struct Network {
     rng: Xoshiro256PlusPlus,
-    /// By the time of arrival.
+    /// The datagrams in transit, by their time of arrival.
     in_flight: BTreeMap<Duration, Vec<Datagram>>,
     pub sent: u64,
     pub sent_bytes: usize,
-    /// Covers the time, destination and length of every datagram. The content depends on the random keys of TLS.
+    /// A hash of the time, destination and length of every datagram. It leaves out the content,
+    /// which depends on the random keys of TLS.
     checksum: DefaultHasher,
 }
 
@@ -38,7 +40,8 @@ impl Network {
         }
     }
 
-    /// Describes all traffic so far. Two runs that diverge differ in this text, even if their events are the same.
+    /// Describes all traffic so far. Two runs that diverge differ in this text, even if their
+    /// events are the same.
     pub fn summary(&self) -> String {
         format!("{} datagrams with the checksum {:016x}", self.sent, self.checksum.finish())
     }

@@ -23,7 +23,7 @@ const FAULTS: &[&str] = &[
 const VICTIMS: &[&str] = &["coordinator", "coordinator", "member-0", "member-1", "member-2"];
 const FAULT_SECONDS: &[u64] = &[5, 25, 65, 75, 100, 100, 130];
 
-/// Commands that must not cause a message.
+/// Routine steps that must not cause a notification.
 const ROUTINE: &[&str] =
     &["on member-0 scale web 3", "on member-1 restart web", "restart-agent coordinator"];
 
@@ -51,7 +51,8 @@ pub fn generate(seed: u64) -> History {
         now += pause;
     }
 
-    // The end of a flapping problem is reported after five minutes, and `await` waits for only three.
+    // A flapping problem is reported as resolved after five minutes, but `await` waits for only
+    // three.
     steps.push(format!("wait {}s", healed_at.saturating_sub(now) + 180));
     steps.push("await all-resolved".to_owned());
     steps.push("expect messages-match-faults".to_owned());

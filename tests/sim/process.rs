@@ -1,4 +1,4 @@
-//! A simulated process: a tokio runtime whose time passes only when the scheduler says so.
+//! Simulates a process with a tokio runtime whose time passes only when the scheduler says so.
 //!
 //! The runtime has no I/O driver, so code that opens a real socket panics.
 
@@ -15,10 +15,11 @@ use tokio::time::{Instant, advance, timeout_at};
 
 use crate::machine::Machine;
 
-/// Computing takes no simulated time, so a busy loop would never let a round finish.
+/// The number of polls per round that counts as a busy loop. Computing takes no simulated time, so
+/// such a loop would never let the round finish.
 const POLLS_PER_ROUND_MAX: u32 = 50_000;
 
-/// Dropping it kills the process with all of its tasks.
+/// A simulated process. Dropping it kills the process with all of its tasks.
 pub struct Process<T> {
     machine: Arc<Machine>,
     runtime: Option<Runtime>,
@@ -61,9 +62,11 @@ impl<T> Process<T> {
         }
     }
 
-    /// Runs until the process has caught up with the machine's clock. Returns its result if it has exited.
+    /// Runs until the process has caught up with the machine's clock. Returns its result if it has
+    /// exited.
     ///
-    /// A process that has missed rounds finds that its clock has jumped, as after `SIGSTOP` and `SIGCONT`.
+    /// A process that has missed rounds finds that its clock has jumped, as after `SIGSTOP` and
+    /// `SIGCONT`.
     pub fn run(&mut self, round: Duration) -> Option<T> {
         let deadline = self.started_at + self.machine.uptime().since(self.uptime_at_start);
         let runtime = self.runtime.as_ref()?;

@@ -13,7 +13,7 @@ use crate::invariants::{Invariant, Verdict, check_recovery};
 use crate::timeline::Timeline;
 use crate::world::World;
 
-/// The futures of an unoptimised agent are large.
+/// The stack size of the simulation's thread. The futures of an unoptimised agent are large.
 pub const STACK_BYTES: usize = 32 << 20;
 
 pub struct Run {
@@ -21,8 +21,9 @@ pub struct Run {
     pub timeline: String,
 }
 
-/// A temporary directory whose path is the same in every run. The machines' paths are part of the document, so a
-/// random name would change its digests, its compressed size and thereby the traffic.
+/// A temporary directory whose path is the same in every run. The machines' paths are part of the
+/// document, so a random name would change its digests, its compressed size and thereby the
+/// traffic.
 struct RunDirectory {
     descriptor: OwnedFd,
     _temporary: TempDir,
@@ -45,7 +46,8 @@ impl RunDirectory {
 }
 
 pub fn run(history: &History) -> Run {
-    // A new thread has fresh thread-local state, so that a run does not depend on the runs before it.
+    // A new thread has fresh thread-local state, so that a run does not depend on the runs before
+    // it.
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
         thread.spawn_scoped(scope, || run_here(history)).unwrap().join().unwrap()
@@ -80,8 +82,8 @@ fn run_here(history: &History) -> Run {
     Run { verdict, timeline: timeline.text(&directory.path()) }
 }
 
-/// Deletes ever smaller groups of steps for as long as the history `still_fails`. This is a simple form of delta
-/// debugging (Zeller and Hildebrandt, 2002).
+/// Deletes ever smaller groups of steps for as long as the history `still_fails`. This is a simple
+/// form of delta debugging (Zeller and Hildebrandt, 2002).
 pub fn shrink(mut history: History, still_fails: impl Fn(&History) -> bool) -> History {
     let mut group = history.steps.len().div_ceil(2);
     while group > 0 {

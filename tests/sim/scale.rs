@@ -1,4 +1,5 @@
-//! Measures the work that each kind of change causes in a large cluster. `docs/figures.md` has the results.
+//! Measures the work that each kind of change causes in a large cluster. `docs/figures.md` has the
+//! results.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,8 +21,9 @@ const APPS_MAX: usize = 20;
 /// The simulated time within which each change must have its effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The work of a change includes this much time after its effect, in which the last members learn of it.
-const AFTERMATH: Duration = Duration::from_secs(5);
+/// How long a measurement continues after a change has taken effect, so that the last members learn
+/// of the change.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 
 struct Size {
     members: usize,
@@ -46,7 +48,8 @@ struct Cluster<'a> {
     world: World,
     directory: &'a Path,
     size: &'a Size,
-    /// The version that each service must run, by `APP/SERVICE`. A second entry would be a duplicate task.
+    /// The version that each service must run, by `APP/SERVICE`. A second entry would be a
+    /// duplicate task.
     wanted: BTreeMap<String, Vec<String>>,
 }
 
@@ -63,7 +66,7 @@ impl Cluster<'_> {
             Ok(cluster.running() == cluster.wanted)
         })?;
         let seconds = self.world.now.saturating_sub(start).as_secs_f64();
-        self.world.wait(AFTERMATH)?;
+        self.world.wait(SETTLING_TIME)?;
 
         let datagrams = self.world.network.sent - datagrams_before;
         let kilobytes = (self.world.network.sent_bytes - bytes_before) / 1000;
@@ -113,7 +116,7 @@ impl Cluster<'_> {
             let members = cluster.world.ask(0, async |api| api.members().await)?.unwrap();
             Ok(members.iter().all(|member| member.status == Status::Alive))
         })?;
-        // The members still choose their neighbours.
+        // The members are still choosing their neighbours.
         self.world.wait(Duration::from_secs(20))
     }
 
@@ -122,8 +125,9 @@ impl Cluster<'_> {
         let mut services = Map::new();
         for number in 0..self.size.services_per_app() {
             let version = if number == 0 { version } else { "v0" };
-            // Environment variables are encrypted for every member. Hundreds of copies of such a document would not
-            // fit into one computer's memory.
+            // Pass the version as an argument, because environment variables are encrypted for
+            // every member. Hundreds of copies of such a document would not fit into the memory of
+            // one host.
             let provider = json!({"type": "process", "options": {"command": ["serve", version]}});
             services.insert(format!("s{number}"), json!({"provider": provider}));
             self.wanted.insert(format!("app{app}/s{number}"), vec![version.to_owned()]);

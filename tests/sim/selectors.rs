@@ -1,4 +1,5 @@
-//! Resolves the words with which a history names machines, such as `m2`, `coordinator` and `host-of-db`.
+//! Resolves the selectors with which a history names machines, such as `m2`, `coordinator` and
+//! `host-of-db`.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use crate::workload::App;
 use crate::world::World;
 
 impl World {
-    /// Returns the index of the machine that `word` means now. After `allow-misses`, the first machine fills any
-    /// vacant role.
+    /// Returns the index of the machine that `word` means now. After `allow-misses`, the first
+    /// machine fills any vacant role.
     pub fn find(&self, word: &str) -> usize {
         let machine = self.aliases.get(word).copied().or_else(|| self.find_role(word));
         machine.unwrap_or_else(|| {

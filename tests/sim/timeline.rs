@@ -11,7 +11,7 @@ use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-/// Clones share their state.
+/// The log of a run. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Timeline(Arc<Mutex<State>>);
 
@@ -41,7 +41,7 @@ impl Timeline {
         }
     }
 
-    /// Omits `directory` from all paths, to keep them short.
+    /// Returns the recorded text. `directory` is removed from all paths, to keep them short.
     pub fn text(&self, directory: &Path) -> String {
         lock(&self.0).text.replace(directory.to_str().unwrap(), "")
     }

@@ -1,4 +1,4 @@
-//! The apps of the simulation, and what operators do with them.
+//! Defines the apps of the simulation, and the commands that operators run on them.
 
 use raptor_model::{ServiceSpec, TaskSpec};
 use serde_json::{Value, json};
@@ -11,8 +11,9 @@ use crate::history::{parse_number, reject};
 pub const SERVER: &str = "main";
 /// The job of [`App::Shop`].
 pub const JOB: &str = "migrate";
-/// The secret that operators set, and the member that must not read it.
+/// The name of the secret that operators set.
 pub const SECRET: &str = "token";
+/// The member that must not be able to read [`SECRET`].
 pub const OUTSIDER: &str = "m2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,12 +128,12 @@ pub enum Removal {
 /// A command of raptor. Machines are identified by their index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Each deploy of a history must have a version of its own.
+    /// Deploys an app. Each deploy of a history must have its own version.
     Deploy {
         app: App,
         version: String,
         crashes: bool,
-        /// Changes the Compose file: see [`merge`].
+        /// A patch that [`merge`] applies to the Compose file.
         patch: Option<Value>,
     },
     Scale {
@@ -152,7 +153,7 @@ pub enum Operation {
     Drain(usize),
     Undrain(usize),
     Evict(usize, Removal),
-    /// Sets the number of members that a rule keeps.
+    /// Sets the number of members that a rule maintains.
     Resize(usize),
     Spawn,
     Prune,
@@ -163,9 +164,9 @@ pub enum Operation {
         key: String,
     },
     Status,
-    /// Any other arguments that change nothing.
+    /// Any other command that changes nothing.
     Query(String),
-    /// Any other arguments. The invariants expect nothing of such a command.
+    /// Any other command. The invariants expect nothing of such a command.
     Other(String),
 }
 
@@ -239,7 +240,7 @@ impl Operation {
         }
     }
 
-    /// The app that the command names.
+    /// Returns the app that the command names.
     pub fn app(&self) -> Option<App> {
         match *self {
             Self::Deploy { app, .. }

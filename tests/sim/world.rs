@@ -1,5 +1,5 @@
-//! The cluster and its scheduler. Time passes in rounds. In each round, the network delivers its datagrams, every
-//! process runs once, and the invariants are checked.
+//! Holds the simulated cluster and its scheduler. Time passes in rounds. In each round, the network
+//! delivers its datagrams, every process runs once, and the invariants are checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,8 +35,9 @@ use crate::workload::{App, Operation, SERVER, merge};
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An operator gives up on a command after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-/// The limits of the steps `wait-for` and `await`.
+/// The timeout of the `wait-for` step.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout of the `await` step.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub struct World {
@@ -44,13 +45,15 @@ pub struct World {
     /// The length of a round, which is also the latency of the network.
     round: Duration,
     pub machines: Vec<Arc<Machine>>,
-    /// In the order of `machines`.
+    /// The member on each machine, in the order of `machines`.
     pub members: Vec<Member>,
-    /// All commands and faults so far, in the order of their starts.
+    /// All commands so far, in the order in which they started.
     pub commands: Vec<Command>,
+    /// All faults so far, in the order in which they were injected.
     pub faults: Vec<InjectedFault>,
     pub checker: Checker,
-    /// Whether the invariants are checked. They know only the apps of [`App`], and would distort measurements.
+    /// Whether the invariants are checked. They know only the apps of [`App`], and would distort
+    /// measurements.
     pub is_checked: bool,
     pub network: Network,
     pub timeline: Timeline,
@@ -78,7 +81,7 @@ pub struct Member {
 pub struct Command {
     pub machine: usize,
     pub operation: Operation,
-    /// The end is [`FOREVER`] while the command is running.
+    /// When the command ran. The end is [`FOREVER`] while the command is running.
     pub time: Range<Duration>,
     /// `None` if the command is running or was killed.
     pub output: Option<Output>,
@@ -103,7 +106,7 @@ pub struct InjectedFault {
     pub time: Range<Duration>,
 }
 
-/// A running program of an app's main service.
+/// A running task of an app's main service.
 pub struct Server {
     pub machine: usize,
     pub spec: TaskSpec,
@@ -217,7 +220,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles a step without a target. A written history would otherwise pass without testing its race.
+    /// Handles a step that has no target. This rejects the history unless it allows misses, because
+    /// a handwritten history would otherwise pass without testing its race.
     pub fn miss(&self, reason: String) {
         if !self.allows_misses {
             reject(reason);
@@ -268,7 +272,7 @@ impl World {
         self.members[machine].id.expect("raptor is not installed there")
     }
 
-    /// The machines that have power, and whose agent takes itself for a member.
+    /// Returns the machines that have power, and whose agent considers itself a member.
     pub fn survivors(&self) -> Vec<usize> {
         let survives = |index: &usize| {
             let member = &self.members[*index];
@@ -321,12 +325,12 @@ impl World {
         self.commands.iter().any(|command| command.operation == *operation)
     }
 
-    /// The faults that were in effect at some time since `since`.
+    /// Returns the faults that were in effect at some time since `since`.
     pub fn faults_since(&self, since: Duration) -> impl Iterator<Item = &InjectedFault> {
         self.faults.iter().filter(move |injected| injected.time.end > since)
     }
 
-    /// Ends all faults, except those that stay for ever.
+    /// Heals all faults except the permanent ones.
     pub fn heal(&mut self) {
         // After an eviction, no third member may be left to relay around a cut link.
         let may_lack_relay =

@@ -55,7 +55,7 @@ declare -A NEEDED_BY=(
     [promtool]="e2e::hosts::monitoring::prometheus"
     [python3]="e2e::ci::example"
     [restic]="e2e::copies::snapshots_of e2e::copies::idle e2e::copies::offsite:: e2e::hosts::copies::databases"
-    [script]="e2e::terminal:: e2e::chat:: e2e::hosts::"
+    [script]="e2e::terminal:: e2e::chat:: e2e::pending_edits:: e2e::trust:: e2e::hosts::"
     [ssh]="ssh:: release:: executor:: e2e::loopback:: e2e::install:: e2e::moto:: e2e::secrets::
         e2e::removal::cloud $DOCKER_TESTS"
     [sshd]="ssh::tests::commands:: ssh::tests::connecting:: ssh::tests::logins:: ssh::tests::uploads::

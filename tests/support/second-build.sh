@@ -3,10 +3,10 @@
 # protocol. It also adds to the facts, the API, the gateway's table, a file and the document.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-folder=${CARGO_TARGET_DIR:-$PWD/target}/second-build
-mkdir -p "$folder"
-git ls-files -z --cached --others --exclude-standard | tar --null -T - -c | tar -x -C "$folder"
-cd "$folder"
+directory=${CARGO_TARGET_DIR:-$PWD/target}/second-build
+mkdir -p "$directory"
+git ls-files -z --cached --others --exclude-standard | tar --null -T - -c | tar -x -C "$directory"
+cd "$directory"
 
 # change FILE SED_SCRIPT: edits a source file. Fails if the script no longer matches anything.
 change() {
@@ -26,5 +26,5 @@ for type in MemberReport:apps AppReport:apps AgentStatus:types; do
 done
 change src/model/gateway.rs 's/^pub struct RoutingTablePart {/#[serde(tag = "flux")]\n&/'
 change src/agent/upgrade/state.rs 's/^pub(crate) struct UpgradeState {/#[serde(tag = "flux")]\n&/'
-CARGO_TARGET_DIR=$folder/target cargo build --quiet >&2
-echo "$folder"/target/*/debug/raptor
+CARGO_TARGET_DIR=$directory/target cargo build --quiet >&2
+echo "$directory"/target/*/debug/raptor

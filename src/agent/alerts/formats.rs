@@ -6,15 +6,18 @@ use serde_json::{Value, json};
 
 use crate::host::webhook::WebhookRequest;
 
-/// ntfy turns a longer message into an attachment (<https://docs.ntfy.sh/publish/#limitations>).
+/// The maximum size of a message to ntfy, which turns a longer message into an attachment
+/// (<https://docs.ntfy.sh/publish/#limitations>).
 const NTFY_BYTES_MAX: usize = 4000;
 
 const NTFY_TITLE_BYTES_MAX: usize = 200;
 
-/// Slack splits a longer message (<https://docs.slack.dev/reference/methods/chat.postMessage>).
+/// The maximum size of a message to Slack, which splits a longer message
+/// (<https://docs.slack.dev/reference/methods/chat.postMessage>).
 const SLACK_BYTES_MAX: usize = 4000;
 
-/// Discord rejects a message of over 2,000 characters (<https://discord.com/developers/docs/resources/webhook>).
+/// The maximum size of a message to Discord, which rejects a message of over 2,000 characters
+/// (<https://discord.com/developers/docs/resources/webhook>).
 const DISCORD_BYTES_MAX: usize = 2000;
 
 /// Builds the HTTP request for a target. Returns `None` if `format` needs a notification, and there is none.

@@ -14,13 +14,14 @@ use raptor_netlink::nftables::{
     Set, TCP, TCP_ACK, TCP_SYN, Table, TableId, UDP,
 };
 
-/// The kernel rounds a timeout down to its clock ticks, and treats 0 as no timeout.
+/// The shortest timeout with which an address is added to an nftables set. The kernel rounds a
+/// timeout down to its clock ticks, and treats 0 as no timeout.
 const TIMEOUT_MIN: Duration = Duration::from_millis(20);
 
 /// The maximum number of addresses in one batch, which must fit into the socket's buffer.
 const ADDRESSES_PER_BATCH: usize = 1_000;
 
-/// The table has a rule for TCP and a rule for UDP for each set.
+/// The number of rules in a complete table: one for TCP and one for UDP, for each address set.
 const RULE_COUNT: usize = 2 * SETS.len();
 
 /// The set of banned addresses of one IP version.
@@ -103,8 +104,9 @@ impl BanFilter {
         Nftables::open()?.delete_table(&self.table_id)
     }
 
-    /// Returns the addresses that the kernel has now, with their expiries from `last_sent`. Other processes may
-    /// delete addresses or restore a saved table. An address that this filter did not add gets the earliest time.
+    /// Reads the blocked addresses from the kernel, because other processes may delete addresses or
+    /// restore a saved table. Each address gets its expiry from `last_sent`. An address that is not
+    /// in `last_sent` gets the earliest possible time.
     fn read_back(&self, last_sent: &Expiries) -> io::Result<Expiries> {
         let mut nftables = Nftables::open()?;
         let mut current = Expiries::new();

@@ -192,8 +192,8 @@ pub(crate) async fn check_protected_addresses(
 
     let list = bans.list();
     let now = wall_clock();
-    let refusal = |address| Some((address, list.protection_reason(address, &view.own, now)?));
-    Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), faults })
+    let rejection = |address| Some((address, list.protection_reason(address, &view.own, now)?));
+    Ok(BanCheck { refused: request.addresses.into_iter().filter_map(rejection).collect(), faults })
 }
 
 /// Merges the entries that another member has pushed into the ban list.
@@ -234,7 +234,7 @@ async fn check_all(
 #[derive(Default)]
 struct ProtectionSurvey {
     change: BanChange,
-    /// The faults of this member that the warnings of `change` contain.
+    /// This member's own faults. They are already among the warnings in `change`.
     own_faults: Vec<BanFault>,
 }
 

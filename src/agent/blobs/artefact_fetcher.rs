@@ -85,7 +85,8 @@ impl Controller for ArtefactFetcher {
 }
 
 impl ArtefactFetcher {
-    /// Tries all downloads, and returns the last error.
+    /// Downloads each of the `missing` artefacts from other members, and publishes the errors. A
+    /// failure does not stop the other downloads; the last error is returned.
     async fn fetch_all(&self, missing: &[(&String, &Artefact)]) -> anyhow::Result<()> {
         let mut result = Ok(());
         let mut errors = BTreeMap::new();

@@ -309,7 +309,10 @@ mod tests {
         assert!(matches!(attempt(0, b"one ").await, Err(DownloadError::TooShort { .. })));
         assert!(matches!(attempt(4, b"three").await, Err(DownloadError::TooLong)));
         let forged = attempt(0, b"one six").await;
-        assert!(matches!(forged, Err(DownloadError::Artefact(ArtefactError::OtherBytes { .. }))));
+        assert!(matches!(
+            forged,
+            Err(DownloadError::Artefact(ArtefactError::DigestMismatch { .. }))
+        ));
         assert_eq!(artefacts.find(&digest), None);
 
         attempt(0, b"one ").await.unwrap_err();

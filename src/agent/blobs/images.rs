@@ -72,10 +72,10 @@ const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Docker's disk counts as short of space if both less than a fifth of it and less than this many bytes are free.
-const AMPLE_BYTES: u64 = 20 << 30;
+const LOW_SPACE_BYTES: u64 = 20 << 30;
 
 /// The approximate disk space that Docker needs to load an image, as a multiple of the compressed layers' size.
-const LOAD_FACTOR: u64 = 5;
+const LOAD_SPACE_FACTOR: u64 = 5;
 
 /// The most images whose exported files are remembered.
 const EXPORTS_MAX: usize = 64;
@@ -268,8 +268,8 @@ impl Images {
             let Some(root) = self.docker_root().await else { return };
             // A disk that the agent's sandbox hides counts as short.
             if let Some((free, size)) = disk_space::free_and_total_bytes(&root).await
-                && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_FACTOR))
-                    >= AMPLE_BYTES.min(size / 5)
+                && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_SPACE_FACTOR))
+                    >= LOW_SPACE_BYTES.min(size / 5)
             {
                 return;
             }

@@ -85,7 +85,8 @@ impl ProjectFetcher {
         self.blobs.artefacts(BlobKind::ProjectFile)
     }
 
-    /// Tries all downloads, and returns the last error.
+    /// Downloads the `manifests` and their packs (bundles of project files), and deletes unneeded
+    /// files. A failure does not stop the other downloads; the last error is returned.
     async fn fetch_all(&mut self, manifests: &BTreeSet<String>) -> Result<(), ProjectFileError> {
         let mut result = Ok(());
 

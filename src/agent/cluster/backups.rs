@@ -35,7 +35,8 @@ pub struct LastBackup {
     /// The time of the last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
-    /// The name of the last archive. In a [`volumes_record_key`], this is [`BackupState::volumes_location_digest`].
+    /// The file name of the last archive. A record of volume uploads (see [`volumes_record_key`])
+    /// stores [`BackupState::volumes_location_digest`] here instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The time of the last attempt, successful or not.
@@ -50,7 +51,8 @@ pub struct LastBackup {
     /// Why an old backup could not be deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<String>,
-    /// The time of each volume's data in the target, keyed by volume name. Only a [`volumes_record_key`] has entries.
+    /// The time of each volume's data in the target, keyed by volume name. Empty unless this is a
+    /// record of volume uploads (see [`volumes_record_key`]).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, Timestamp>,
 }

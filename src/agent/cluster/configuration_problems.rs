@@ -6,16 +6,14 @@ use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
 
 /// Describes a configuration problem in one line, with its effect and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
-    let mend = problem
-        .mend
-        .as_ref()
-        .map(|change| format!(" (`{}` fixes it)", config_command_line(change)));
-    message(problem) + &mend.unwrap_or_default()
+    let fix =
+        problem.fix.as_ref().map(|change| format!(" (`{}` fixes it)", config_command_line(change)));
+    message(problem) + &fix.unwrap_or_default()
 }
 
 /// Converts a configuration problem into the form that `raptor status` lists.
 pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
-    let command = problem.mend.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
+    let command = problem.fix.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
     let subjects = [Subject::new(SubjectKind::Setting, &problem.path)];
     raptor_model::Problem::with_command(
         Reason::SettingInvalid,
@@ -27,9 +25,9 @@ pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
 }
 
 fn message(problem: &Problem) -> String {
-    let Problem { path, what, severity, mend, .. } = problem;
+    let Problem { path, what, severity, fix, .. } = problem;
     let nearest = problem.nearest.as_ref().map(|nearest| format!("; did you mean {nearest:?}?"));
-    let effect = match (severity, mend) {
+    let effect = match (severity, fix) {
         (Severity::Fault, Some(change)) => format!("; {} is ignored", change.path()),
         (Severity::Fault, None) => "; it is ignored".to_owned(),
         _ => String::new(),

@@ -56,8 +56,9 @@ pub(crate) trait Controller: Send {
     /// After an error, the controller runs again after [`Self::BACKOFF`], or earlier if something changes.
     fn reconcile(&mut self, input: &Self::Input) -> impl Future<Output = ReconcileResult> + Send;
 
-    /// Returns a failure that the controller retries on its own schedule, such as that of a backup. It is shown as
-    /// the result of each run for as long as it lasts, but causes no backoff.
+    /// Returns the message of an ongoing failure that the controller retries on its own schedule,
+    /// such as a failed backup. The message is shown as the result of each run, but causes no
+    /// backoff.
     fn lasting_failure(&self) -> Option<String> {
         None
     }

@@ -1,4 +1,4 @@
-//! The facts about this machine that features publish to all members.
+//! The facts about this machine that the agent's subsystems publish to all members through gossip.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,14 @@ use crate::cluster::faults::{Fault, Subsystem, abridged_names};
 /// Something that a feature has found out about this machine, and that gossip carries to all members.
 #[derive(Debug)]
 pub enum Fact {
-    /// The compute types whose driver works on this machine. `scopes` maps each compute type to its scope.
-    Drives {
+    /// The compute types whose driver works on this machine. `scopes` maps each compute type to its
+    /// scope: the account or host whose machines the driver sees.
+    DriverScopes {
         scopes: BTreeMap<String, String>,
         is_complete: bool,
     },
-    /// Whether a compute type would need consent to create a machine that runs containers.
+    /// Whether a compute type lacks the operator's consent to create privileged containers, which
+    /// it needs for machines that run containers themselves.
     LacksConsent {
         compute_type: String,
         lacks: bool,

@@ -29,7 +29,7 @@ pub enum Command {
     Status(ReplySender<AgentStatus>),
     Members(ReplySender<Vec<Member>>),
     Admit(AdmitRequest, ReplySender<BootstrapInfo>),
-    Introduce(BootstrapInfo, ReplySender<()>),
+    AddBootstrapPeers(BootstrapInfo, ReplySender<()>),
     Evict(String, ReplySender<Member>),
     DeliverEviction(DeliverEviction, ReplySender<bool>),
     Rejoin(ReplySender<()>),
@@ -62,14 +62,14 @@ pub enum Command {
         reply: ReplySender<Vec<DocumentLogLine>>,
     },
     /// Returns one change of the document, given its id or a unique prefix of the id.
-    Entry(String, ReplySender<HistoryEntry>),
+    DocumentEntry(String, ReplySender<HistoryEntry>),
     Authorship(ReplySender<Authorship>),
     Tickets(ReplySender<Vec<TicketRow>>),
     CreateTicket(TicketRequest, ReplySender<IssuedTicket>),
     RevokeTicket(String, ReplySender<()>),
     /// Returns how to reach the SSH server of the named member.
     SshInfo(String, ReplySender<SshInfo>),
-    Find(String, ReplySender<Member>),
+    FindMember(String, ReplySender<Member>),
     Mesh(ReplySender<MeshView>),
     Graph(ReplySender<MeshGraph>),
     Metrics(ReplySender<Vec<MetricFamily>>),
@@ -91,9 +91,9 @@ pub enum Command {
         reply: ReplySender<Vec<u8>>,
     },
     /// Handles the response in a gossip exchange that this agent started.
-    ExchangeAnswer {
+    ExchangeResponse {
         source: NodeId,
-        answer: Bytes,
+        response: Bytes,
         /// The next message to send, if any.
         reply: ReplySender<Option<Vec<u8>>>,
     },
@@ -117,7 +117,7 @@ pub enum Command {
         reply: ReplySender<SyncResponse>,
     },
     /// Finds the updates that another member wants.
-    Wanted {
+    FindWantedUpdates {
         wanted: Bytes,
         reply: ReplySender<Vec<Batch>>,
     },

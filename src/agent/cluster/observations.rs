@@ -8,7 +8,7 @@ use raptor_machines::config::AcceptConfig;
 use raptor_model::{
     ClusterId, Event, MachineRecords, Name, NodeId, Role, Status, Timestamp, Tombstones,
 };
-use raptor_planner::computers::Computers;
+use raptor_planner::computers::HostGroups;
 use raptor_planner::machines::SeenMember;
 use raptor_planner::upgrade::UpgradeView;
 use raptor_store::bans::ProtectedAddresses;
@@ -35,11 +35,11 @@ pub struct FleetObservation {
     pub refutation_time: Duration,
     /// The members whose tasks must move to other members.
     pub drained: BTreeSet<NodeId>,
-    /// See [`FleetView::members_with_tasks`].
+    /// The members that run tasks. See [`FleetView::members_with_tasks`].
     pub serving: BTreeSet<NodeId>,
     /// The members on which a job is running or about to start.
     pub running_jobs: BTreeSet<NodeId>,
-    /// See [`FleetView::data`].
+    /// A description of the service data on each member that has any. See [`FleetView::data`].
     pub data: BTreeMap<NodeId, String>,
     /// The members that may have run while all reachable members were down.
     pub unobserved: BTreeSet<NodeId>,
@@ -49,7 +49,7 @@ pub struct FleetObservation {
     pub flapping: BTreeSet<NodeId>,
     /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
     pub slowdown: u32,
-    /// For each suspected member, the slowdown at the start of the suspicion.
+    /// The value that `slowdown` had when each suspected member was first suspected.
     pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
     pub pauses: PauseHistory,
     /// The members that must not act as planners, because they cannot write to disk or cannot read all records.
@@ -61,7 +61,7 @@ pub struct FleetObservation {
     pub clocks: Vec<Timestamp>,
     /// The `accept` settings of each member whose settings are known. They limit what the cluster may do there.
     pub accepts: BTreeMap<NodeId, AcceptConfig>,
-    pub computers: Computers,
+    pub host_groups: HostGroups,
 }
 
 /// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
 
-/// The number of recent stamps that are remembered. A member whose stamp is older causes one document sync.
+/// The number of recent stamps in a [`StampHistory`]. If a member reports an older stamp, the
+/// coordinator syncs the document with that member once.
 const STAMP_HISTORY_LENGTH: usize = 16;
 
 /// An immutable snapshot of the cluster, as this member knows it.
@@ -33,7 +34,8 @@ pub(crate) struct ClusterView {
     pub(crate) machine: GatewayNetwork,
 }
 
-/// The latest stamps of this member's document.
+/// The recent stamps of this member's document. A stamp is a hash of the document's
+/// scheduling-related writes, so it identifies one state of the document.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StampHistory {
     newest_first: VecDeque<SchedulingStamp>,

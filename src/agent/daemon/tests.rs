@@ -358,7 +358,7 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
 }
 
 #[tokio::test]
-async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_process() {
+async fn requests_get_the_same_responses_over_the_socket_the_mesh_and_in_the_process() {
     let machines = cluster(2).await;
     let node = machines[0].node;
     let [own, other] = [0, 1].map(|index| machines[index].context.as_ref().unwrap());

@@ -123,14 +123,16 @@ async fn check_drivers(
             None => available.remove(name.as_str()).is_none(),
         };
         if !is_unchanged || results.is_empty() {
-            let fact = Fact::Drives { scopes: available.clone(), is_complete: results.is_empty() };
+            let fact =
+                Fact::DriverScopes { scopes: available.clone(), is_complete: results.is_empty() };
             cluster.announce_fact(fact).await;
         }
     }
     FingerprintResult { available, is_published }
 }
 
-/// Returns the scope of a driver's machines, or `None` if the driver does not work here.
+/// Checks whether the driver of the compute type `name` works on this machine. Returns its scope
+/// (the account or host whose machines it sees), or `None` if the driver does not work.
 async fn check(cluster: &Cluster, runner: &StepRunner, name: &str) -> Option<String> {
     let executor = runner.executor();
     let driver = executor.driver(name).ok()?;

@@ -183,7 +183,7 @@ impl FleetObserver {
             default_compute_type: self.default_compute_type.clone(),
             default_server_type: self.default_server_type.clone(),
             sources: self.sources.clone(),
-            computers: inputs.computers,
+            host_groups: inputs.host_groups,
             members_with_tasks: inputs.serving,
             running_jobs: inputs.running_jobs,
             claim_known_for: track_unchanged(
@@ -234,7 +234,8 @@ impl FleetObserver {
     }
 }
 
-/// One value from each machine's record, with the time at which that value was first seen.
+/// For each machine, the value of one field of its record and the time at which that value was
+/// first seen.
 type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
 
 /// Returns how long the value of `field` has been unchanged for each machine that has one, and updates `known`.
@@ -305,7 +306,7 @@ pub(crate) mod tests {
     use raptor_store::document::MemberRecord;
     use serde_json::json;
 
-    use raptor_planner::computers::Computers;
+    use raptor_planner::computers::HostGroups;
 
     use super::*;
     use crate::cluster::observations::PauseHistory;
@@ -319,7 +320,7 @@ pub(crate) mod tests {
         });
         let inputs = FleetObservation {
             accepts: BTreeMap::new(),
-            computers: Computers::default(),
+            host_groups: HostGroups::default(),
             is_settled: true,
             refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),

@@ -142,13 +142,13 @@ pub type CopierResponse = Result<(Value, Bytes), AgentError>;
 #[async_trait]
 pub trait CopierHandler: Send {
     /// Responds to one request. `content` is the file's data for [`CopierRequest::Write`].
-    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse;
+    async fn handle(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse;
 }
 
 /// A handler that rejects all requests, for jobs that need only local files.
 #[async_trait]
 impl CopierHandler for () {
-    async fn answer(&mut self, _: CopierRequest, _: Bytes) -> CopierResponse {
+    async fn handle(&mut self, _: CopierRequest, _: Bytes) -> CopierResponse {
         Err(AgentError::Bug("this job has no session".to_owned()))
     }
 }

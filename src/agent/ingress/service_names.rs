@@ -25,7 +25,8 @@ use crate::process::program::is_installed;
 /// The sysfs directory that lists the machine's network devices.
 const DEVICES_DIRECTORY: &str = "/sys/class/net";
 
-/// The lowest address number that is assigned to a service in a network. The gateway itself has number 1.
+/// The lowest host number that a service's address gets within a container network. Number 1 is
+/// reserved for the gateway.
 const FIRST_NUMBER: u32 = 2;
 
 /// The maximum size of the file with the address numbers, in bytes.
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn services_keep_their_numbers_and_members_of_a_computer_agree() {
+    fn services_keep_their_numbers_and_members_of_a_host_agree() {
         let directory = tempfile::tempdir().unwrap();
         let [mut one, mut other] = [0, 1].map(|_| in_directory(directory.path()));
         assert_eq!(one.number("br-0", "shop/db"), Some(2));

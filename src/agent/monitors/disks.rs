@@ -19,10 +19,10 @@ use crate::process::file_job::FileJob;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often Docker is asked for its data directory, until it responds.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+const DOCKER_ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often a disk is checked if the agent's sandbox hides it, as it does below `/home`. Each check starts a process.
-const HIDDEN_INTERVAL: Duration = Duration::from_secs(60);
+const HIDDEN_DISK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The age below which an exported image layer may still be in transfer to or from another machine.
 const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
@@ -101,7 +101,7 @@ impl DiskMonitor {
 
         let visible_space = free_and_total_bytes(root).await;
         if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
-            self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
+            self.next_hidden_check = Instant::now() + HIDDEN_DISK_INTERVAL;
             self.hidden_space = MeasureSpace(root.clone()).run().await.unwrap_or(self.hidden_space);
         }
         visible_space.or(self.hidden_space).map_or(FillLevel::Normal, |(free, size)| {
@@ -162,7 +162,7 @@ async fn find_docker_root(images: Images) -> PathBuf {
         if let Some(root) = images.docker_root().await {
             return root;
         }
-        sleep(SEARCH_INTERVAL).await;
+        sleep(DOCKER_ROOT_RETRY_INTERVAL).await;
     }
 }
 

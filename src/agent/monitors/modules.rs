@@ -37,8 +37,8 @@ struct LineFormat {
 const PROBLEM_FORMAT: LineFormat =
     LineFormat { level: ModuleReportLevel::Problem, prefix: "problem:", length_max: 380 };
 
-/// The formats of all levels. A summary that is too long is cut from the end, so the limits of the first levels
-/// leave space for a problem.
+/// The line format of each report level. A summary that is too long is cut from the end, so `ok:`
+/// and `data:` lines have short limits that leave space for a problem.
 const LINE_FORMATS: [LineFormat; 4] = [
     LineFormat { level: ModuleReportLevel::Ok, prefix: "ok:", length_max: 70 },
     LineFormat { level: ModuleReportLevel::Data, prefix: "data:", length_max: 20 },
@@ -46,7 +46,8 @@ const LINE_FORMATS: [LineFormat; 4] = [
     LineFormat { level: ModuleReportLevel::Warning, prefix: "warning:", length_max: 380 },
 ];
 
-/// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/guides/modules.md`.
+/// The words with which a module's problem report begins if Docker is at fault. See "Report health"
+/// in `docs/guides/modules.md`.
 const ENGINE_PREFIX: &str = "Docker does not answer";
 
 /// The controller that announces the health reports in a directory to all members.

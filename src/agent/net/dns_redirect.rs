@@ -9,10 +9,11 @@ use raptor_netlink::nftables::{
     TableId, UDP,
 };
 
-/// The chain is named after the port, so that the port can be read back without parsing the rules.
+/// The prefix of the nftables chain's name. The port follows it, so that the port can be read back
+/// without parsing the rules.
 const CHAIN_PREFIX: &str = "to_";
 
-/// The table has one rule for each protocol.
+/// The protocols whose DNS queries are redirected. The table has one rule for each protocol.
 const PROTOCOLS: [u8; 2] = [UDP, TCP];
 
 const DNS_PORT: u16 = 53;

@@ -49,9 +49,9 @@ const RESPONSE_TIMEOUTS: TimeoutConfig = TimeoutConfig {
 const ROUTE_TABLE: &str = "/proc/net/route";
 
 /// The flag of an active route (`linux/route.h`).
-const IN_USE: u32 = 0x1;
+const ROUTE_FLAG_UP: u32 = 0x1;
 /// The flag of a route that goes through a router (`linux/route.h`).
-const THROUGH_ROUTER: u32 = 0x2;
+const ROUTE_FLAG_GATEWAY: u32 = 0x2;
 
 /// The external address that the router forwards to this machine, or the reason why there is no mapping.
 pub type MappingReport = Result<SocketAddr, Arc<MappingError>>;
@@ -378,7 +378,8 @@ fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
     let metric = columns.get(6)?.parse().ok()?;
     let mask = number(7)?;
 
-    let is_usable = flags & (IN_USE | THROUGH_ROUTER) == IN_USE | THROUGH_ROUTER;
+    let is_usable =
+        flags & (ROUTE_FLAG_UP | ROUTE_FLAG_GATEWAY) == ROUTE_FLAG_UP | ROUTE_FLAG_GATEWAY;
     if destination != 0 || mask != 0 || !is_usable {
         return None;
     }

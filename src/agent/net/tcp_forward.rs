@@ -103,17 +103,17 @@ mod tests {
     #[tokio::test]
     async fn after_one_side_closes_the_other_side_can_still_send() {
         let (mut caller, near) = tokio::io::duplex(16);
-        let (far, mut answerer) = tokio::io::duplex(16);
+        let (far, mut responder) = tokio::io::duplex(16);
         tokio::spawn(copy_bidirectional(near, far));
         caller.write_all(b"question").await.unwrap();
         caller.shutdown().await.unwrap();
-        let mut question = Vec::new();
-        answerer.read_to_end(&mut question).await.unwrap();
-        assert_eq!(question, b"question");
-        answerer.write_all(b"answer after the end").await.unwrap();
-        answerer.shutdown().await.unwrap();
-        let mut answer = Vec::new();
-        caller.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer, b"answer after the end");
+        let mut request = Vec::new();
+        responder.read_to_end(&mut request).await.unwrap();
+        assert_eq!(request, b"question");
+        responder.write_all(b"answer after the end").await.unwrap();
+        responder.shutdown().await.unwrap();
+        let mut response = Vec::new();
+        caller.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"answer after the end");
     }
 }

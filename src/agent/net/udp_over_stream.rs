@@ -48,7 +48,7 @@ pub async fn open(handle: EventLoopHandle, remote: NodeId) -> Result<DuplexStrea
     let peer = BootstrapPeer { id: remote, endpoints: vec![socket.local_addr().map_err(failed)?] };
     let introduction =
         BootstrapInfo { genesis: status.genesis, name: status.name, peers: vec![peer] };
-    handle.ask(|reply| Command::Introduce(introduction.clone(), reply)).await?;
+    handle.ask(|reply| Command::AddBootstrapPeers(introduction.clone(), reply)).await?;
 
     let (near, stream) = tokio::io::duplex(PIPE_SIZE);
     spawn(async move {
@@ -72,7 +72,7 @@ fn log_error(result: io::Result<()>) {
 async fn introduce(handle: &EventLoopHandle, introduction: &BootstrapInfo) {
     loop {
         tokio::time::sleep(INTRODUCTION_INTERVAL).await;
-        let asked = handle.ask(|reply| Command::Introduce(introduction.clone(), reply));
+        let asked = handle.ask(|reply| Command::AddBootstrapPeers(introduction.clone(), reply));
         if asked.await.is_err() {
             return;
         }

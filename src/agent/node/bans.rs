@@ -24,7 +24,8 @@ impl Core {
         for (node, admission) in admissions {
             // The facts also contain the member's public address behind a NAT, as its neighbours see it.
             let announced = self.parts.gossip.facts(*node).map(|facts| &facts.endpoints);
-            let known = [announced, self.parts.remembered.get(node), Some(&admission.endpoints)];
+            let known =
+                [announced, self.parts.saved_endpoints.get(node), Some(&admission.endpoints)];
             let linked = links.iter().filter(|link| link.peer == *node).map(|link| &link.endpoint);
             for endpoint in known.into_iter().flatten().flatten().chain(linked) {
                 addresses.insert(endpoint.ip().to_canonical(), admission.name.clone());

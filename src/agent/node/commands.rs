@@ -40,7 +40,7 @@ const TICKET_RETENTION: Duration = Duration::from_secs(24 * 3600);
 const ALONE_AFTER: Duration = Duration::from_secs(30);
 
 /// The text that `raptor status` shows if the machine cannot create namespaces.
-const CONFINED_IN_PART: &str =
+const PARTIAL_SANDBOX_MESSAGE: &str =
     "partly: systemd cannot create namespaces here (a container without nesting)";
 
 impl Core {
@@ -58,7 +58,9 @@ impl Core {
             Command::Admit(request, reply) => {
                 self.admit(&request, Vec::new(), BOOTSTRAP_PEERS_MAX, reply);
             }
-            Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
+            Command::AddBootstrapPeers(bootstrap, reply) => {
+                self.add_bootstrap_peers(&bootstrap, reply)
+            }
             Command::Evict(name, reply) => self.evict(&name, reply),
             Command::DeliverEviction(proof, reply) => {
                 send_reply(reply, Ok(self.receive_eviction_proof(&proof)));
@@ -81,7 +83,7 @@ impl Core {
             Command::BanView(reply) => send_reply(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {
-                    Fact::Drives { scopes, is_complete } => {
+                    Fact::DriverScopes { scopes, is_complete } => {
                         self.set_driver_scopes(scopes, is_complete);
                     }
                     Fact::LacksConsent { compute_type, lacks } => {
@@ -104,7 +106,7 @@ impl Core {
                 self.when_stored(Box::new(done));
             }
             Command::Log { limit, only_config, reply } => self.log(limit, only_config, reply),
-            Command::Entry(id, reply) => self.with_history(move |directory| {
+            Command::DocumentEntry(id, reply) => self.with_history(move |directory| {
                 let missing = || format!("the history of this member has no change {id:?}");
                 let entry = find_entry(directory, &id);
                 send_reply(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
@@ -114,7 +116,7 @@ impl Core {
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
             Command::SshInfo(name, reply) => send_reply(reply, self.ssh_info(&name)),
-            Command::Find(name, reply) => send_reply(reply, self.find_member(&name)),
+            Command::FindMember(name, reply) => send_reply(reply, self.find_member(&name)),
             Command::Mesh(reply) => send_reply(reply, Ok(self.mesh_view())),
             Command::Graph(reply) => send_reply(reply, Ok(self.mesh_graph())),
             Command::Metrics(reply) => send_reply(reply, Ok(self.metrics())),
@@ -143,7 +145,7 @@ impl Core {
                 let outcome = self.parts.gossip.handle_exchange_request(now, source, &request);
                 send_reply(reply, outcome.map_err(|error| invalid(&error)));
             }
-            Command::ExchangeAnswer { source, answer: bytes, reply } => {
+            Command::ExchangeResponse { source, response: bytes, reply } => {
                 self.add_new_members();
                 let outcome = self.parts.gossip.handle_exchange_response(now, source, &bytes);
                 send_reply(reply, outcome.map_err(|error| invalid(&error)));
@@ -179,7 +181,7 @@ impl Core {
             Command::HandlePeerRequest { request, reply } => {
                 send_reply(reply, document.respond_to_sync(&request).map_err(invalid));
             }
-            Command::Wanted { wanted, reply } => {
+            Command::FindWantedUpdates { wanted, reply } => {
                 send_reply(reply, document.requested_batches(&wanted).map_err(invalid));
             }
             _ => {}
@@ -224,7 +226,7 @@ impl Core {
             interface_error: self.parts.interface.creation_error(),
             names: self.parts.names.report().summary,
             confinement: std::env::var_os(PARTIAL_SANDBOX_VARIABLE)
-                .map(|_| CONFINED_IN_PART.to_owned())
+                .map(|_| PARTIAL_SANDBOX_MESSAGE.to_owned())
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
@@ -252,7 +254,7 @@ impl Core {
             return None;
         }
 
-        let mut places = self.parts.remembered.iter().filter(|(node, _)| **node != self.me());
+        let mut places = self.parts.saved_endpoints.iter().filter(|(node, _)| **node != self.me());
         let place = places.find_map(|(_, endpoints)| endpoints.first());
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
         let name = self.own_name();

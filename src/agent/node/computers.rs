@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use raptor_model::NodeId;
-use raptor_planner::computers::{Computers, DriverSite, HostEvidence, recorded_guests};
+use raptor_planner::computers::{DriverSite, HostEvidence, HostGroups, recorded_guests};
 use raptor_sys::files::file_id;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ pub(super) fn root_fact() -> (String, Value) {
 }
 
 impl Core {
-    pub(crate) fn computers(&self) -> Computers {
+    pub(crate) fn host_groups(&self) -> HostGroups {
         let records = &self.committed;
         let site = |compute_type: &str, scope: &str| {
             // The built-in compute types are not in the document, and are named after their drivers.
@@ -48,9 +48,9 @@ impl Core {
             let location = locations.entry(*node).or_default();
             location.root = facts.rest.get(ROOT).and_then(Value::as_str).map(str::to_owned);
             for (compute_type, scope) in driver_scopes_of(facts).iter().flatten() {
-                location.drives.extend(site(compute_type, scope));
+                location.driver_sites.extend(site(compute_type, scope));
             }
         }
-        Computers::new(&locations)
+        HostGroups::new(&locations)
     }
 }

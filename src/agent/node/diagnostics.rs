@@ -116,8 +116,8 @@ impl Core {
                 return;
             }
             Err(SendError::ToItself) => {
-                let answer = self.echo_answer(member.id, true, 0, Duration::ZERO);
-                EchoReport { answer: Some(answer), error: None }
+                let echo = self.echo_reply(member.id, true, 0, Duration::ZERO);
+                EchoReport { answer: Some(echo), error: None }
             }
             Err(SendError::NoRoute(_)) => {
                 let error = Some(format!("there is no path to {}", member.name));
@@ -137,13 +137,13 @@ impl Core {
         rtt: Duration,
     ) {
         if let Some(reply) = self.pending_pings.remove(&token) {
-            let answer = self.echo_answer(by, is_end, hops, rtt);
+            let echo = self.echo_reply(by, is_end, hops, rtt);
             // The caller may have stopped waiting.
-            let _ = reply.send(Ok(EchoReport { answer: Some(answer), error: None }));
+            let _ = reply.send(Ok(EchoReport { answer: Some(echo), error: None }));
         }
     }
 
-    fn echo_answer(&self, by: NodeId, is_end: bool, hops: u8, rtt: Duration) -> EchoReply {
+    fn echo_reply(&self, by: NodeId, is_end: bool, hops: u8, rtt: Duration) -> EchoReply {
         let admission = self.document_members().members.get(&by);
         EchoReply {
             node: admission.map(|admission| admission.name.clone()),

@@ -106,8 +106,8 @@ impl Core {
         }
     }
 
-    /// Writes a change that [`Core::refresh_members`] has found to be due. After a failure, a later refresh finds
-    /// the change again.
+    /// Writes `changes` that [`Core::refresh_members`] has found to be necessary. If the write
+    /// fails, another refresh is scheduled, which finds the same changes again.
     pub(crate) fn write_correction(&mut self, note: &str, changes: &[FieldChange]) {
         let retry = |core: &mut Self, result: Result<(), AgentError>| {
             if result.is_err() {
@@ -154,8 +154,9 @@ impl Core {
         self.apply_updates(source, batches, reply);
     }
 
-    /// Applies updates from `source` atomically, and replies when the new updates are on disk. The reply counts the
-    /// batches dated too far ahead of this machine's clock, which are left with their author.
+    /// Applies document updates from `source` atomically, and replies when the new updates are on
+    /// disk. Batches whose timestamps are too far ahead of this machine's clock are not applied,
+    /// and the reply is their number.
     pub(crate) fn apply_updates(
         &mut self,
         source: NodeId,
@@ -239,7 +240,8 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// Commits the oldest pending write, or rolls the document back if the disk has rejected it.
+    /// Handles the storage thread's `outcome` for the oldest pending write: commits the write, or
+    /// rolls the document back if the disk has rejected it.
     fn appended(&mut self, outcome: Result<(), StorageError>, is_rewrite_due: bool) {
         let Some(write) = self.pending.pop_front() else { return };
         self.disk_problem = outcome.as_ref().err().cloned();
@@ -341,11 +343,11 @@ impl Core {
 
     /// Records whether `node` has deferred updates because they are dated too far ahead of its clock.
     pub(crate) fn record_deferred_updates(&mut self, node: NodeId, ahead: usize) {
-        self.ahead_of = if ahead > 0 { Some(node) } else { None };
+        self.clock_ahead_of = if ahead > 0 { Some(node) } else { None };
     }
 
     pub(crate) fn dated_ahead_problem(&self) -> Option<Problem> {
-        let other = self.name_of(self.ahead_of?);
+        let other = self.name_of(self.clock_ahead_of?);
         let name = self.own_name();
         let message = format!(
             "the latest changes are only on {name}: their timestamps are over 10 minutes ahead of {other}'s clock"
@@ -363,7 +365,7 @@ impl Core {
         }
         match self.parts.document.redate_future_batches(&self.parts.key, now) {
             Ok(true) => {
-                self.ahead_of = None;
+                self.clock_ahead_of = None;
                 self.update_staged_document();
                 self.commit_view(Arc::clone(&self.staged));
                 self.rewrite();

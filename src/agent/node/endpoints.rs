@@ -83,7 +83,7 @@ pub(crate) struct EndpointTracker {
     /// Whether a second scan must follow the next scan.
     is_rescan_due: bool,
     /// Whether the kernel reports address changes.
-    are_watched: bool,
+    receives_address_events: bool,
     scanned_at: Moment,
     external: Vec<SocketAddr>,
     announced_at: Option<Moment>,
@@ -107,15 +107,15 @@ impl Core {
         endpoints
     }
 
-    pub fn set_addresses_watched(&mut self, are_watched: bool) {
-        self.endpoint_tracker.are_watched = are_watched;
+    pub fn set_addresses_watched(&mut self, receives_address_events: bool) {
+        self.endpoint_tracker.receives_address_events = receives_address_events;
     }
 
     /// Scans this machine's addresses if the kernel does not report changes, or if the last scan is old. Always checks
     /// the addresses that the neighbours see.
     pub(crate) fn poll_addresses(&mut self) {
         let tracker = &self.endpoint_tracker;
-        if tracker.are_watched && self.now() < tracker.scanned_at + SCAN_INTERVAL {
+        if tracker.receives_address_events && self.now() < tracker.scanned_at + SCAN_INTERVAL {
             self.check_observed_addresses();
         } else {
             self.scan_addresses();
@@ -154,7 +154,7 @@ impl Core {
 
     fn scan_addresses(&mut self) {
         self.endpoint_tracker.scanned_at = self.now();
-        let members = first_addresses(&self.parts.remembered);
+        let members = first_addresses(&self.parts.saved_endpoints);
         let mut own = own_endpoints(&*self.parts.socket, &self.parts.file, &members);
         let has_no_address = own.main.is_empty() && own.inner.is_empty();
         if let Some(mapped) = self.endpoint_tracker.mapped
@@ -264,14 +264,14 @@ impl Core {
 
     pub(crate) fn update_peer_cache(&mut self) {
         let me = self.me();
-        let mut remembered = self.parts.remembered.clone();
+        let mut saved_endpoints = self.parts.saved_endpoints.clone();
         let members = &self.document_members().members;
         if members.contains_key(&me) {
-            remembered.retain(|node, _| members.contains_key(node));
+            saved_endpoints.retain(|node, _| members.contains_key(node));
         }
         for node in members.keys().filter(|node| **node != me) {
-            if remembered.len() < storage::PEERS_MAX || remembered.contains_key(node) {
-                let endpoints = remembered.entry(*node).or_default();
+            if saved_endpoints.len() < storage::PEERS_MAX || saved_endpoints.contains_key(node) {
+                let endpoints = saved_endpoints.entry(*node).or_default();
                 let facts = self.parts.gossip.facts(*node);
                 if let Some(facts) = facts.filter(|facts| !facts.endpoints.is_empty()) {
                     endpoints.clone_from(&facts.endpoints);
@@ -281,17 +281,18 @@ impl Core {
 
         // After a power failure another member may get this machine's old address.
         let mut own = self.endpoints();
-        for earlier in remembered.get(&me).into_iter().flatten() {
+        for earlier in saved_endpoints.get(&me).into_iter().flatten() {
             if !own.contains(earlier) {
                 own.push(*earlier);
             }
         }
         own.truncate(OWN_ENDPOINTS_MAX);
-        remembered.insert(me, own);
+        saved_endpoints.insert(me, own);
 
-        if remembered != self.parts.remembered {
-            let has_new = remembered.keys().any(|node| !self.parts.remembered.contains_key(node));
-            self.parts.remembered = remembered;
+        if saved_endpoints != self.parts.saved_endpoints {
+            let has_new =
+                saved_endpoints.keys().any(|node| !self.parts.saved_endpoints.contains_key(node));
+            self.parts.saved_endpoints = saved_endpoints;
             // At the next boot, the firewall protects only the addresses of saved members. A new member is therefore
             // saved at once, even without endpoints.
             if has_new { self.write_peer_cache() } else { self.schedule_peer_cache() }
@@ -299,13 +300,13 @@ impl Core {
     }
 
     fn schedule_peer_cache(&mut self) {
-        if self.remember_at.is_none() {
-            self.remember_at = Some(self.now() + SAVE_DELAY);
+        if self.save_endpoints_at.is_none() {
+            self.save_endpoints_at = Some(self.now() + SAVE_DELAY);
         }
     }
 
     pub(crate) fn write_peer_cache(&mut self) {
-        let peers = self.parts.remembered.iter();
+        let peers = self.parts.saved_endpoints.iter();
         let peers =
             peers.map(|(id, endpoints)| BootstrapPeer { id: *id, endpoints: endpoints.clone() });
         let contents =

@@ -25,10 +25,12 @@ const TICK: Duration = Duration::from_millis(10);
 /// The maximum number of commands that are handled before the socket is read again.
 const COMMAND_BATCH: usize = 32;
 
-/// How often the main thread shows the event loop that it is running.
+/// How often the main thread sends a heartbeat, which tells the event loop that the main thread is
+/// not blocked.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this time without a heartbeat, the agent counts as paused. Its controllers then distrust what they knew.
+/// How old the main thread's last heartbeat may be before the agent counts as paused. After a
+/// pause, controllers treat what they knew as outdated.
 const HEARTBEAT_LATE: Duration = Duration::from_millis(1500);
 
 /// If the main thread is blocked for this long, the event loop stops too, so that other members take over.

@@ -36,7 +36,9 @@ impl Admission {
         [&self.cluster.as_bytes()[..], self.node.as_bytes(), &added_at].concat()
     }
 
-    /// Returns whether `notice` ends this admission. `sender` is the authenticated member that sent it, if any.
+    /// Returns whether the eviction `notice` is valid for this admission. A full member must have
+    /// sent the notice or signed its proof. `sender` is the authenticated member that sent it, if
+    /// any.
     fn is_ended_by(
         &self,
         notice: &[u8],

@@ -52,12 +52,14 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// How long after its start an agent reports a clock that went backwards.
 const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
 
-/// How long before a failure was noticed a machine may have joined and still count as the replacement.
+/// How long before a member's failure was noticed another machine may have joined, and still count
+/// as the replacement of that member.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
 
 const UNKNOWN_DATA: &str = "possibly; too few members are reachable to tell";
 
-/// Adds to `data` the members whose copies of volumes must not be lost, as [`last_copy_holders`] finds them.
+/// Adds to `data` each member that may have the last copy of a volume, with a description of that
+/// copy. See [`last_copy_holders`].
 fn with_last_copies(
     mut data: BTreeMap<NodeId, String>,
     apps: &AppRecords,
@@ -168,8 +170,8 @@ impl Core {
             data.entry(node).or_insert_with(|| UNKNOWN_DATA.to_owned());
         }
 
-        let computers = self.computers();
-        let data = computers.with_nested_data(data);
+        let host_groups = self.host_groups();
+        let data = host_groups.with_nested_data(data);
         FleetObservation {
             me,
             machines: Arc::clone(&records.machines),
@@ -193,7 +195,7 @@ impl Core {
             with_full_disk: full,
             clocks,
             accepts,
-            computers,
+            host_groups,
         }
     }
 
@@ -315,13 +317,14 @@ impl Core {
 
     pub(crate) fn set_driver_scopes(
         &mut self,
-        drives: BTreeMap<String, String>,
+        driver_scopes: BTreeMap<String, String>,
         is_complete: bool,
     ) {
         let is_checking = !is_complete;
-        if self.drives.as_ref() != Some(&drives) || self.capacity.is_checking_drivers != is_checking
+        if self.driver_scopes.as_ref() != Some(&driver_scopes)
+            || self.capacity.is_checking_drivers != is_checking
         {
-            self.drives = Some(drives);
+            self.driver_scopes = Some(driver_scopes);
             self.capacity.is_checking_drivers = is_checking;
             self.refresh_members_soon();
         }
@@ -348,8 +351,8 @@ impl Core {
 
     pub(crate) fn fleet_facts(&self) -> serde_json::Map<String, Value> {
         let mut facts = serde_json::Map::new();
-        if let Some(drives) = &self.drives {
-            facts.insert(DRIVES.to_owned(), json!(drives));
+        if let Some(driver_scopes) = &self.driver_scopes {
+            facts.insert(DRIVES.to_owned(), json!(driver_scopes));
             facts.insert(CAPACITY.to_owned(), json!(self.capacity));
         }
         if self.announces_restart() {
@@ -401,8 +404,9 @@ pub(super) fn is_restarting(facts: &Facts) -> bool {
     facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching_binary(facts)
 }
 
-/// Returns the capacity before any driver is checked. Guests may use half of the memory, so that the other half is
-/// left for the member's own tasks.
+/// Returns this member's capacity for hosting other machines, before any driver has been checked.
+/// Those machines may use half of the memory, which leaves the other half for the member's own
+/// tasks.
 pub(super) fn initial_capacity() -> MachineHostingCapacity {
     MachineHostingCapacity {
         guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
@@ -416,10 +420,10 @@ fn capacity_of(facts: &Facts) -> Option<MachineHostingCapacity> {
 
 /// Returns the scope of each compute type that a member can drive, or `None` if its facts have no valid list.
 pub(super) fn driver_scopes_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
-    let drives = facts.rest.get(DRIVES)?.as_object()?;
+    let driver_scopes = facts.rest.get(DRIVES)?.as_object()?;
 
     let mut scopes = BTreeMap::new();
-    for (compute_type, scope) in drives {
+    for (compute_type, scope) in driver_scopes {
         if let Some(scope) = scope.as_str() {
             scopes.insert(compute_type.clone(), scope.to_owned());
         }

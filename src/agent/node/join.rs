@@ -34,7 +34,7 @@ pub(crate) struct JoinRequest {
 /// The reason why a member rejects a join request. It is serialised as a sentence, so that a version that does not
 /// know the reason can still print it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum JoinRefusal {
+pub(crate) enum JoinRejection {
     #[error("the join request is not valid")]
     #[serde(rename = "the join request is not valid")]
     Malformed,
@@ -62,7 +62,7 @@ pub(crate) enum JoinResponse {
     Admitted(BootstrapInfo),
     /// The ticket in a [`TicketCheck`] is valid.
     Holds,
-    Refused(JoinRefusal),
+    Refused(JoinRejection),
 }
 
 impl JoinRequest {
@@ -88,13 +88,13 @@ impl JoinRequest {
         bytes: &[u8],
         cluster: &ClusterId,
         invitation: NodeId,
-    ) -> Result<Self, JoinRefusal> {
-        let request: Self = serde_json::from_slice(bytes).map_err(|_| JoinRefusal::Malformed)?;
-        let proof = Signature::from_text(&request.proof).ok_or(JoinRefusal::Malformed)?;
+    ) -> Result<Self, JoinRejection> {
+        let request: Self = serde_json::from_slice(bytes).map_err(|_| JoinRejection::Malformed)?;
+        let proof = Signature::from_text(&request.proof).ok_or(JoinRejection::Malformed)?;
         if request.node.verify(SigningDomain::Ticket, &proof_message(cluster, invitation), &proof) {
             Ok(request)
         } else {
-            Err(JoinRefusal::Forged)
+            Err(JoinRejection::Forged)
         }
     }
 }
@@ -193,7 +193,7 @@ pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(
     let check = TicketCheck { newcomer };
     match send_to_issuer(ticket, &ticket.key, check.encode()).await? {
         // An older version cannot parse the check, and rejects it as malformed.
-        JoinResponse::Refused(JoinRefusal::Malformed)
+        JoinResponse::Refused(JoinRejection::Malformed)
         | JoinResponse::Holds
         | JoinResponse::Admitted(_) => Ok(()),
         JoinResponse::Refused(reason) => Err(refused(ticket, reason.to_string())),
@@ -251,7 +251,7 @@ async fn wait_for_response(
                 MeshOutput::Transmit { destination, datagram } => {
                     socket.send(destination, &datagram);
                 }
-                MeshOutput::JoinAnswered { response } => {
+                MeshOutput::JoinResponseReceived { response } => {
                     if let Some(response) = JoinResponse::decode(&response) {
                         return Ok(response);
                     }
@@ -295,7 +295,7 @@ pub struct Ticket {
     pub genesis: Genesis,
     /// The member that issued the ticket. No other member accepts the join request.
     pub issuer: NodeId,
-    /// The UDP endpoints at which `host` is reachable.
+    /// The UDP endpoints at which the issuer is reachable.
     pub endpoints: Vec<SocketAddr>,
     /// The time after which the ticket is rejected.
     pub expires_at: Timestamp,
@@ -337,7 +337,8 @@ impl Ticket {
         self.key.node_id()
     }
 
-    /// Encodes the ticket as one line of text, signed by `issuer`, which must be the key of the ticket's host.
+    /// Encodes the ticket as one line of text, and signs it with `issuer`, the secret key of the
+    /// member that issues the ticket.
     pub fn to_text(&self, issuer: &SecretKey) -> String {
         let body = TicketBody {
             genesis: self.genesis.clone(),
@@ -433,21 +434,21 @@ mod tests {
         assert_eq!(TicketCheck::decode(&request.encode()), None);
         assert_eq!(
             JoinRequest::decode(&request.encode(), &cluster, other.node_id()),
-            Err(JoinRefusal::Forged)
+            Err(JoinRejection::Forged)
         );
         let stolen = JoinRequest { node: other.node_id(), ..request };
         assert_eq!(
             JoinRequest::decode(&stolen.encode(), &cluster, ticket),
-            Err(JoinRefusal::Forged)
+            Err(JoinRejection::Forged)
         );
     }
 
     #[test]
-    fn refusal_is_sent_as_its_sentence() {
-        let other = JoinRefusal::Other("the ticket was revoked".to_owned());
-        for refusal in [JoinRefusal::Malformed, JoinRefusal::Forged, other] {
-            let sent = serde_json::json!({"refused": refusal.to_string()}).to_string();
-            let response = JoinResponse::Refused(refusal);
+    fn rejection_is_sent_as_its_sentence() {
+        let other = JoinRejection::Other("the ticket was revoked".to_owned());
+        for rejection in [JoinRejection::Malformed, JoinRejection::Forged, other] {
+            let sent = serde_json::json!({"refused": rejection.to_string()}).to_string();
+            let response = JoinResponse::Refused(rejection);
             assert_eq!(response.encode(), sent.as_bytes());
             assert_eq!(JoinResponse::decode(sent.as_bytes()), Some(response));
         }

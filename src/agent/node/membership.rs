@@ -29,11 +29,12 @@ use crate::cluster::handle::ReplySender;
 use crate::node::endpoints::JOIN_PEERS_MAX;
 use crate::node::eviction_notice::{self, EVICTION_PROOF_FIELD};
 use crate::node::fleet::is_restarting;
-use crate::node::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
+use crate::node::join::{JoinRejection, JoinRequest, JoinResponse, TicketCheck};
 use crate::node::{Core, CoreEvent, StopReason};
 
-/// How long members still talk to an evicted member. It has to learn of the eviction, and to send everybody's
-/// facts to its neighbours, which may know no other member. It usually leaves within a second.
+/// How long members keep talking to a member after its eviction. In that time, the evicted member
+/// learns of its eviction, and hands the gossip facts of all members to its neighbours, which may
+/// know no other member. It usually leaves within a second.
 const EVICTION_GRACE: Duration = Duration::from_secs(10);
 
 /// How long after this agent's start a previously known member may take to respond before it counts as failed.
@@ -143,7 +144,8 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// Starts the grace period of the neighbours that have just been evicted.
+    /// Starts [`EVICTION_GRACE`] for each neighbour that has just been evicted, so that this member
+    /// stays in contact with it for that time.
     fn keep_evicted_neighbours(&mut self) {
         let is_new = |node: &NodeId| {
             // Gossip forgets a member after its grace period, so the period does not start twice.
@@ -179,8 +181,8 @@ impl Core {
     fn peer(&self, id: NodeId, announced: &[SocketAddr]) -> Peer {
         let facts = self.parts.gossip.facts(id);
         let mut endpoints = facts.map(|facts| facts.endpoints.clone()).unwrap_or_default();
-        let remembered = self.parts.remembered.get(&id);
-        for endpoint in announced.iter().chain(remembered.into_iter().flatten()) {
+        let saved_endpoints = self.parts.saved_endpoints.get(&id);
+        for endpoint in announced.iter().chain(saved_endpoints.into_iter().flatten()) {
             if !endpoints.contains(endpoint) {
                 endpoints.push(*endpoint);
             }
@@ -263,7 +265,7 @@ impl Core {
             return Some(Status::Suspect);
         }
         let is_missing = status == Status::Booting
-            && self.known_before.contains(&node)
+            && self.members_at_start.contains(&node)
             && self.now() >= Moment::at(MISSING_AFTER);
         Some(if is_missing { Status::Failed } else { status })
     }
@@ -280,7 +282,7 @@ impl Core {
         let me = self.me();
         let now = self.now();
         let statuses = self.parts.gossip.statuses();
-        let computers = self.computers();
+        let host_groups = self.host_groups();
 
         let mut members: Vec<Member> = admissions
             .iter()
@@ -306,7 +308,7 @@ impl Core {
                 let cluster = &self.parts.genesis.name;
                 let member = Member {
                     ipv4: self.document_members().ipv4.members.get(node).copied(),
-                    inside: computers
+                    inside: host_groups
                         .host_of(*node)
                         .and_then(|host| Some(admissions.get(&host)?.name.clone())),
                     stand_in: self.committed.stand_ins.contains(node),
@@ -351,8 +353,8 @@ impl Core {
     ) {
         let withdrawn =
             request.request_id.and_then(|request_id| self.withdrawn_machine_error(request_id));
-        if let Some(refusal) = withdrawn.or_else(|| self.role_conflict(request)) {
-            let _ = reply.send(Err(refusal));
+        if let Some(rejection) = withdrawn.or_else(|| self.role_conflict(request)) {
+            let _ = reply.send(Err(rejection));
             return;
         }
 
@@ -450,8 +452,9 @@ impl Core {
         )))
     }
 
-    /// Returns the changes that mark the machines on which `evicted` may have put data that it could not report. A
-    /// later removal of such a machine then checks its disk.
+    /// Returns the changes that set `may_have_unknown_data` on the machines where an unreachable
+    /// `evicted` member may have put data. A later removal of such a machine then checks its disk.
+    /// If the member is alive, the mark is cleared on its own machine instead.
     fn unknown_data_marks(&self, evicted: &Member) -> Vec<FieldChange> {
         let records = &self.committed;
         let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();
@@ -499,7 +502,7 @@ impl Core {
         }
         // The member's facts disappear with it, but a later `destroy` must know which guests run inside its machine.
         if let Some((machine, guests)) =
-            self.computers().guest_record_update(member.id, &self.committed.machines)
+            self.host_groups().guest_record_update(member.id, &self.committed.machines)
         {
             changes.push(fields::machine(machine).guests().set(&guests));
         }
@@ -529,30 +532,30 @@ impl Core {
         let made_here = |ticket: &TicketRecord| ticket.key == invitation && ticket.created_by == me;
         let ticket = self.staged.tickets.iter().find(|(_, ticket)| made_here(ticket));
         let Some((id, ticket)) = ticket.map(|(id, ticket)| (id.clone(), ticket.clone())) else {
-            let refusal = JoinRefusal::Other("the ticket was revoked".to_owned());
-            return self.refuse_join_request(join_request, refusal);
+            let rejection = JoinRejection::Other("the ticket was revoked".to_owned());
+            return self.reject_join_request(join_request, rejection);
         };
 
         if let Some(TicketCheck { newcomer }) = TicketCheck::decode(request) {
             let is_member =
                 newcomer.is_some_and(|node| self.document_members().members.contains_key(&node));
             let response = match member_overview::ticket_rejection_reason(&ticket, wall_clock()) {
-                Some(reason) if !is_member => JoinResponse::Refused(JoinRefusal::Other(reason)),
+                Some(reason) if !is_member => JoinResponse::Refused(JoinRejection::Other(reason)),
                 _ => JoinResponse::Holds,
             };
-            return self.answer_join_request(join_request, &response);
+            return self.respond_to_join_request(join_request, &response);
         }
 
         let verified =
             match JoinRequest::decode(request, &self.parts.genesis.cluster_id(), invitation) {
                 Ok(verified) => verified,
-                Err(refusal) => return self.refuse_join_request(join_request, refusal),
+                Err(rejection) => return self.reject_join_request(join_request, rejection),
             };
         let is_member = self.document_members().members.contains_key(&verified.node);
         if let Some(reason) = member_overview::ticket_rejection_reason(&ticket, wall_clock())
             && !is_member
         {
-            return self.refuse_join_request(join_request, JoinRefusal::Other(reason));
+            return self.reject_join_request(join_request, JoinRejection::Other(reason));
         }
 
         let uses_left = ticket.uses_left.saturating_sub(1);
@@ -572,18 +575,18 @@ impl Core {
         spawn(async move {
             let response = match admission.await {
                 Ok(Ok(bootstrap)) => JoinResponse::Admitted(bootstrap),
-                Ok(Err(error)) => JoinResponse::Refused(JoinRefusal::Other(error.to_string())),
+                Ok(Err(error)) => JoinResponse::Refused(JoinRejection::Other(error.to_string())),
                 Err(_) => return,
             };
             let _ = inbox.send(CoreEvent::JoinDecided(join_request, response)).await;
         });
     }
 
-    fn refuse_join_request(&mut self, join_request: JoinRequestId, refusal: JoinRefusal) {
-        self.answer_join_request(join_request, &JoinResponse::Refused(refusal));
+    fn reject_join_request(&mut self, join_request: JoinRequestId, rejection: JoinRejection) {
+        self.respond_to_join_request(join_request, &JoinResponse::Refused(rejection));
     }
 
-    pub(crate) fn answer_join_request(
+    pub(crate) fn respond_to_join_request(
         &mut self,
         join_request: JoinRequestId,
         response: &JoinResponse,
@@ -647,8 +650,9 @@ impl Core {
         self.finish_leave_if_ready();
     }
 
-    /// Returns whether only this member can still release the lease of a neighbour. Without a release, the
-    /// lease would expire, and the neighbour would kill its healthy tasks.
+    /// Returns whether this member is the last reachable grantor (standby or witness) of a
+    /// neighbour's volume lease. If it left without releasing the lease, the lease would expire,
+    /// and the neighbour would kill its healthy tasks.
     fn is_last_grantor(&self, neighbours: &BTreeSet<NodeId>) -> bool {
         let members = &self.document_members().members;
         let is_unreachable = |node| {
@@ -767,8 +771,9 @@ impl AgentInstance {
         other.answers == Some(self.id)
     }
 
-    /// Returns whether this run keeps the key. Both runs reach the same verdict: the admitted machine wins, and
-    /// otherwise the run that started first.
+    /// Returns whether this agent keeps running when `other` runs with the same key. Both agents
+    /// reach the same verdict: the original machine wins over a copy, and otherwise the agent that
+    /// started first wins.
     fn outranks(&self, started_at: Timestamp, other: &Self, others_start: Timestamp) -> bool {
         let rank = |instance: &Self, start| (instance.is_original, Reverse(start), instance.id);
         rank(self, started_at) > rank(other, others_start)
@@ -785,7 +790,7 @@ impl Core {
             .cloned()
             .map(serde_json::from_value::<AgentInstance>);
         let other = instance.and_then(Result::ok).filter(|other| other.id != self.instance.id);
-        let answered = self.instance.answers;
+        let acknowledged_before = self.instance.answers;
         // Earlier runs of this machine never acknowledge this run.
         if let Some(other) = other
             && self.instance.meet(&other)
@@ -804,7 +809,7 @@ impl Core {
         // The members keep only the latest facts, and the other machine has to read this run's acknowledgement.
         // Versions are milliseconds, so both runs can publish the same one. The members then keep whichever
         // came first, and this run must publish again too.
-        if facts.version >= self.facts_version || self.instance.answers != answered {
+        if facts.version >= self.facts_version || self.instance.answers != acknowledged_before {
             self.facts_version = self.facts_version.max(facts.version);
             self.facts_outdated = true;
             self.refresh_members_soon();
@@ -838,13 +843,13 @@ mod tests {
     fn two_agents_with_the_same_key_detect_each_other_in_any_order() {
         for first in [0, 1] {
             let mut runs = [AgentInstance::new(1, true), AgentInstance::new(2, false)];
-            let mut has_answer = [false, false];
+            let mut has_detected = [false, false];
             for turn in 0..4 {
                 let hearer = (first + turn) % 2;
                 let facts = runs[1 - hearer].clone();
-                has_answer[hearer] |= runs[hearer].meet(&facts);
+                has_detected[hearer] |= runs[hearer].meet(&facts);
             }
-            assert_eq!(has_answer, [true, true]);
+            assert_eq!(has_detected, [true, true]);
         }
     }
 }

@@ -113,10 +113,12 @@ impl Core {
     }
 }
 
-/// Returns the change that brings `field`, which names the module with data on a machine, in line with `reports`.
+/// Returns the change that updates `field` from the module `reports`, or `None` if no change is
+/// needed. The field names a module that has data on a machine, and its current value is
+/// `recorded`.
 ///
-/// A module that reports nothing may still have its data. A worker cannot withdraw its report, because it could
-/// otherwise flood the document's history.
+/// The field is cleared only if that module reports explicitly that it has no data. A worker cannot
+/// clear it, because the worker could otherwise flood the document's history.
 fn data_change(
     field: &Field<String>,
     recorded: Option<&str>,

@@ -169,14 +169,14 @@ impl Core {
                     self.check_observed_addresses();
                 }
                 MeshOutput::ObservedAddress(_) => self.check_observed_addresses(),
-                MeshOutput::Echoed { token, by, is_end, hops, rtt } => {
+                MeshOutput::EchoReplyReceived { token, by, is_end, hops, rtt } => {
                     self.handle_ping_finished(token, by, is_end, hops, rtt);
                 }
                 MeshOutput::RoutesChanged | MeshOutput::MtuChanged => {
                     self.refresh_interface();
                     self.wake_watchers();
                 }
-                MeshOutput::JoinAnswered { .. } => {}
+                MeshOutput::JoinResponseReceived { .. } => {}
             }
         }
         self.parts.socket.flush();

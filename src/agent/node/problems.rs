@@ -29,7 +29,8 @@ impl Core {
         }
     }
 
-    /// Schedules new facts if this member's faults differ from those that it has published.
+    /// Schedules a refresh of this member's gossip facts if its faults differ from those that it
+    /// has published.
     pub(crate) fn publish_problems(&mut self) {
         let facts = self.parts.gossip.facts(self.me());
         let published = facts.and_then(|facts| facts.rest.get(FAULTS_KEY));

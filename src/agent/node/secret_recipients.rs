@@ -75,7 +75,8 @@ impl Core {
         lost
     }
 
-    /// Returns the pending re-encryptions of secrets that this member is responsible for.
+    /// Returns the secrets whose key this member must encrypt again, because their recipients have
+    /// changed.
     fn assigned_rewraps(
         &self,
         secrets: &SecretRecords,

@@ -171,7 +171,8 @@ impl Storage {
         self.queue(StorageJob::Append { batches, attempt: self.attempt })
     }
 
-    /// Returns the current attempt. If an append fails, all later appends of the same attempt fail too.
+    /// Returns the attempt number with which new appends are queued. If an append fails, all later
+    /// appends with the same number fail too, because they build on it.
     pub fn current_attempt(&self) -> u64 {
         self.attempt
     }
@@ -229,7 +230,8 @@ struct StorageWorker {
     home: Home,
     outcomes: mpsc::UnboundedSender<StorageResult>,
     waiting: Arc<QueuedJobs>,
-    /// The latest attempt in which an append has failed.
+    /// The highest attempt number with which an append has failed. Jobs with this or a lower number
+    /// are rejected.
     refused: Option<u64>,
 }
 

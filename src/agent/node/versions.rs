@@ -125,7 +125,8 @@ impl Core {
         statuses
     }
 
-    /// Rejects changes that a full member could not read.
+    /// Fails if `changes` use a feature that the raptor version of some full member may be too old
+    /// to read.
     pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
         let used = PROTOCOL_ADDITIONS
             .iter()

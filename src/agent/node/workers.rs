@@ -29,11 +29,12 @@ impl Core {
 
     /// Fails if this member is a worker. The other members would drop its changes without any explanation.
     pub(crate) fn check_full_role(&self) -> Result<(), AgentError> {
-        if self.own_role().is_worker() { Err(worker_refusal(&self.own_name())) } else { Ok(()) }
+        if self.own_role().is_worker() { Err(worker_rejection(&self.own_name())) } else { Ok(()) }
     }
 
-    /// Tells the peer table which members are workers. This includes staged workers, but their grants count only
-    /// when they are on disk.
+    /// Updates the peer table with the workers and with what each worker may access (its grant). A
+    /// new worker is listed even before its record is on disk, but a grant counts only once it is
+    /// on disk.
     pub(crate) fn publish_workers(&self) {
         let document = self.document_members();
         let mut recorded = MemberTrust::default();
@@ -113,7 +114,7 @@ impl Core {
     }
 }
 
-pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
+pub(crate) fn worker_rejection(name: &impl std::fmt::Display) -> AgentError {
     AgentError::Forbidden(format!("{name} is a worker; only full members may do that"))
 }
 

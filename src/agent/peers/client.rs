@@ -132,10 +132,10 @@ impl PeerClient {
             let mut next = Some(request);
             while let Some(request) = next {
                 write_body_frame(&mut send, &request).await?;
-                let answer = read_body_frame(&mut receive).await?;
+                let response = read_body_frame(&mut receive).await?;
                 next = self
                     .handle
-                    .ask(|reply| Command::ExchangeAnswer { source: node, answer, reply })
+                    .ask(|reply| Command::ExchangeResponse { source: node, response, reply })
                     .await?;
             }
             Ok(())
@@ -181,7 +181,7 @@ impl PeerClient {
         let wanted = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
         let theirs = read_batches(&mut receive).await?;
 
-        let ours = self.handle.ask(|reply| Command::Wanted { wanted, reply }).await?;
+        let ours = self.handle.ask(|reply| Command::FindWantedUpdates { wanted, reply }).await?;
         send_batches(&mut send, &ours).await?;
         if !theirs.is_empty() {
             let apply = |reply| Command::Apply { source: node, batches: theirs, reply };

@@ -19,7 +19,7 @@ use raptor_api::request::{
     RemoveOwnVolume, RunCommand, SurveyMember,
 };
 use raptor_api::snapshots::{
-    GetEngineId, RefuseData, RestoreSnapshots, SuspendFailover, TakeSnapshot, VolumeRestoreResult,
+    GetEngineId, RejectData, RestoreSnapshots, SuspendFailover, TakeSnapshot, VolumeRestoreResult,
 };
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
@@ -150,7 +150,8 @@ impl ResponseFilter {
     }
 }
 
-/// Marks the errors of `body`, which may quote the reason with which the worker has closed the connection.
+/// Marks the text of each read error of `body` as untrusted, because it may quote the reason with
+/// which the worker has closed the connection.
 fn mark_errors(body: Body) -> Body {
     Body::wrap(
         body.map_err(|error| std::io::Error::other(mark_worker_text(&innermost_message(&error)))),
@@ -209,7 +210,7 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         verbatim::<CompareBans, Option<Vec<u64>>>(request),
         // The id is only compared, and a match can only stop the removal of the worker itself.
         verbatim::<GetEngineId, Option<String>>(request),
-        verbatim::<RefuseData, ()>(request),
+        verbatim::<RejectData, ()>(request),
         verbatim::<SuspendFailover, ()>(request),
         verbatim::<PushBans, ()>(request),
         verbatim::<CreateVolume, ()>(request),
@@ -230,8 +231,8 @@ fn verbatim<R: Request<Response = T>, T: DeserializeOwned + 'static>(
     Some(Box::new(|_, value| parse::<T>(&value).map(|_| Some(value))))
 }
 
-/// If `request` is an `R`, returns the rule that sanitizes its response, and then lets `bind` remove what the
-/// worker may not claim.
+/// Returns the filter rule for `request` if it is an `R`, and `None` otherwise. The rule sanitizes
+/// the response, and then calls `bind` to remove what the worker may not claim.
 fn bound<R: Request<Response: Serialize + DeserializeOwned>>(
     request: &RawRequest,
     bind: impl Fn(&Worker, &mut R::Response) + Send + Sync + 'static,
@@ -251,13 +252,15 @@ fn bound<R: Request<Response: Serialize + DeserializeOwned>>(
     }))
 }
 
-/// Parses from bytes as the callers do, so that each type's parser is compiled only once.
+/// Deserializes `value` as a `T`. It goes through bytes, as the API's callers do, so that each
+/// type's parser is compiled only once.
 fn parse<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_slice(value.to_string().as_bytes())
 }
 
-/// Flattens and shortens every string, marks any advice in it as a worker's, and caps every duration. Working on JSON
-/// also covers future fields.
+/// Makes a worker's JSON response safe to use. Each string is shortened to one line, each remedy is
+/// marked as a worker's advice, and each duration is capped. Working on JSON also covers future
+/// fields.
 fn sanitize(value: &mut Value) {
     match value {
         Value::String(text) => *text = mark_worker_text(text),

@@ -78,7 +78,8 @@ impl JobRequest for FileJobRequest {
     type Error = JobFailure;
 }
 
-/// The call type of a file job. It has no variants, because a file job never calls the agent.
+/// The [`JobRequest::Call`] type of file jobs. It has no variants, because a file job never sends a
+/// request back to the agent.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NoCall {}
 

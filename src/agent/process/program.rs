@@ -339,12 +339,12 @@ pub(crate) fn exit_code(status: ExitStatus) -> i32 {
 }
 
 /// The environment variable that the agent's systemd unit sets to [`SYSTEMD`]; see `provision::service`.
-const RUN_THROUGH: &str = "RAPTOR_RUN_THROUGH";
+const RUN_THROUGH_VARIABLE: &str = "RAPTOR_RUN_THROUGH";
 
 /// The environment variable that is set if systemd could set up only a part of the agent's sandbox.
 pub(crate) const PARTIAL_SANDBOX_VARIABLE: &str = "RAPTOR_CONFINED";
 
-/// The value of [`RUN_THROUGH`] if user commands run in systemd units.
+/// The value of [`RUN_THROUGH_VARIABLE`] if user commands run in systemd units.
 const SYSTEMD: &str = "systemd";
 
 /// How a command in a systemd unit is connected to its caller.
@@ -369,7 +369,7 @@ pub(crate) struct LaunchCommand {
 
 /// Returns whether this agent runs as a systemd unit, which sandboxes it and restarts it after a crash.
 pub(crate) fn is_systemd_unit() -> bool {
-    std::env::var_os(RUN_THROUGH).is_some_and(|through| through == SYSTEMD)
+    std::env::var_os(RUN_THROUGH_VARIABLE).is_some_and(|through| through == SYSTEMD)
 }
 
 /// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this is `argv` itself.

@@ -284,7 +284,8 @@ pub(crate) struct KnownReport {
     pub(crate) report: MemberReport,
     /// How long ago the report arrived.
     pub(crate) age: Duration,
-    /// Whether the member may have writes that the coordinator lacks, or tasks from an unconfirmed order.
+    /// Whether the member may be ahead of what the coordinator knows. It may have document writes
+    /// that the coordinator lacks, or tasks from an order that it has not confirmed.
     pub(crate) may_be_ahead: bool,
 }
 
@@ -342,8 +343,8 @@ pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
     tasks.map(|task| task.report.id.app()).collect()
 }
 
-/// Returns the state of a task `age` after it was reported. Only the time in the ready state advances, because only the
-/// task's member can tell how long the task has been unready.
+/// Returns the `state` of a task as it is `age` after it was reported. Only the time in the ready
+/// state advances, because only the task's member can tell how long the task has been unready.
 fn aged(state: TaskState, age: Duration) -> TaskState {
     match state {
         TaskState::Ready { lasted } => TaskState::Ready { lasted: lasted + age },

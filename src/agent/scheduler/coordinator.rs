@@ -210,7 +210,7 @@ impl Coordinator {
             term.planner_views(now, seen, &reports, &self.scheduler.deploy_arrivals);
         if !awaited.is_empty() {
             self.report_wait(term, seen);
-            self.start_spares(term, seen, &views, &members).await?;
+            self.start_spare_replicas(term, seen, &views, &members).await?;
             return Ok(BUSY_INTERVAL);
         }
         term.waiting_since = None;
@@ -219,7 +219,7 @@ impl Coordinator {
             views: &views,
             members: &members,
             conditions: term.plan_conditions(self.me, now, seen, &reports),
-            brake: term.start_rate_limit_input(now, seen),
+            reschedule_limit: term.start_rate_limit_input(now, seen),
             starts_in_flight: term.starts_in_flight(),
         });
 
@@ -263,9 +263,10 @@ impl Coordinator {
         written.map(|_| wait)
     }
 
-    /// Starts spare replicas while a suspected member has not reported. That part of the plans is right whatever the
-    /// member runs. The member may have been the previous coordinator, in which case no report may ever come.
-    async fn start_spares(
+    /// Starts spare replicas of services while full planning still waits for the report of a
+    /// suspected member. The spares are correct whatever that member runs. They cannot wait,
+    /// because the report may never come, for example if the member was the previous coordinator.
+    async fn start_spare_replicas(
         &self,
         term: &mut Term,
         seen: &Membership,
@@ -431,7 +432,7 @@ impl Coordinator {
             let record = &term.known[name].record;
             let (volumes, problems) =
                 assess_copies(name, record, seen, members, &term.silent_since, wall_clock());
-            self.notify_late(name, &volumes);
+            self.queue_late_copy_hooks(name, &volumes);
 
             let mut report = AppReport { log, volumes, ..report };
             report.problems.extend(
@@ -478,8 +479,9 @@ impl Coordinator {
         });
     }
 
-    /// Runs the hooks for each volume whose copy is late now, but was not late in the previous report.
-    fn notify_late(&self, app: &str, volumes: &[VolumeProtectionStatus]) {
+    /// Queues the [`HookEvent::CopyLate`] hooks for each volume whose replication is late now, but
+    /// was not late in the previous report.
+    fn queue_late_copy_hooks(&self, app: &str, volumes: &[VolumeProtectionStatus]) {
         let last = self.scheduler.reports.borrow();
         let last = last.as_ref().and_then(|reports| reports.by_app.get(app));
         for VolumeProtectionStatus { volume, copied_at, .. } in

@@ -116,7 +116,9 @@ pub(super) fn standby_changes(
     changes
 }
 
-/// Returns the grantors of the lease that `owner` holds, or may hold if it has not reported.
+/// Returns the standby and the witness that grant the failover lease of `owner`. If `owner` has not
+/// reported a lease, returns those that the document records, because it may still hold a lease
+/// from them.
 fn grantors_of_lease(
     app: &str,
     record: &AppRecord,
@@ -254,7 +256,7 @@ pub(super) fn assess_copies(
         app,
         record,
         &members,
-        &seen.computers,
+        &seen.host_groups,
         &mut statuses,
     ));
     (statuses, problems)
@@ -279,15 +281,15 @@ mod tests {
             name: name.clone(),
             labels: [].into(),
             role: Role::Full,
-            refuses_tasks: false,
+            rejects_tasks: false,
             status: Status::Alive,
             status_for: Duration::ZERO,
             is_restarting: false,
             is_suspect: false,
             is_flapping: false,
             is_drained: false,
-            is_full: false,
-            computer: node,
+            is_disk_full: false,
+            host: node,
             is_stand_in: false,
         };
         let mut report = MemberReport::default();

@@ -32,13 +32,14 @@ pub(super) fn reported_data_changes(
         tasks.extend(own.map(|task| (*node, task)));
     }
 
-    let mut changes = unnamed_changes(app, known, &tasks);
-    changes.extend(global_changes(app, known, &tasks));
+    let mut changes = unnamed_volume_changes(app, known, &tasks);
+    changes.extend(global_data_changes(app, known, &tasks));
     changes.extend(server_changes(app, known, &tasks));
     changes
 }
 
-/// Returns the changes that record each service that listens on a port as a server, and so not as a job.
+/// Returns the changes that record which services are servers rather than jobs. A service counts as
+/// a server once one of its tasks listens on a port and is older than [`SERVER_AGE`].
 fn server_changes(
     app: &str,
     known: &KnownApp,
@@ -71,7 +72,7 @@ fn server_changes(
 }
 
 /// Returns the changes that record new unnamed volumes with their owners, and forget those that no task uses any more.
-fn unnamed_changes(
+fn unnamed_volume_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
@@ -113,7 +114,7 @@ fn unnamed_changes(
 }
 
 /// Returns the changes that add each member on which a global service has started to the locations of its data.
-fn global_changes(
+fn global_data_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],

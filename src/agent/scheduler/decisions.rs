@@ -175,8 +175,9 @@ pub(super) fn placement_changes(
     changes
 }
 
-/// Returns the changes that mark each service as unready whose tasks run while none is ready. The mark of any other
-/// service is removed if `may_recover` returns `true` for the service's name.
+/// Returns the changes that update which services the document marks as unready. A service is
+/// marked if it has no serving task, and a running task has been unready for [`UNREADY_TIME`]. The
+/// mark of any other service is removed if `may_recover` returns `true` for the service's name.
 pub(crate) fn unready_mark_changes(
     record: &AppRecord,
     view: &AppView,

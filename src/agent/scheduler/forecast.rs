@@ -40,7 +40,7 @@ pub(crate) async fn forecast(
     }
 
     // A member that is already down may have left its last copy on one of the named members.
-    let mut dead = view.computers.with_guests(request.members.iter().copied());
+    let mut dead = view.host_groups.with_guests(request.members.iter().copied());
     let down = view.members.iter().filter(|(_, member)| view.is_missing(member));
     dead.extend(down.map(|(node, _)| *node));
 

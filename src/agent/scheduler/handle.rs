@@ -197,7 +197,7 @@ impl SchedulerHandle {
         records: &AppRecords,
         PlaceRun { app, service }: &PlaceRun,
     ) -> Result<RunPlace, AgentError> {
-        let refusal =
+        let rejection =
             |reason: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {reason}"));
 
         let views = self.last_plan_input()?;
@@ -213,16 +213,16 @@ impl SchedulerHandle {
             )));
         };
         if record.is_takeover_failed() {
-            return Err(refusal(
+            return Err(rejection(
                 "Compose's containers have its data; run `raptor deploy` to take it over",
             ));
         }
 
         // The owners come from the record, because the view predates what its own round has written.
         let view = AppView { volumes: record.ownership.volumes.clone(), ..view.clone() };
-        let (node, volumes) =
-            place_one_off(&view, members, service).map_err(|error| refusal(&error.to_string()))?;
-        let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();
+        let (node, volumes) = place_one_off(&view, members, service)
+            .map_err(|error| rejection(&error.to_string()))?;
+        let name = members.get(&node).ok_or_else(|| rejection("its member has left"))?.name.clone();
         let revision = view.target_revision().clone();
         let volumes = volumes.into_keys().collect();
         Ok(RunPlace { node, name, revision, volumes })

@@ -79,9 +79,10 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
         }
 
         let previous = app.record.intent.job_triggers.get(service);
-        let answered = last_runs_of(&app.record, service).filter_map(|run| run.trigger).max();
+        let last_run_trigger =
+            last_runs_of(&app.record, service).filter_map(|run| run.trigger).max();
         if let Some(trigger) =
-            JobTrigger::next_scheduled(schedule, now, revision, previous, answered)
+            JobTrigger::next_scheduled(schedule, now, revision, previous, last_run_trigger)
         {
             changes.push(IntentFields(&view.name).job_triggers().entry(service).set(&trigger));
         }
@@ -118,8 +119,11 @@ pub(super) fn last_runs_of<'a>(
     record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values)
 }
 
-/// Records the runs that `plan` has changed. A run that has won a merge is recorded again, because the losing run
-/// would otherwise be the latest once the trigger changes.
+/// Returns the changes that record each job run whose state, after `plan`, differs from the latest
+/// recorded state.
+///
+/// A run that has won a merge of concurrent records is recorded again, because the losing run would
+/// otherwise be the latest once the trigger changes.
 fn changed_runs(
     record: &AppRecord,
     view: &AppView,

@@ -122,7 +122,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a member may ignore an order because the revision or a secret has not reached it.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Orders a fetch on `node` and waits for it. This is for a move of data, which stops tasks without the planner.
+/// Orders `node` to download the image and files of a task, and waits until it has them. A move of
+/// data calls this, because a move stops tasks without the planner.
 ///
 /// # Errors
 ///

@@ -31,7 +31,8 @@ pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberRepo
     named
 }
 
-/// Adds the members to `report` on which each service was last seen, but which do not report their tasks now.
+/// Fills in `unreachable_nodes` for each service in `report`: the members on which the service was
+/// last seen, and from which the coordinator has no report now.
 pub(super) fn note_unreachable_members(
     report: &mut AppReport,
     record: &AppRecord,
@@ -225,7 +226,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
 pub(super) fn add_full_disk_notes(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
     for step in &plan.steps {
         if let Step::Start { service, node, .. } = step
-            && let Some(member) = seen.members.get(node).filter(|member| member.is_full)
+            && let Some(member) = seen.members.get(node).filter(|member| member.is_disk_full)
             && let Some(waiting) =
                 report.services.iter_mut().find(|waiting| waiting.service == *service)
         {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use raptor_api::MemberReport;
 use raptor_model::{Labels, Name, NodeId, Role, Status};
-use raptor_planner::computers::Computers;
+use raptor_planner::computers::HostGroups;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};
 
 /// The subject that is passed to [`choose_responsible_member`], so that all members elect the same coordinator.
-const SUBJECT: &str = "apps";
+const ELECTION_KEY: &str = "apps";
 
 /// How long to wait for the first report of a reachable member, unless this member is overloaded.
 pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
         |node: &NodeId| (seen.just_started.contains(node), seen.flapping.contains(node));
     let least = candidates.iter().map(drawbacks).min()?;
     choose_responsible_member(
-        SUBJECT,
+        ELECTION_KEY,
         candidates.into_iter().filter(|node| drawbacks(node) == least),
     )
 }
@@ -51,7 +51,7 @@ pub(crate) struct Membership {
     /// reachable.
     pub(crate) coordinator: Option<NodeId>,
     pub(crate) members: BTreeMap<NodeId, ClusterMember>,
-    pub(crate) computers: Computers,
+    pub(crate) host_groups: HostGroups,
     pub(crate) pauses: PauseHistory,
     /// The factor by which this member lengthens its timeouts because of overload.
     pub(crate) slowdown: u32,
@@ -65,9 +65,9 @@ pub(crate) struct ClusterMember {
     pub(crate) labels: Labels,
     pub(crate) role: Role,
     /// The member that represents this member's host. See [`MemberView::host`].
-    pub(crate) computer: NodeId,
+    pub(crate) host: NodeId,
     pub(crate) is_stand_in: bool,
-    pub(crate) refuses_tasks: bool,
+    pub(crate) rejects_tasks: bool,
     pub(crate) status: Status,
     /// For how long the member has had its `status`.
     pub(crate) status_for: Duration,
@@ -78,7 +78,7 @@ pub(crate) struct ClusterMember {
     pub(crate) is_flapping: bool,
     pub(crate) is_drained: bool,
     /// Whether the member's disk is full.
-    pub(crate) is_full: bool,
+    pub(crate) is_disk_full: bool,
 }
 
 impl ClusterMember {
@@ -94,16 +94,16 @@ impl ClusterMember {
             name: self.name.clone(),
             labels: self.labels.clone(),
             role: self.role,
-            host: self.computer,
+            host: self.host,
             is_stand_in: self.is_stand_in,
-            rejects_tasks: self.refuses_tasks,
+            rejects_tasks: self.rejects_tasks,
             is_alive: self.is_reachable() && report.is_some(),
             is_suspect: self.is_suspect,
             is_flapping: self.is_flapping,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
             plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
-            is_disk_full: self.is_full,
+            is_disk_full: self.is_disk_full,
             architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),
             reserved_bytes: 0,
@@ -121,9 +121,9 @@ impl Membership {
                 name: member.name.clone(),
                 labels: member.labels.clone(),
                 role: member.role,
-                computer: seen.computers.representative(*node),
+                host: seen.host_groups.representative(*node),
                 is_stand_in: machine.is_some_and(|machine| machine.lifecycle.stand_in),
-                refuses_tasks: !seen.accept_config_of(*node).tasks,
+                rejects_tasks: !seen.accept_config_of(*node).tasks,
                 status: member.status,
                 status_for: member.status_for,
                 is_restarting: member.is_restarting && member.status == Status::Suspect,
@@ -132,14 +132,14 @@ impl Membership {
                     && member.status_for >= seen.refutation_time_of(*node),
                 is_flapping: seen.flapping.contains(node),
                 is_drained: seen.drained.contains(node),
-                is_full: seen.with_full_disk.contains(node),
+                is_disk_full: seen.with_full_disk.contains(node),
             };
             members.insert(*node, member);
         }
         Self {
             coordinator: if seen.is_settled { elect_coordinator(seen) } else { None },
             members,
-            computers: seen.computers.clone(),
+            host_groups: seen.host_groups.clone(),
             pauses: seen.pauses,
             slowdown: seen.slowdown,
         }
@@ -149,7 +149,8 @@ impl Membership {
         FIRST_REPORT_TIMEOUT * self.slowdown.max(1)
     }
 
-    /// Returns for how long each member whose tasks are being replaced has been unreachable.
+    /// Returns how long each failed or suspected member has had that status. The tasks of these
+    /// members are being replaced.
     pub(crate) fn loss_ages(&self) -> Vec<Duration> {
         let lost = self
             .members

@@ -27,12 +27,12 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The background tasks that keep spare copies of one app's images. Dropping this value cancels the downloads.
 pub(crate) struct SpareImages {
-    lone: Vec<LoneImage>,
+    single_member_images: Vec<SingleMemberImage>,
     _keepers: JoinSet<()>,
 }
 
 /// The image of a service that runs on only one member.
-struct LoneImage {
+struct SingleMemberImage {
     subjects: [Subject; 3],
     /// The first part of the warning, to which the text of `failure` is appended.
     start: String,
@@ -51,7 +51,7 @@ impl SpareImages {
         members: &MemberViews,
         link: &Arc<dyn MemberLink>,
     ) -> Self {
-        let mut lone = Vec::new();
+        let mut single_member_images = Vec::new();
         let mut keepers = JoinSet::new();
         for (name, service) in &spec.services {
             let Runtime::Docker { image, .. } = &service.runtime else { continue };
@@ -91,26 +91,28 @@ impl SpareImages {
                     format!("only {holder} has the image of {app}/{name}; the copy to {other}");
                 let subjects =
                     [Subject::service(app, name), Subject::member(holder), Subject::member(other)];
-                lone.push(LoneImage { subjects, start, failure: failures });
+                single_member_images.push(SingleMemberImage { subjects, start, failure: failures });
             }
         }
-        Self { lone, _keepers: keepers }
+        Self { single_member_images, _keepers: keepers }
     }
 
     /// Returns a warning for each image that only one member has, because its spare copy is late or has failed.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
-        self.lone.iter().filter_map(|LoneImage { subjects, start, failure }| {
-            let message = format!("{start} {}", failure.borrow().as_deref()?);
-            let effect = "shows which members have the image; raptor retries automatically";
-            let problem = Problem::with_command(
-                Reason::NoSpareImage,
-                subjects.clone(),
-                message,
-                "image ls",
-                effect,
-            );
-            Some(problem.into_warning())
-        })
+        self.single_member_images.iter().filter_map(
+            |SingleMemberImage { subjects, start, failure }| {
+                let message = format!("{start} {}", failure.borrow().as_deref()?);
+                let effect = "shows which members have the image; raptor retries automatically";
+                let problem = Problem::with_command(
+                    Reason::NoSpareImage,
+                    subjects.clone(),
+                    message,
+                    "image ls",
+                    effect,
+                );
+                Some(problem.into_warning())
+            },
+        )
     }
 }
 

@@ -1,4 +1,6 @@
-//! Tells whether a member's document has writes that the coordinator's document lacks (decision 59).
+//! Tells whether a member's document has writes that the coordinator's document lacks (decision
+//! 59). Each member reports a *stamp*, which is a hash of the scheduling-related writes in its
+//! document.
 //!
 //! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has had that stamp
 //! itself, or if it has pulled the document of the member that reported the stamp.
@@ -10,8 +12,9 @@ use raptor_model::{Moment, SchedulingStamp};
 
 use crate::cluster::view::StampHistory;
 
-/// How long a write that a member has reported may take to arrive here by itself.
-const PUSH_TIME: Duration = Duration::from_millis(200);
+/// How long the coordinator waits for a member's newer writes to be pushed to it, before it pulls
+/// that member's document.
+const PUSH_WAIT_TIME: Duration = Duration::from_millis(200);
 /// How long a member may be ahead of the coordinator before `status` reports a problem.
 const PROBLEM_TIME: Duration = Duration::from_secs(5);
 /// How long all planning waits for the writes of one member. Afterwards planning resumes, and that member rejects
@@ -62,7 +65,7 @@ impl MemberStamps {
     }
 
     pub(crate) fn needs_pull(&self, now: Moment) -> bool {
-        self.ahead_since.is_some_and(|since| now.since(since) >= PUSH_TIME)
+        self.ahead_since.is_some_and(|since| now.since(since) >= PUSH_WAIT_TIME)
     }
 
     pub(crate) fn stays_ahead(&self, now: Moment) -> bool {

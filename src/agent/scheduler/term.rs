@@ -77,7 +77,8 @@ pub(crate) struct Term {
     pub(crate) stamps: StampHistory,
     /// When a round last found a write that this coordinator had not made itself.
     stamp_changed_at: Instant,
-    /// How often the agent had been paused when it last restarted its watches of the members.
+    /// The agent's number of pauses (suspensions) at the time when the coordinator last requested
+    /// new reports from all members.
     pub(crate) pause_count: u64,
     /// How long the last round computed before it wrote or ordered anything.
     pub(crate) planning_time: Duration,
@@ -108,8 +109,9 @@ pub(crate) struct Term {
 struct PendingJob {
     /// The time of the first round in which the document contained the job's run.
     recorded_at: Moment,
-    /// When the job starts even if some members lack its run. This is a running time of the agent, because a paused
-    /// agent cannot send the run to anybody.
+    /// When the job starts even if its run has not been replicated to all full members. This is
+    /// measured in the agent's running time, which excludes pauses, because a paused agent
+    /// replicates nothing.
     deadline: Duration,
 }
 
@@ -124,8 +126,9 @@ pub(crate) struct WatchedMember {
     watch: AbortHandle,
     /// How long planning waits for the first report of `watch`.
     report_timeout: Duration,
-    /// Since when `report` is known to predate a pause of this agent. This is a running time of the agent, so
-    /// that a second pause does not use up the wait for a new report.
+    /// When `report` was found to be older than a pause of this agent, or `None` if it is not. This
+    /// is measured in the agent's running time, so that a second pause does not use up the wait for
+    /// a new report.
     stale_since: Option<Duration>,
     pub(crate) stamps: MemberStamps,
     /// The latest attempt to get the writes that only this member has.
@@ -135,7 +138,8 @@ pub(crate) struct WatchedMember {
     /// The last request to stop the tasks that this worker may not run. Unlike a late order, the request does not block
     /// other orders, because a stray task that never stops would otherwise block them for ever.
     pub(crate) stray_stop: Option<AbortHandle>,
-    /// The starts of an order that an earlier round has left unconfirmed. `report` may lack the effects of that order.
+    /// The task starts in an order that the member has not confirmed yet, or `None` if there is no
+    /// such order. `report` may not show the effects of that order.
     late_order: Option<Vec<TaskStart>>,
 }
 
@@ -144,7 +148,8 @@ impl WatchedMember {
         self.late_order.is_some()
     }
 
-    /// Lengthens a running wait for a report. An overload must not resume a wait that has expired.
+    /// Raises the timeout for this member's report if the coordinator has become overloaded. A
+    /// timeout that has already expired is not raised.
     fn adapt_report_timeout(&mut self, now: Moment, seen: &Membership) {
         let waited = match self.stale_since {
             Some(since) => seen.pauses.running_time.saturating_sub(since),
@@ -216,7 +221,8 @@ impl Term {
         }
     }
 
-    /// Bases the next round on the document with `stamps`.
+    /// Stores the document's `stamps` for the next planning round, and notes the time if the
+    /// document has a write that this coordinator did not make.
     pub(crate) fn set_stamps(&mut self, stamps: &StampHistory) {
         // The coordinator's own writes do not count, because it has added their stamps already.
         if stamps.current() != self.stamps.current() {

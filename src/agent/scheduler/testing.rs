@@ -395,7 +395,7 @@ pub(crate) struct Member {
     pub(crate) ignores_orders: AtomicBool,
     /// Whether the coordinator's requests for the member's report hang.
     pub(crate) withholds_reports: AtomicBool,
-    pub(crate) is_full: AtomicBool,
+    pub(crate) is_disk_full: AtomicBool,
     pub(crate) is_suspect: AtomicBool,
     pub(crate) is_restarting: AtomicBool,
     is_worker: AtomicBool,
@@ -453,7 +453,7 @@ impl Cluster {
             gateway: Arc::default(),
             ignores_orders: AtomicBool::new(false),
             withholds_reports: AtomicBool::new(false),
-            is_full: AtomicBool::new(false),
+            is_disk_full: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
             is_restarting: AtomicBool::new(false),
             is_worker: AtomicBool::new(false),
@@ -667,7 +667,7 @@ impl MemberLink for Cluster {
                 name,
                 labels,
                 role,
-                refuses_tasks: false,
+                rejects_tasks: false,
                 status: match (is_suspect, is_alive) {
                     (true, _) => Status::Suspect,
                     (_, true) => Status::Alive,
@@ -677,8 +677,8 @@ impl MemberLink for Cluster {
                 status_for: Duration::ZERO,
                 is_restarting: member.is_restarting.load(Ordering::Relaxed),
                 is_drained: false,
-                is_full: member.is_full.load(Ordering::Relaxed),
-                computer: member.id,
+                is_disk_full: member.is_disk_full.load(Ordering::Relaxed),
+                host: member.id,
                 is_stand_in: false,
             };
             seen.members.insert(member.id, state);

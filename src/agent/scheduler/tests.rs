@@ -231,7 +231,7 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     member.view.update(|view| view.dead_members = [key(9).node_id()].into());
     pass(1).await;
     assert!(matches!(log.try_recv(), Ok(LogEvent::Line(_))));
-    assert_eq!(log.try_recv(), Ok(LogEvent::Past));
+    assert_eq!(log.try_recv(), Ok(LogEvent::EndOfBacklog));
     assert_eq!(member.gateway.table.borrow().dead.len(), 1);
 
     pass(70).await;
@@ -355,13 +355,13 @@ async fn update_fails_in_time_although_the_engine_has_died() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn spare_starts_while_a_member_is_suspected_and_goes_if_that_answers_again() {
+async fn spare_starts_while_a_member_is_suspected_and_stops_if_the_member_responds_again() {
     // The first member is also the coordinator, whose successor never gets its report.
     for suspect in [0, 1] {
         let cluster = Cluster::start(2).await;
         let member = &cluster.members[suspect];
         let other = &cluster.members[1 - suspect];
-        other.is_full.store(true, Ordering::Relaxed);
+        other.is_disk_full.store(true, Ordering::Relaxed);
         cluster.deploy("shop", web("one"));
         cluster.deploy("data", db("one"));
         pass(5).await;

@@ -24,12 +24,13 @@ const VOLUMES_MAX: usize = 1000;
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTasks {
     /// The tasks that counted in the last report. After `service rm`, the document no longer has their slots.
-    believed: BTreeSet<TaskId>,
+    accepted: BTreeSet<TaskId>,
 }
 
 impl WorkerTasks {
-    /// Removes the tasks and unnamed volumes that do not count from `report`. Returns the tasks that the worker must
-    /// stop. Even an honest worker may have started a task just when it lost the slot.
+    /// Removes from a worker's `report` the tasks that it was not told to run, and the unnamed
+    /// volumes that it cannot have created. Returns the tasks that the worker must stop. Even an
+    /// honest worker may have started a task just when it lost the task's replica slot.
     pub(crate) fn remove_strays_from_report(
         &mut self,
         cluster: ClusterId,
@@ -41,7 +42,7 @@ impl WorkerTasks {
         let mut strays = Vec::new();
         report.tasks.retain_mut(|task| {
             let id = task.report.id.clone();
-            let Some(record) = records.get(id.app()) else { return self.believed.contains(&id) };
+            let Some(record) = records.get(id.app()) else { return self.accepted.contains(&id) };
             let slots = record
                 .observed
                 .worker_slots
@@ -56,13 +57,14 @@ impl WorkerTasks {
             keep_own_volumes(cluster, record, task);
             counts
         });
-        self.believed = report.tasks.iter().map(|task| task.report.id.clone()).collect();
+        self.accepted = report.tasks.iter().map(|task| task.report.id.clone()).collect();
         strays
     }
 }
 
-/// Removes the unnamed volumes that `task` cannot have created from its report. This matters because the coordinator
-/// records the task's member as the owner of each volume that remains.
+/// Removes from the report of `task` the unnamed volumes that the task cannot have created. This
+/// matters because the coordinator records the task's member as the owner of each volume that
+/// remains.
 fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTask) {
     let id = &task.report.id;
     let mut remaining = VOLUMES_MAX.saturating_sub(record.ownership.volumes.len());

@@ -18,9 +18,9 @@ use raptor_api::request::{
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
-    CheckRepository, CloseRepository, ForgetSnapshot, GetDataRefusal, GetEngineId,
+    CheckRepository, CloseRepository, ForgetSnapshot, GetDataRejection, GetEngineId,
     GetRepositoryFile, ListOwnSnapshots, ListRepositoryFiles, MoveData, OpenRepository, PlanMoves,
-    PutRepositoryFile, RefuseData, RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover,
+    PutRepositoryFile, RejectData, RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover,
     TakeSnapshot,
 };
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
@@ -32,7 +32,7 @@ use raptor_machines::config::AcceptConfig;
 use raptor_model::{NodeId, Role};
 
 use crate::blobs::project_fetcher::PackList;
-use crate::node::workers::worker_refusal;
+use crate::node::workers::worker_rejection;
 use crate::peers::PeerRequest;
 use crate::peers::caller::{COMMANDS_REFUSED_MESSAGE, Caller, TASKS_REFUSED_MESSAGE};
 use crate::server::context::AgentContext;
@@ -74,8 +74,8 @@ static MEMBER_ROUTES: RouteList = routes_of![
     PlaceRun,
     PlanMoves,
     PlanWithout,
-    RefuseData,
-    GetDataRefusal,
+    RejectData,
+    GetDataRejection,
     GetEngineId,
     RenewPresence,
     NextLap,
@@ -152,7 +152,7 @@ fn check_route(
     match caller {
         Caller::Owner => Ok(()),
         Caller::Worker(_) if has(WORKER_ROUTES) => Ok(()),
-        Caller::Worker(_) => Err(worker_refusal(&"this machine")),
+        Caller::Worker(_) => Err(worker_rejection(&"this machine")),
         Caller::FullMember if has(MEMBER_ROUTES) || (has(TASK_ROUTES) && accept.tasks) => Ok(()),
         Caller::FullMember => {
             let reason =

@@ -33,7 +33,7 @@ pub(super) fn own_log_stream(
 ) -> impl Stream<Item = Option<LogRecord>> {
     stream_of(events).map(|event| match event {
         LogEvent::Line(record) => Some(record),
-        LogEvent::Past => None,
+        LogEvent::EndOfBacklog => None,
     })
 }
 
@@ -115,7 +115,7 @@ fn past_lines<'a>(source: &'a mut mpsc::Receiver<LogEvent>) -> BoxStream<'a, Log
     let next = |source: &'a mut mpsc::Receiver<LogEvent>| async move {
         match source.recv().await {
             Some(LogEvent::Line(line)) => Some((line, source)),
-            Some(LogEvent::Past) | None => None,
+            Some(LogEvent::EndOfBacklog) | None => None,
         }
     };
     unfold(source, next).boxed()
@@ -165,7 +165,7 @@ fn open(agent: &AgentContext, node: NodeId, query: &LogsRequest) -> mpsc::Receiv
     let read = async move {
         let mut lines = client.stream_json_lines(&request).await?;
         while let Some(line) = lines.next().await? {
-            if sender.send(line.map_or(LogEvent::Past, LogEvent::Line)).await.is_err() {
+            if sender.send(line.map_or(LogEvent::EndOfBacklog, LogEvent::Line)).await.is_err() {
                 break;
             }
         }

@@ -63,7 +63,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a deploy may take to reach the coordinator before that is reported as a problem.
-const PICK_UP_TIME: Duration = Duration::from_secs(10);
+const DEPLOY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -478,7 +478,7 @@ fn unattended_deploy_problem(
     // An attempt that this member does not know must be newer than its own.
     let is_behind = report.attempt != record.intent.desired
         && (report.attempt.is_empty() || record.intent.deploys.contains_key(&report.attempt));
-    if !is_behind || age <= PICK_UP_TIME {
+    if !is_behind || age <= DEPLOY_ARRIVAL_TIMEOUT {
         return None;
     }
 
@@ -652,8 +652,8 @@ mod tests {
         }
     }
 
-    async fn ask(refusal: AgentError) -> (AgentError, Duration) {
-        let client = ApiClient::with_transport(Arc::new(Refusing(refusal)));
+    async fn ask(rejection: AgentError) -> (AgentError, Duration) {
+        let client = ApiClient::with_transport(Arc::new(Refusing(rejection)));
         let began = Instant::now();
         let ask = || async { Ok(client.call(&ListApps).await?) };
         (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
@@ -673,14 +673,14 @@ mod tests {
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };
             unattended_deploy_problem("shop", &record, &report, age).is_some()
         };
-        let long_ago = 2 * PICK_UP_TIME;
+        let long_ago = 2 * DEPLOY_ARRIVAL_TIMEOUT;
         let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
         assert_eq!(found, [true, true, false, false]);
         assert!(!is_unattended(Duration::ZERO, "a"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refusal_of_the_coordinator_keeps_its_kind_and_is_not_repeated() {
+    async fn rejection_of_the_coordinator_keeps_its_kind_and_is_not_repeated() {
         let invalid = AgentError::Invalid("cannot read the revision".to_owned());
         assert_eq!(ask(invalid.clone()).await, (invalid, Duration::ZERO));
     }

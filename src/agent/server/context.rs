@@ -343,8 +343,8 @@ impl AgentContext {
 
     pub(crate) async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.parts.handle.ask(Command::Metrics).await?;
-        let computers = self.parts.cluster.observe_fleet().await?.computers;
-        let protects = |standby| !computers.are_on_same_host(standby, self.me());
+        let host_groups = self.parts.cluster.observe_fleet().await?.host_groups;
+        let protects = |standby| !host_groups.are_on_same_host(standby, self.me());
         families.extend(self.parts.features.tasks.metrics(protects).await);
         families.extend(certificates::metrics(&self.parts.cluster.document(), self.vault()));
         families.extend(self.usage().metrics().await?);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
 use raptor_api::snapshots::{
-    GetDataRefusal, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RefuseData,
+    GetDataRejection, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RejectData,
 };
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
@@ -20,13 +20,13 @@ use tokio::time::timeout;
 
 use crate::cluster::handle::Command;
 use crate::cluster::observations::FleetObservation;
-use crate::node::workers::worker_refusal;
+use crate::node::workers::worker_rejection;
 use crate::server::apps::plan_moves;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 use crate::volumes::local::engine_id;
 use crate::volumes::recovery::list_all_repositories;
-use crate::volumes::refusal::{REFUSAL_TIME, refuse_data};
+use crate::volumes::refusal::{REJECTION_DURATION, reject_data};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,13 +36,15 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(evict)
         .json(evict_self)
         .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
-        .json(|agent, RefuseData { node }| async move {
-            refuse_data(&agent.volume_context(), node).await
+        .json(|agent, RejectData { node }| async move {
+            reject_data(&agent.volume_context(), node).await
         })
-        .json(|agent, GetDataRefusal| async move {
+        .json(|agent, GetDataRejection| async move {
             Ok(agent.tasks().gates.rejects_data_until().is_some())
         })
-        .json(|agent, GetHosts| async move { Ok(agent.cluster().observe_fleet().await?.computers) })
+        .json(
+            |agent, GetHosts| async move { Ok(agent.cluster().observe_fleet().await?.host_groups) },
+        )
 }
 
 async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
@@ -53,8 +55,9 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
     let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
     let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
     removal.is_final = true;
-    // A member rejects new data only for `REFUSAL_TIME`, and must still do so when the eviction reaches it.
-    let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
+    // A member rejects new data only for `REJECTION_DURATION`, and must still do so when the eviction reaches it.
+    let Ok(planned) = timeout(REJECTION_DURATION * 3 / 4, plan(agent.clone(), removal)).await
+    else {
         return Err(AgentError::Unavailable(format!(
             "{name} was not evicted, because the check of its data timed out"
         )));
@@ -106,7 +109,7 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
     let seen = agent.cluster().observe_fleet().await?;
     if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
-        return Err(worker_refusal(&me.name));
+        return Err(worker_rejection(&me.name));
     }
 
     let leaving = leaving_members(&request, &seen);
@@ -114,8 +117,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     let mut objection = None;
     if request.is_final {
         let volumes = agent.volume_context();
-        let refusals = departure.leaving.keys().map(|node| refuse_data(&volumes, *node));
-        objection = join_all(refusals).await.into_iter().find_map(Result::err);
+        let rejections = departure.leaving.keys().map(|node| reject_data(&volumes, *node));
+        objection = join_all(rejections).await.into_iter().find_map(Result::err);
     }
 
     let snapshots = list_all_repositories(&agent.volume_context()).await?;
@@ -144,7 +147,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     });
 
     if request.is_final {
-        let confirmed = confirm_refusals(&agent, &mut departure, &(&sources - &workers)).await;
+        let confirmed = confirm_rejections(&agent, &mut departure, &(&sources - &workers)).await;
         objection = objection.or(confirmed.err());
     }
 
@@ -185,7 +188,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     departure.with_unknown_data.extend(&request.unchecked - &departure.reachable);
     // The command checks the disks of the machines that it destroys, but cannot look into their guests.
     for host in &request.destroyed - &request.vanished {
-        for guest in seen.computers.nested_in(host) {
+        for guest in seen.host_groups.nested_in(host) {
             if seen.members.contains_key(&guest)
                 && !departure.reachable.contains(&guest)
                 && !request.destroyed.contains(&guest)
@@ -211,15 +214,17 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     }
 }
 
-/// Excludes from `departure` the repositories of members that another command may be removing.
+/// Asks the leaving members (`sources`) and the members that keep snapshot repositories whether
+/// they reject new data. A repository is dropped from `departure` if its member should stay but
+/// does not confirm that it accepts data, because another command may be removing that member.
 ///
-/// Each command makes its own members reject new data before it asks the others, so of two concurrent commands, at
-/// least one notices the other.
+/// Each command makes its own members reject new data before it asks the others, so of two
+/// concurrent commands, at least one notices the other.
 ///
 /// # Errors
 ///
 /// Fails if one of the leaving members `sources` does not confirm that it rejects new data.
-async fn confirm_refusals(
+async fn confirm_rejections(
     agent: &AgentContext,
     departure: &mut Departure,
     sources: &BTreeSet<NodeId>,
@@ -227,18 +232,18 @@ async fn confirm_refusals(
     let holders: BTreeSet<NodeId> =
         departure.repositories.iter().map(|repository| repository.holder).collect();
     let requests = (&holders | sources).into_iter().map(|node| async move {
-        let response = timeout(LIST_TIMEOUT, agent.api().call(node, &GetDataRefusal)).await;
+        let response = timeout(LIST_TIMEOUT, agent.api().call(node, &GetDataRejection)).await;
         (node, response.ok().and_then(Result::ok))
     });
 
-    for (node, is_refusing) in join_all(requests).await {
+    for (node, is_rejecting) in join_all(requests).await {
         match departure.leaving.get(&node) {
-            Some(name) if is_refusing != Some(true) => {
+            Some(name) if is_rejecting != Some(true) => {
                 return Err(AgentError::Unavailable(format!(
                     "{name} has not confirmed that it has no data"
                 )));
             }
-            None if is_refusing != Some(false) => {
+            None if is_rejecting != Some(false) => {
                 departure.repositories.retain(|repository| repository.holder != node);
             }
             _ => {}
@@ -251,7 +256,7 @@ async fn confirm_refusals(
 fn leaving_members(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
     let mut leaving = request.leaving.clone();
     let nested: BTreeSet<NodeId> =
-        request.destroyed.iter().flat_map(|host| seen.computers.nested_in(*host)).collect();
+        request.destroyed.iter().flat_map(|host| seen.host_groups.nested_in(*host)).collect();
     for machine in seen.machines.values() {
         if let Some(node) = machine.node.filter(|node| nested.contains(node)) {
             leaving.insert(node, machine.name.clone());

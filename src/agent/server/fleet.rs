@@ -26,7 +26,7 @@ use crate::server::routes::Routes;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long another member may take to visit the pool hosts.
+/// How long another member may take to log in to the spare hosts and report on them.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long another member may take to destroy a machine.
@@ -122,7 +122,8 @@ async fn visit(
     Ok(reports)
 }
 
-/// Has `node` visit the pool hosts. Returns `None` if that member is unreachable or rejects commands.
+/// Asks `node` to log in to the spare hosts in `request`, and returns its reports. Returns `None`
+/// if that member is unreachable or rejects commands.
 async fn visit_from(
     agent: &AgentContext,
     node: NodeId,
@@ -134,7 +135,8 @@ async fn visit_from(
     timeout(VISIT_TIMEOUT, agent.api().call(node, request)).await.ok()?.ok()
 }
 
-/// Visits the pool hosts from this member. The result is empty if this member cannot use the pool.
+/// Logs in to the spare hosts in `request` from this member, and returns a report for each. The
+/// result is empty if this member cannot use the pool.
 async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> SpareReports {
     let synced = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, || async {
         let fleet = agent.fleet_snapshot().await.ok()?;

@@ -68,7 +68,7 @@ pub(crate) struct PeerServer {
     journal: JournalHandle,
     pulls_by_peer: PeerLimit,
     /// Held during a pull of the document. See [`Self::pull_document`].
-    pull_turn: Arc<Mutex<()>>,
+    pull_lock: Arc<Mutex<()>>,
 }
 
 /// Counts one request against [`REQUESTS_PER_PEER_MAX`] and [`REQUESTS_MAX`] until it is dropped.
@@ -90,7 +90,7 @@ impl PeerServer {
             requests_by_peer: PeerLimit::new(REQUESTS_PER_PEER_MAX),
             gateway: GatewayClient::new(&home.gateway_directory()),
             pulls_by_peer: PeerLimit::new(PULLS_PER_PEER_MAX),
-            pull_turn: Arc::default(),
+            pull_lock: Arc::default(),
         }
     }
 
@@ -295,7 +295,7 @@ impl PeerServer {
     /// Pulls the document from `node`, after earlier pulls have finished. All neighbours announce the same updates,
     /// so later pulls usually find nothing new.
     async fn pull_document(&self, node: NodeId, caller: Caller) -> Result<(), AgentError> {
-        let mut turn = timeout(PULL_TURN_TIMEOUT, self.pull_turn.lock()).await.ok();
+        let mut turn = timeout(PULL_TURN_TIMEOUT, self.pull_lock.lock()).await.ok();
 
         // A worker could respond slowly on purpose, so no other pull waits for it.
         if matches!(caller, Caller::Worker(_)) {

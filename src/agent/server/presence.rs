@@ -184,11 +184,11 @@ mod tests {
     }
 
     fn operators(people: &[Presence]) -> Vec<&str> {
-        people.iter().map(|person| person.operator.as_str()).collect()
+        people.iter().map(|presence| presence.operator.as_str()).collect()
     }
 
     #[test]
-    fn a_person_is_present_until_the_entry_is_ended_or_runs_out() {
+    fn operator_is_present_until_the_entry_is_removed_or_expires() {
         let mut table = PresenceTable::default();
         let start = Instant::now();
         table.renew(request("1", "ann", "web-1"), start);

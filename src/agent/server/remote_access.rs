@@ -28,7 +28,7 @@ use crate::server::routes::Routes;
 const PIPE_SIZE: usize = 64 * 1024;
 
 /// How long a caller may take to read the message that explains why it gets no terminal.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -71,7 +71,7 @@ async fn open_terminal(
         // The user sees the rejection like a command that cannot start: as a message and an exit status.
         Err(ClientError::Rejected(AgentError::Forbidden(reason))) => {
             let (near, far) = duplex(PIPE_SIZE);
-            spawn(async move { timeout(REFUSAL_TIMEOUT, terminal::reject(far, &reason)).await });
+            spawn(async move { timeout(REJECTION_TIMEOUT, terminal::reject(far, &reason)).await });
             Ok(Box::new(near))
         }
         Err(error) => Err(not_reached(&member, error)),

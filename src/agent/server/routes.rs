@@ -176,7 +176,7 @@ fn event_loop_routes(routes: Routes) -> Routes {
         .event_loop_command(|ListMembers, reply| Command::Members(reply))
         .event_loop_command(Command::Admit)
         .event_loop_command(Command::DeliverEviction)
-        .event_loop_command(Command::Introduce)
+        .event_loop_command(Command::AddBootstrapPeers)
         .event_loop_command(|Rejoin, reply| Command::Rejoin(reply))
         .event_loop_command(|ListTickets, reply| Command::Tickets(reply))
         .event_loop_command(Command::CreateTicket)
@@ -187,7 +187,7 @@ fn event_loop_routes(routes: Routes) -> Routes {
             only_config,
             reply,
         })
-        .event_loop_command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
+        .event_loop_command(|GetDocumentEntry { id }, reply| Command::DocumentEntry(id, reply))
         .event_loop_command(|GetAuthorship, reply| Command::Authorship(reply))
         .event_loop_command(|GetSshInfo { node }, reply| Command::SshInfo(node, reply))
 }

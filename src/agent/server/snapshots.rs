@@ -220,7 +220,8 @@ fn repository_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
         })
 }
 
-/// Returns a body that holds a worker's `turn` until the worker has received `content`.
+/// Returns an HTTP body that sends `content`. If a worker's transfer lock is given as `turn`, the
+/// body holds that lock until it has been sent.
 fn file_body(content: Bytes, turn: Option<OwnedMutexGuard<()>>) -> Body {
     if turn.is_none() {
         return Body::from(content);

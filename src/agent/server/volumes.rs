@@ -163,7 +163,7 @@ async fn check_unused_on_engine(
     let apps = agent.cluster.apps();
     for volume in app_volumes(&apps) {
         let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
-        let shares_engine = fleet.computers.are_on_same_host(owner, node)
+        let shares_engine = fleet.host_groups.are_on_same_host(owner, node)
             && !has_own_engine(owner)
             && !has_own_engine(node);
         if volume.name == name && volume.is_docker_volume && shares_engine {

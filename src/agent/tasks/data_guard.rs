@@ -145,8 +145,9 @@ impl DataGuard {
         Ok(())
     }
 
-    /// Rejects a volume that the app has had only with the other driver. A deploy checks this in advance,
-    /// but a rollback or a merge can change the runtime too.
+    /// Fails if the app has used the volume `name` only with the other driver (Docker volume
+    /// instead of directory, or the reverse). A deploy checks this in advance, but a rollback or a
+    /// merge can change the runtime too.
     async fn check_driver(
         &self,
         driver: VolumeDriver,

@@ -12,7 +12,8 @@ use raptor_sys::task::spawn;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How long a gate stays open for a process to start after it has passed. `exec` fails in a paused container.
+/// How long an app's gate is held open after a caller has passed it, so that the caller's process
+/// can start before a snapshot pauses the app. `exec` fails in a paused container.
 const START_TIME: Duration = Duration::from_millis(1500);
 
 /// One gate for each app. While an app's gate is closed, no task or command of that app can start.
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn refusal_of_data_expires_after_its_last_renewal() {
+    async fn rejection_of_data_expires_after_its_last_renewal() {
         let gates = StartGates::default();
         let started = Instant::now();
         gates.reject_data_for(Duration::from_secs(60));

@@ -44,7 +44,8 @@ pub(super) fn resumable_tasks(tasks: &[KnownTask], now: Moment, asked_at: Moment
     resumable
 }
 
-/// Returns whether each of `tasks` on which `task` depends is far enough for `task` to start.
+/// Returns whether `task` may start, given the state of the services that `service` depends on.
+/// Only the dependencies among `tasks` are checked.
 fn are_dependencies_met(
     task: &KnownTask,
     service: &ServiceSpec,

@@ -95,8 +95,10 @@ impl KnownApp {
         })
     }
 
-    /// Returns the current revision that describes a task which was started with `revision`. The two can differ,
-    /// because a task keeps running through later deploys that do not change its service.
+    /// Returns the revision whose definition applies to a task that was started with `revision`.
+    /// That is `revision` itself if it is still the desired or the last good revision. Otherwise it
+    /// is the last good revision (or else the desired one), because a task keeps running through
+    /// deploys that do not change its service.
     pub(crate) fn revision_of_task<'a>(&'a self, revision: &'a Revision) -> &'a Revision {
         if self.specs.contains_key(revision) {
             return revision;

@@ -273,8 +273,9 @@ impl KnownTask {
         self.unconfirmed_program == ProgramState::Cancelled
     }
 
-    /// Records a status that may be as old as `delay`. That time counts neither as ready nor as unready, because the
-    /// task may have crashed or recovered in it.
+    /// Updates the task from the `status` that its runtime has reported up to `delay` ago. The time
+    /// since then counts neither as ready nor as unready, because the task may have crashed or
+    /// recovered meanwhile.
     pub(crate) fn record_status(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
         let observed_at = Moment::at(now.elapsed().saturating_sub(delay));
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
@@ -517,7 +518,7 @@ impl KnownTask {
             }
             TaskPhase::Starting => "starting".to_owned(),
             TaskPhase::Running if status.health == Health::Unhealthy => {
-                "its health check fails".to_owned()
+                format!("its health check fails{}", self.health_check_advice())
             }
             TaskPhase::Running => self.describe_pending_check(),
         }
@@ -535,10 +536,27 @@ impl KnownTask {
                 format!("its health check or port {ports} is not responding")
             }
             HealthTest::Default | HealthTest::Disabled if !ports.is_empty() => {
-                format!("port {ports} does not accept connections")
+                let advice = if self.unready_for < FIRST_CHECK_TIME {
+                    ""
+                } else {
+                    " (does the service listen on another port?)"
+                };
+                format!("port {ports} does not accept connections{advice}")
             }
             _ if self.unready_for < FIRST_CHECK_TIME => "starting".to_owned(),
-            _ => "its health check has not passed yet".to_owned(),
+            _ => format!("its health check has not passed yet{}", self.health_check_advice()),
+        }
+    }
+
+    /// Returns the advice that follows a message about a failing health check, or an empty string.
+    ///
+    /// The output of a check is in no log. The advice does not quote the command, which may contain a password.
+    fn health_check_advice(&self) -> &'static str {
+        match self.service().map(|service| &service.healthcheck.test) {
+            Some(HealthTest::Command(_) | HealthTest::Shell(_)) => {
+                " (try its command with `raptor service exec`)"
+            }
+            _ => "",
         }
     }
 }
@@ -793,7 +811,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn health_check_is_not_blamed_before_it_can_have_answered() {
+    fn health_check_is_not_blamed_before_it_can_have_responded() {
         let mut task = new_task(Moment::START);
         let unready = TaskStatus { health: Health::Starting, ..status(0, TaskPhase::Running) };
         task.record_status(Moment::START, unready.clone(), Duration::ZERO);

@@ -31,7 +31,7 @@ pub enum LogEvent {
     /// One line of a task's output.
     Line(LogRecord),
     /// Marks the end of the lines that existed when the logs were requested. Those lines are sorted by time.
-    Past,
+    EndOfBacklog,
 }
 
 /// The location of the access logs that the gateway writes for this member.
@@ -80,7 +80,7 @@ impl<'a> MergedLogs<'a> {
 }
 
 impl TasksHandle {
-    /// Streams the existing log lines of an app's tasks on this member, followed by [`LogEvent::Past`].
+    /// Streams the existing log lines of an app's tasks on this member, followed by [`LogEvent::EndOfBacklog`].
     ///
     /// With `follow`, the stream continues with new lines, including those of new tasks, until the receiver is dropped.
     pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
@@ -162,7 +162,7 @@ impl TasksHandle {
                 return;
             }
         }
-        if lines.send(LogEvent::Past).await.is_err() || !request.follow {
+        if lines.send(LogEvent::EndOfBacklog).await.is_err() || !request.follow {
             return;
         }
 

@@ -69,7 +69,7 @@ const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to check whether a container that a boot has left stopped may start.
-const HELD_INTERVAL: Duration = Duration::from_secs(5);
+const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The dependencies from which a [`TaskManager`] is built.
 pub(crate) struct ManagerParts {
@@ -201,8 +201,11 @@ impl Controller for TaskManager {
         self.set_input(input);
         self.update_tasks();
 
-        let mut requeue =
-            if self.resume_held() { Requeue::After(HELD_INTERVAL) } else { Requeue::OnChange };
+        let mut requeue = if self.resume_held() {
+            Requeue::After(RESUME_CHECK_INTERVAL)
+        } else {
+            Requeue::OnChange
+        };
         if self.is_starting_up()
             && let Some(deadline) = self.startup_deadline
         {
@@ -341,8 +344,8 @@ impl TaskManager {
         }
     }
 
-    /// Resumes those containers that a reboot has left stopped and that may start now. Returns whether any container
-    /// was held.
+    /// Resumes the containers that a reboot has left stopped and that may start now. Returns
+    /// whether there was any such stopped container, resumed or not.
     fn resume_held(&self) -> bool {
         let now = self.apps.clock.now();
         let known = || self.tasks.values().map(|task| task.known.borrow());
@@ -772,7 +775,8 @@ impl TaskManager {
         })
     }
 
-    /// Unblocks the tasks that wait for the routing table with the number `table` in order to start or drain.
+    /// Passes the number of the latest routing table on to the tasks that need it in order to start
+    /// or drain. Also updates the set of published ports from the gateway's last response.
     fn notify_tasks_of_table(&mut self, table: u64) {
         let now = self.apps.clock.now();
         let published = self.context.gateway.last_publish_outcome();
@@ -809,7 +813,8 @@ impl TaskManager {
         }
     }
 
-    /// Adds the names of services that were deployed after a container started to that container's hosts.
+    /// Updates `/etc/hosts` in each running container with the names of services that were deployed
+    /// after the container started.
     fn update_hosts(&mut self, table: u64) {
         let published = self.context.gateway.last_publish_outcome();
         if published.table < table || self.names.is_busy() {

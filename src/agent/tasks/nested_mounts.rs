@@ -30,8 +30,9 @@ pub(crate) enum PinError {
     Mount(#[source] FileJobError),
 }
 
-/// Bind-mounts each source that the task's claim lists as pinned at a path that no task can replace. The task must
-/// not be running. Returns the path of each pin, keyed by the target of its mount.
+/// Pins the mounts that the task's claim selects: bind-mounts each source at a path that no task
+/// can replace with a link. The task must not be running. Returns each of these paths, keyed by the
+/// mount's target.
 pub(super) async fn pin_mounts(
     home: &Home,
     task: &TaskId,

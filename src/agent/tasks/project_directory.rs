@@ -353,8 +353,9 @@ impl ProjectDirectories {
         Ok(root.join(top))
     }
 
-    /// Keeps tasks from writing beside `files`, where a merge stages its work. A snapshot may have given the
-    /// directory any owner and mode.
+    /// Makes the project volume's `root` directory writable only by the agent's user, because a
+    /// merge stages its files there. A restored snapshot may have given the directory any owner and
+    /// mode.
     fn protect_root(&self, root: &Path) -> io::Result<()> {
         let found = root.metadata()?;
         let agent_user = self.volumes.metadata()?.uid();
@@ -421,11 +422,12 @@ impl MergeBase {
         write_atomic(&root.join(STATE_FILE), &serde_json::to_vec(self)?).map_err(io::Error::other)
     }
 
-    /// Stops tracking the files within `top` that `new` lacks and whose deletion no deploy has confirmed, so that
-    /// the merge does not delete them. Returns `true` if there were any.
+    /// Prevents a merge from deleting files without the user's confirmation. A file within `top`
+    /// that `new` lacks is no longer tracked, unless the deploy could have asked about its
+    /// deletion. Returns `true` if any file was dropped.
     ///
-    /// A deploy asks for confirmation only if the user has the path locally, and only for files of revisions that
-    /// the document still has. It therefore does not ask after `service rm`.
+    /// A deploy asks for confirmation only if the user has the path locally, and only for files of
+    /// revisions that the document still has. It therefore does not ask after `service rm`.
     fn forget_unconfirmed(&mut self, top: &str, new: &Tree, record: &AppRecord) -> bool {
         let services = record.all_specs().flat_map(|spec| spec.services.values());
         let known: Vec<String> = services
@@ -450,8 +452,9 @@ pub(crate) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>>
     Ok(spawn_blocking(move || MergeBase::read(&root)).await.map_err(io::Error::other)??.written)
 }
 
-/// Returns whether the volume `root` is a project directory from which a written path has vanished. If services mount
-/// the volume, only their paths count, because an operator may delete the others to free space.
+/// Returns whether the volume at `root` is an app's project volume, and a path that services write
+/// has disappeared from it. If `mounted` is given, only the paths that it mounts are checked,
+/// because an operator may delete the others to free space.
 pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) -> bool {
     if root.extension().is_none_or(|suffix| suffix != "project") {
         return false;
@@ -554,7 +557,8 @@ impl Controller for ProjectCleaner {
         let _ = self.tasks.changed().await;
     }
 
-    /// Tasks change often during a deploy, and a cleanup is never urgent.
+    /// Spaces the cleanups out, because tasks change often during a deploy and a cleanup is never
+    /// urgent.
     fn cooldown(&self) -> Duration {
         Duration::from_secs(1)
     }

@@ -61,12 +61,14 @@ const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a start that an earlier agent began may take to finish by itself.
 const ADOPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces [`DRAIN_TIMEOUT`] for open HTTP requests if the task's successor waits for it to stop. The gateway holds
-/// new requests for 10 s, and the restart needs a part of that time.
+/// How long open HTTP requests may drain if the task must stop before its replacement can start.
+/// This is used instead of [`DRAIN_TIMEOUT`], because the gateway holds new requests for only 10 s,
+/// and the restart needs a part of that time.
 pub(crate) const STOP_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long connections other than HTTP requests may drain if the task's successor waits for it to stop. They are
-/// often idle, as in a database's pool, and would only prolong the outage.
+/// How long connections other than HTTP requests may drain if the task must stop before its
+/// replacement can start. They are often idle, as in a database's pool, and would only prolong the
+/// outage.
 const STOP_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the `post_start` and `pre_stop` commands wait for the task to be running. If it is not, they are skipped.
@@ -298,7 +300,9 @@ impl TaskRunner {
         waited.map(drop).map_err(|_| StartError::LeaseNotReleased)
     }
 
-    /// Returns whether the task was probably started with a volume lease. Docker cannot start such a task without it.
+    /// Returns whether the task was probably started under a failover lease: its service needs a
+    /// lease, and this member owns a volume of the app. Docker cannot restart such a task without
+    /// the lease file.
     fn had_lease(&self) -> bool {
         let task = self.task.borrow();
         task.app().zip(task.service()).is_some_and(|(app, service)| needs_lease(app, service))

@@ -44,7 +44,8 @@ pub(crate) enum Listing {
     Remembered(Vec<TaskStatus>),
     Listed {
         tasks: Vec<TaskStatus>,
-        /// The number of the last [`RuntimeWatch::request_listing`] call before this listing began.
+        /// The sequence number of the last [`RuntimeWatch::request_listing`] call before this
+        /// listing began.
         request: u64,
         /// When the listing began. A slow response may describe that moment.
         requested_at: Instant,
@@ -69,7 +70,7 @@ pub(crate) struct RuntimeWatch {
     pub(crate) runtime: Arc<dyn TaskRuntime>,
     listing: watch::Sender<Arc<Listing>>,
     /// Whether a ping or a listing has timed out, and no listing has finished since.
-    hangs: watch::Sender<bool>,
+    is_hanging: watch::Sender<bool>,
     requests: watch::Sender<u64>,
     poll_interval: watch::Sender<Duration>,
 }
@@ -79,7 +80,7 @@ impl RuntimeWatch {
         Self {
             runtime,
             listing: watch::Sender::default(),
-            hangs: watch::Sender::default(),
+            is_hanging: watch::Sender::default(),
             requests: watch::Sender::default(),
             poll_interval: watch::Sender::new(IDLE_POLL_INTERVAL),
         }
@@ -91,7 +92,7 @@ impl RuntimeWatch {
 
     /// Returns why the state of the runtime's tasks is unknown, or `None` if the runtime is working.
     pub(crate) fn problem(&self) -> Option<RuntimeProblem> {
-        if *self.hangs.borrow() {
+        if *self.is_hanging.borrow() {
             return Some(RuntimeProblem::Hangs);
         }
         match &*self.listing() {
@@ -168,7 +169,7 @@ impl RuntimeWatch {
             }
             let response = timeout(PING_TIMEOUT, self.runtime.ping()).await;
             if response.is_err() {
-                self.hangs.send_replace(true);
+                self.is_hanging.send_replace(true);
                 wake.notify_one();
             }
             if !matches!(response, Ok(Ok(()))) {
@@ -205,7 +206,7 @@ impl RuntimeWatch {
                 if let Ok(response) = timeout_at(hangs_at, &mut list).await {
                     response
                 } else {
-                    self.hangs.send_replace(true);
+                    self.is_hanging.send_replace(true);
                     wake.notify_one();
                     list.await
                 }
@@ -222,7 +223,7 @@ impl RuntimeWatch {
             }
             is_repetition = false;
 
-            self.hangs.send_replace(false);
+            self.is_hanging.send_replace(false);
             match response {
                 Ok(tasks) => {
                     if tasks != remembered {

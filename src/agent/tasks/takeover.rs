@@ -39,7 +39,7 @@ const NOTES_FILE: &str = "takeovers.json";
 const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
 /// How often to check whether the tasks of a failed takeover have stopped.
-const ENDING_INTERVAL: Duration = Duration::from_millis(200);
+const TASK_STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait before retrying after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often to check that Compose's containers stay stopped after a successful takeover.
@@ -356,7 +356,7 @@ impl Takeovers {
                     .map(|()| Requeue::After(CHECK_INTERVAL))
             }
             None if note.stopped.is_empty() => Ok(Requeue::OnChange),
-            None if !self.has_no_tasks_or_ports(app) => Ok(Requeue::After(ENDING_INTERVAL)),
+            None if !self.has_no_tasks_or_ports(app) => Ok(Requeue::After(TASK_STOP_POLL_INTERVAL)),
             None => match self.restore_containers(app, note).await {
                 Ok(()) => Ok(Requeue::OnChange),
                 Err(error) => {

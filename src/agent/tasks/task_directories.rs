@@ -103,8 +103,8 @@ impl TaskDirectories {
     }
 }
 
-/// Returns whether `directory` is a volume or the file system of a task, judging by its path. Asking Docker would
-/// miss other engines, and fail while Docker is down.
+/// Returns whether `directory` is a volume or a part of a task's file system, judging by its path
+/// alone. Asking Docker would miss other engines, and fail while Docker is down.
 pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     let names: Vec<&str> = directory.iter().map(|name| name.to_str().unwrap_or("?")).collect();
     let is_in_home = |levels: usize| {

@@ -90,7 +90,7 @@ impl CopierJob {
                 JobEvent::Done(output) => return Ok(output),
                 JobEvent::Call { call, content } => (call, content),
             };
-            let (response, content) = match handler.answer(call, content).await {
+            let (response, content) = match handler.handle(call, content).await {
                 Ok((value, content)) => (Ok(value), content),
                 Err(error) => (Err(error), Bytes::new()),
             };

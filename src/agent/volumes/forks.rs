@@ -46,10 +46,12 @@ struct StoredLeftoverCheck {
 }
 
 impl StoredLeftoverCheck {
-    /// Returns the check to report for the files of `generation`, or `None` if they must be compared with
-    /// `current` again. Both arguments are ids of generations.
+    /// Returns the stored result if it still applies, or `None` if the old files must be compared
+    /// with the current data again. `generation` and `current` identify the ownership periods of
+    /// the old files and of the current data.
     ///
-    /// A later recovery asks for a new check, but the same fork is saved again only if it may be lost.
+    /// After a later recovery has changed `current`, the result is reused only if the member that
+    /// keeps the fork is reachable.
     fn reuse(
         &self,
         generation: &str,
@@ -76,8 +78,9 @@ struct SavedFork {
     left_out: BTreeMap<String, OmissionReason>,
 }
 
-/// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
-/// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
+/// Compares the volumes that this member used to own with their current data, and saves a fork if
+/// they differ. Returns the results for the coordinator. They are also kept on disk, so that a
+/// restart saves no second fork.
 pub(super) async fn check_leftovers(
     agent: &VolumeContext,
     app: &str,
@@ -179,8 +182,9 @@ async fn save_fork(
     Ok(SavedFork { holder: outcome.is_added.then_some(holder), left_out: outcome.left_out })
 }
 
-/// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
-/// because another attempt would lack them too. Its check is partial, which protects the old volume.
+/// Fails if a fork has left out a volume that exists. A volume that lacks only some paths passes,
+/// because another attempt would lack them too. The check of such a volume is marked as partial,
+/// which protects the old volume.
 pub(super) fn check_complete(
     left_out: &BTreeMap<String, OmissionReason>,
 ) -> Result<(), AgentError> {

@@ -14,8 +14,9 @@ use raptor_model::{AppRecords, FieldChange, NodeId};
 
 use crate::volumes::{VolumeContext, run_blocking_io};
 
-/// Records this member's guests and its snapshots of removed apps. Call this after the repositories were published.
-/// After a failure, the next upkeep tries again.
+/// Records in the document which members run inside this member's machine, and which snapshots of
+/// removed apps this member keeps. Call this after the repositories were published. A failure is
+/// only logged, and the next upkeep tries again.
 pub(super) async fn record_guests_and_snapshots(agent: &VolumeContext) {
     if let Err(error) = write_changes(agent).await {
         tracing::debug!(%error, "cannot record what this member holds");
@@ -29,7 +30,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     noted.retain(|note| matches!(note, DataMarker::Guest(_)));
     let fleet = agent.cluster.observe_fleet().await?;
 
-    let nested = fleet.computers.nested_in(me);
+    let nested = fleet.host_groups.nested_in(me);
     let mut guests = BTreeSet::new();
     for (request_id, machine) in fleet.machines.iter() {
         let note = DataMarker::Guest(*request_id);
@@ -45,7 +46,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
 
     let apps = agent.cluster.apps_with_removed();
     let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().repositories);
-    if let Some((machine, guests)) = fleet.computers.guest_record_update(me, &fleet.machines) {
+    if let Some((machine, guests)) = fleet.host_groups.guest_record_update(me, &fleet.machines) {
         changes.push(fields::machine(machine).guests().set(&guests));
     }
     if changes.is_empty() {
@@ -56,7 +57,8 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     agent.cluster.write(WriteRequest { note, changes }).await
 }
 
-/// Updates the data notes on disk so that they match this member's `repositories`.
+/// Updates the marker files that say which snapshots this member's disk holds, so that they match
+/// `repositories`. See [`DataMarker`].
 pub(super) async fn update_snapshot_notes(
     agent: &VolumeContext,
     repositories: &[RepositoryReport],
@@ -81,7 +83,8 @@ pub(super) async fn update_snapshot_notes(
     replace_notes(agent, noted, wanted).await
 }
 
-/// Returns whether all of the app's data that the repository's owner once had has gone to other members.
+/// Returns whether the member that wrote `repository` once owned data of the app, but owns none
+/// now.
 fn is_of_former_owner(repository: &RepositoryId, apps: &AppRecords) -> bool {
     let Some(record) = apps.get(&repository.app) else { return false };
     let histories = || record.ownership.data.histories.values();

@@ -232,7 +232,8 @@ impl OwnVolumes {
         self.accept(driver, name).await
     }
 
-    /// Records the identity of the volume `name` with the [`DataGuard`], so that the apps that use it may start.
+    /// Records the volume `name`, as it is now, with the [`DataGuard`]. Tasks may then start on it,
+    /// even if it has replaced an earlier volume of that name.
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         let key = self.guard.volume_key(driver, name);
         let uses = self.uses(driver, name);
@@ -266,7 +267,10 @@ impl OwnVolumes {
             self.uses(driver, name).into_iter().filter(|volume| volume.node == Some(self.me));
         let apps = uses.map(|volume| volume.app).collect::<Vec<_>>().join(", ");
         if !apps.is_empty() {
-            return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
+            return Err(AgentError::Conflict(format!(
+                "the volume {name} is used by {apps}; first deploy the app without the volume, or remove the app \
+                 with `raptor service rm APP`"
+            )));
         }
 
         match driver {
@@ -433,8 +437,9 @@ impl OwnVolumes {
         }))
     }
 
-    /// Returns whether the user of a process task can enter the volumes of `driver` that it owns, even if they are not
-    /// mounted in the task.
+    /// Returns whether a process task could enter a volume of `driver` that the task's user owns,
+    /// without mounting it. That is possible for directory volumes, unless their parent directory
+    /// is closed to other users.
     pub(crate) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
         // The mask of an ACL appears as the group's permissions.
         let is_closed = fs::metadata(&self.directory).is_ok_and(|found| found.mode() & 0o011 == 0);

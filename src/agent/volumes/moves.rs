@@ -41,9 +41,9 @@ use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_using_volumes};
 use crate::volumes::session::Session;
 
-/// A draft that is sent within this time is the last draft, because little data is left to send while the tasks are
-/// stopped.
-const QUICK_ROUND: Duration = Duration::from_secs(2);
+/// A move stops sending draft snapshots once a draft takes less than this time, because little data
+/// is then left to send while the tasks are stopped.
+const FAST_DRAFT_TIME: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 5;
 
 /// How long sending the last changes may take, on top of three times the duration of the last draft. Afterwards the
@@ -109,7 +109,7 @@ async fn run(
     let last_round = tokio::select! {
         biased;
         _ = hang_up => Err(AgentError::Conflict("the command that started the move has exited".to_owned())),
-        sent = transfer.send_ahead() => sent,
+        sent = transfer.send_while_tasks_run() => sent,
     };
     let moved = async { transfer.hand_over(last_round?).await }.await;
     if moved.is_err() {
@@ -176,7 +176,7 @@ impl MoveInProgress<'_> {
 
     /// Sends the images, the project files and most of the data while the tasks run. Returns how long the last draft
     /// has taken.
-    async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
+    async fn send_while_tasks_run(&mut self) -> Result<Duration, AgentError> {
         self.fetch_services().await?;
         let mut last = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
@@ -188,7 +188,7 @@ impl MoveInProgress<'_> {
 
             let before = std::mem::replace(&mut last, started.elapsed());
             // If the drafts stop getting faster, the tasks write about as fast as the link can carry the data.
-            if last <= QUICK_ROUND || last > before / 4 * 3 {
+            if last <= FAST_DRAFT_TIME || last > before / 4 * 3 {
                 break;
             }
         }
@@ -378,8 +378,9 @@ impl MoveInProgress<'_> {
         Ok(())
     }
 
-    /// Returns whether `name` is a project directory in which tasks may have written a path that has no owner. The
-    /// target has dropped such a path, so its files exist only on this member.
+    /// Returns whether `name` is the app's project volume, and may contain a written path for which
+    /// the document records no owner. The move's target drops such a path, so its files exist only
+    /// on this member.
     async fn has_unrecorded_paths(&self, own: &OwnVolumes, name: &str) -> bool {
         if name != project_volume_name(&self.plan.app) {
             return false;

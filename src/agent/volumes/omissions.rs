@@ -6,7 +6,8 @@ use std::time::Duration;
 use raptor_model::snapshot::{OmissionReason, OwnerReplicationReport};
 use raptor_model::{NodeId, Timestamp};
 
-/// How long a former standby counts as too small. Without this memory, two small members would take turns.
+/// How long a standby that had no space for a volume is remembered as too small. Without this
+/// memory, two small members would take turns as the standby.
 const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
 
 /// The volumes that the last snapshot for each standby has left out, keyed by standby and then by volume name.
@@ -14,7 +15,8 @@ const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
 pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, OmissionReason>>);
 
 impl Omissions {
-    /// Records a snapshot for `standby`. A volume stays in `report` as long as any present standby lacks it.
+    /// Records which volumes the latest snapshot for `standby` has `left_out`, and updates
+    /// `report`. A volume stays in `report` as long as any present standby lacks it.
     pub(crate) fn record(
         &mut self,
         report: &mut OwnerReplicationReport,

@@ -63,9 +63,10 @@ pub(crate) struct SnapshotPlan<'a> {
     pub(crate) known_contents: &'a BTreeSet<String>,
     /// When the tasks stopped, or `None` if they may be running. The snapshot has the data of that moment.
     pub(crate) stopped_at: Option<Instant>,
-    /// See [`TakeSnapshot::required`].
+    /// The volume that the operator has named, which the snapshot must include. See
+    /// [`TakeSnapshot::required`].
     pub(crate) required: Option<&'a str>,
-    /// See [`Snapshot::requested_at`].
+    /// When the snapshot was requested. See [`Snapshot::requested_at`].
     pub(crate) requested_at: Timestamp,
 }
 
@@ -108,7 +109,8 @@ impl<'a> SnapshotPlan<'a> {
         }
     }
 
-    /// Returns the size in bytes above which `volume` is left out, or `None` if somebody has asked for the copy.
+    /// Returns the size in bytes above which `volume` is left out of the snapshot. Returns `None`,
+    /// for no limit, if a user or the volume's settings have asked for the copy explicitly.
     fn size_max(&self, volume: &AppVolume) -> Option<u64> {
         let is_asked = !self.kind.is_of_live_data()
             || self.required == Some(volume.name.as_str())
@@ -186,7 +188,8 @@ impl<'a> SnapshotPlan<'a> {
         Ok(())
     }
 
-    /// Fails if a written path has vanished since [`Self::partition_copyable_volumes`], because the new snapshot may lack it.
+    /// Fails if a path that services write in a project volume has disappeared since
+    /// [`Self::partition_copyable_volumes`], because the new snapshot may lack that path.
     async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
         for SourceVolume { name, directory, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
@@ -369,8 +372,9 @@ impl<'a> SnapshotPlan<'a> {
     }
 }
 
-/// Returns whether snapshots for `holder` have failed repeatedly, for any cause, or a volume is already left out as too
-/// slow. A single slow pause must not separate volumes that belong together, such as a database and its log.
+/// Returns whether snapshots for `holder` have failed repeatedly, or a volume is already left out
+/// because the pause was too short to copy it. A single slow pause does not count, because it must
+/// not separate volumes that belong together, such as a database and its log.
 fn keeps_failing(report: &OwnerReplicationReport, holder: NodeId) -> bool {
     let is_too_slow =
         |reason: &OmissionReason| matches!(reason, OmissionReason::PauseTooShort { .. });

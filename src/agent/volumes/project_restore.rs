@@ -27,7 +27,9 @@ fn has_paths(volume: &VolumeRestore) -> bool {
     volume.keys.iter().any(|key| key.starts_with('.'))
 }
 
-/// Renames all parts of a project directory but the first, so that each is unpacked into its own volume.
+/// Returns `request` with a distinct volume name for each part of a project directory, so that the
+/// parts are unpacked separately. A project directory has several parts if its paths come from
+/// several snapshots. The first part keeps its name.
 pub(super) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshots {
     let mut renamed = request.clone();
     let mut names = BTreeSet::new();
@@ -39,9 +41,11 @@ pub(super) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshot
     renamed
 }
 
-/// Moves the `unpacked` parts of a project directory into the first part, and returns a request that names the
-/// directory once. If each part replaced its paths separately, tasks would start and snapshots would be taken
-/// while the other paths are missing. `unpacked` comes from [`with_distinct_names`].
+/// Merges the separately unpacked parts of a project directory into the first part, and returns a
+/// request that names the directory once. `unpacked` comes from [`with_distinct_names`].
+///
+/// If each part replaced its paths separately, tasks would start and snapshots would be taken while
+/// the other paths are missing.
 pub(super) async fn join_parts(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
@@ -71,7 +75,7 @@ pub(super) async fn join_parts(
     Ok(RestoreSnapshots { volumes, ..request.clone() })
 }
 
-/// Deletes everything but the taken paths from the staged volume `name`.
+/// Deletes everything from the staged volume `name`, except the paths that `selection` restores.
 async fn prune(
     own: &OwnVolumes,
     name: &str,
@@ -81,8 +85,9 @@ async fn prune(
     PruneProject { root, selection }.run().await.map_err(|error| unavailable(&error))
 }
 
-/// Deletes the paths that `volume` must not provide from its unpacked snapshot. Returns
-/// the paths to exchange, or `None` if the whole volume can be exchanged in one step.
+/// Chooses which paths of a project directory the snapshot `volume` restores, and deletes the other
+/// paths from the unpacked snapshot. Returns the paths to exchange, or `None` if the whole volume
+/// can be exchanged in one step.
 pub(super) async fn select_paths(
     own: &OwnVolumes,
     request: &RestoreSnapshots,

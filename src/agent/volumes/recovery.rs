@@ -75,10 +75,12 @@ pub(crate) async fn recover(
 /// The plan for a recovery, together with the state of the cluster on which it is based.
 pub(crate) struct PreparedRecovery {
     pub(crate) plan: RecoveryPlan,
-    /// The tenure of the previous owner when the plan was made. The recovery fails if that tenure changes.
+    /// The period of ownership that the previous owner was in when the plan was made. The recovery
+    /// fails if that period has ended, because another move or recovery came first.
     pub(crate) tenure: OwnerTenure,
     seen: FleetObservation,
-    /// See [`RecoverVolume::operator`].
+    /// The user who requested the recovery, or `None` for an automatic failover. See
+    /// [`RecoverVolume::operator`].
     operator: Option<String>,
 }
 

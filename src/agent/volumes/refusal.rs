@@ -1,36 +1,39 @@
-//! Gives a leaving member the last word about its data (decision 45).
+//! Makes a member that is being removed reject new data, and confirm that it has none (decision
+//! 45).
 //!
-//! A move, a recovery and a first placement all pass through the member that gets the data. That member
-//! therefore decides whether the data or its own removal came first, even if the documents differ.
+//! A move, a recovery and a first placement all pass through the member that gets the data. That
+//! member therefore decides whether the data or its own removal came first, even if the members'
+//! documents differ.
 
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::snapshots::RefuseData;
+use raptor_api::snapshots::RejectData;
 use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
 use raptor_planner::services::volumes::app_data_locations;
 use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
 
-/// How long a leaving member rejects new data. The refusal expires, so that a killed command leaves nothing behind.
-pub(crate) const REFUSAL_TIME: Duration = Duration::from_secs(60);
+/// How long a leaving member rejects new data. The rejection expires, so that a killed command leaves nothing
+/// behind.
+pub(crate) const REJECTION_DURATION: Duration = Duration::from_secs(60);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes the leaving member `node` reject new data for [`REFUSAL_TIME`], and confirms that it has none.
+/// Makes the leaving member `node` reject new data for [`REJECTION_DURATION`], and confirms that it has none.
 ///
 /// # Errors
 ///
 /// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
-pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
+pub(crate) async fn reject_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     // This comes first, because the tasks of an owner must still be able to restart.
     check_has_no_data(agent, node).await?;
 
     if node == agent.cluster.me() {
-        agent.tasks.gates.reject_data_for(REFUSAL_TIME);
+        agent.tasks.gates.reject_data_for(REJECTION_DURATION);
     } else {
-        let request = RefuseData { node };
+        let request = RejectData { node };
         let response = timeout(RESPONSE_TIMEOUT, agent.api.call_member(node, &request)).await;
         match response {
             Ok(Ok(())) => {}
@@ -40,12 +43,13 @@ pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(
         }
     }
 
-    // Data may have arrived just before the refusal began.
+    // Data may have arrived just before the rejection began.
     check_has_no_data(agent, node).await
 }
 
-/// Fails with `cause` if `node` is alive, because a failed request does not confirm that the member has no data. The
-/// removal plan decides only about unreachable members.
+/// Fails if `node` is alive, after a request to it has failed with `cause`. A live member must
+/// confirm itself that it has no data, whereas the removal plan decides about an unreachable
+/// member.
 async fn check_is_unreachable(
     agent: &VolumeContext,
     node: NodeId,

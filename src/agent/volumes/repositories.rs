@@ -56,8 +56,8 @@ use crate::volumes::{VolumeContext, holdings, run_blocking_io, unavailable, work
 /// How long a session stays open without a request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The most sessions that one caller may have with one repository. Like the next two limits, it bounds what an owner
-/// can make this member remember.
+/// The maximum number of sessions that one caller may have open with one repository. This bounds
+/// the memory that a volume's owner can use up on this member.
 const SESSIONS_MAX: usize = 16;
 const SNAPSHOTS_MAX: usize = 500;
 /// The limit in bytes for the JSON description of one snapshot.
@@ -91,7 +91,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 struct Catalog {
     snapshots: Vec<Snapshot>,
     forked_until: ForkedUntil,
-    /// See [`RepositorySession::new_ids`].
+    /// The current id of each snapshot, keyed by the id that it had before the repository got a new
+    /// key. See [`RepositorySession::new_ids`].
     new_ids: BTreeMap<String, String>,
     /// How many snapshots have left the catalog since the last prune. Damaged and forgotten snapshots count several
     /// times, so that a prune follows at once.
@@ -136,11 +137,13 @@ struct OpenSession {
 /// The snapshot repositories on this member, and the sessions that use them.
 pub(crate) struct Repositories {
     directory: PathBuf,
-    /// One lock per repository id, held while its catalog changes. The lock with the empty name orders the reports.
+    /// One lock per repository id, held while its catalog changes. The lock with the empty name is
+    /// held while this member's report of all repositories is updated.
     catalog_locks: NamedLocks,
     /// One lock per repository id, held during a prune, a check or a key change, and while a session is being opened.
     upkeep_locks: NamedLocks,
-    /// See [`Self::acquire_transfer_lock`].
+    /// One lock per repository id, held while a worker transfers a file. See
+    /// [`Self::acquire_transfer_lock`].
     transfer_locks: NamedLocks,
     /// The open sessions, keyed by their random ids.
     sessions: Mutex<BTreeMap<String, OpenSession>>,
@@ -253,7 +256,8 @@ impl Repositories {
         }
     }
 
-    /// Updates this member's report of its repositories, and their data notes. Fails only if the notes cannot be saved.
+    /// Updates this member's report of its repositories, and the marker files that say which
+    /// snapshots its disk holds. Fails only if the marker files cannot be saved.
     async fn try_publish(&self, agent: &VolumeContext) -> Result<(), AgentError> {
         let _in_order = self.catalog_locks.lock("").await;
         let listed = self.list(agent.cluster.me()).await;
@@ -539,7 +543,11 @@ impl Repositories {
 
     /// Fails if sessions have kept [`Self::exclusive`] from succeeding for longer than `limit`. The sessions stay
     /// open, because an honest transfer over a slow link can take days.
-    fn check_not_held(&self, repository: &RepositoryId, limit: Duration) -> Result<(), AgentError> {
+    fn check_upkeep_not_blocked(
+        &self,
+        repository: &RepositoryId,
+        limit: Duration,
+    ) -> Result<(), AgentError> {
         let held_for =
             lock(&self.busy_since).get(repository).map_or(Duration::ZERO, Instant::elapsed);
         if held_for <= limit {
@@ -565,7 +573,7 @@ impl Repositories {
                 if let Some(exclusive_lock) = self.exclusive(repository).await {
                     break exclusive_lock;
                 }
-                self.check_not_held(repository, CHECK_WAIT_MAX)?;
+                self.check_upkeep_not_blocked(repository, CHECK_WAIT_MAX)?;
                 sleep(SESSION_POLL_INTERVAL).await;
             };
             let checked = self.check(agent, repository).await;
@@ -632,8 +640,11 @@ impl Repositories {
         .await
     }
 
-    /// Turns the snapshots whose writes the current data lacks into forks, and returns [`RetentionInput::needed`].
-    /// Both follow from one reading of the document, so that no fork expires before it is recognised.
+    /// Marks a snapshot as a fork if it has writes that the current data lacks. Returns the names
+    /// of the volumes whose latest copy may be in `repository` ([`RetentionInput::needed`]).
+    ///
+    /// Both steps use the same state of the document, so that no fork expires before it is
+    /// recognised.
     async fn review(
         &self,
         agent: &VolumeContext,
@@ -699,12 +710,12 @@ impl Repositories {
     ) -> Result<(), AgentError> {
         let needed = self.review(agent, repository).await?;
         let Some(_exclusive_lock) = self.exclusive(repository).await else {
-            return self.check_not_held(repository, BUSY_WARNING_AFTER);
+            return self.check_upkeep_not_blocked(repository, BUSY_WARNING_AFTER);
         };
 
         let now = wall_clock();
         let directory = self.path(repository, "repository");
-        let is_short_of_room = is_low_on_space(&directory);
+        let is_short_of_space = is_low_on_space(&directory);
         let retention = RetentionInput { now, needed };
         let catalog =
             self.change(repository, |catalog| Ok(catalog.expire(&retention).clone())).await?;
@@ -729,7 +740,7 @@ impl Repositories {
             return self.check(agent, repository).await;
         }
 
-        let needs_space = is_short_of_room || lock(&self.shares).has_overflowed(repository);
+        let needs_space = is_short_of_space || lock(&self.shares).has_overflowed(repository);
         // Without a snapshot, a prune would delete what an interrupted first upload continues from.
         let is_worth_it = catalog.expired >= EXPIRED_MIN
             || (catalog.expired > 0 && (since_prune > PRUNE_INTERVAL || needs_space))
@@ -740,7 +751,7 @@ impl Repositories {
 
         let password = self.password(repository).await?;
         let kept = catalog.ids();
-        let job = PruneJob { password, directory, kept, has_room: !is_short_of_room };
+        let job = PruneJob { password, directory, kept, has_room: !is_short_of_space };
         let pruned =
             self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error));
         self.change(repository, |after| {
@@ -1030,11 +1041,11 @@ mod tests {
         assert!(repositories.exclusive(&repository).await.is_none());
         tokio::time::advance(2 * limit).await;
         assert!(repositories.exclusive(&repository).await.is_none());
-        assert!(repositories.check_not_held(&repository, limit).is_err());
+        assert!(repositories.check_upkeep_not_blocked(&repository, limit).is_err());
 
         lock(&repositories.sessions).clear();
         assert!(repositories.exclusive(&repository).await.is_some());
-        assert!(repositories.check_not_held(&repository, limit).is_ok());
+        assert!(repositories.check_upkeep_not_blocked(&repository, limit).is_ok());
     }
 
     #[test]

@@ -48,7 +48,7 @@ use crate::volumes::refusal::check_accepts_data;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable, write_json};
 
-/// Longer than any usual `stop_grace_period`.
+/// How long a restore waits for tasks to stop. This is longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How often the removal of abandoned staged volumes is attempted. After a boot, the Docker engine may start later
@@ -235,8 +235,10 @@ async fn stage(
     Ok(())
 }
 
-/// Adds the remedy to an `error` of [`stage`] if the disk of a volume is full. That shows as an error of
-/// whichever step writes next, so the disk is measured instead, before the staged files are removed.
+/// Adds advice on freeing space to an `error` of [`stage`] if the disk of a volume is nearly full.
+/// Call this before the staged files are removed.
+///
+/// A full disk can make any step fail, so this measures the disk instead of inspecting the error.
 async fn explain_full_disk(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
@@ -464,7 +466,8 @@ async fn check_replaceable(
     })
 }
 
-/// Exchanges the volumes for the staged ones, and notes in `restored` where their previous data is.
+/// Stops the tasks that use the volumes in `request`, saves the present data, and swaps the
+/// unpacked snapshots into place. Notes in `restored` where the previous data is.
 async fn replace(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
@@ -538,8 +541,9 @@ async fn record_kept_volume(
     agent.cluster.write(request).await
 }
 
-/// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then
-/// leaves the previous data there, so that it is not deleted even if the agent dies.
+/// Moves the unpacked files of `volume` into a new volume that is never cleaned up, and returns its
+/// name. The following swap leaves the volume's previous data there, so that this data survives
+/// even if the agent dies.
 async fn restage_permanently(
     own: &OwnVolumes,
     volume: &VolumeRestore,
@@ -716,7 +720,7 @@ async fn take_snapshot(
         Ok((_, mut outcome)) => {
             if kind == SnapshotKind::Fork {
                 check_complete(&outcome.left_out)
-                    .map_err(|error| unsaved_fork(&volumes, &me, &error))?;
+                    .map_err(|error| unsaved_fork_error(&volumes, &me, &error))?;
             }
 
             outcome.left_out.retain(|_, reason| *reason != OmissionReason::NotCreated);
@@ -726,7 +730,7 @@ async fn take_snapshot(
             saved.name = outcome.is_added.then_some(checked_name);
         }
         Err(error) if kind == SnapshotKind::Fork && !sources.is_empty() => {
-            return Err(unsaved_fork(&volumes, &me, &error));
+            return Err(unsaved_fork_error(&volumes, &me, &error));
         }
         Err(error) => {
             check_no_writers(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
@@ -739,7 +743,7 @@ async fn take_snapshot(
 }
 
 /// Returns the error that tells the operator what to do about old `volumes` that cannot be saved as a fork.
-fn unsaved_fork(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
+fn unsaved_fork_error(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
     let commands: Vec<String> = volumes
         .iter()
         .map(|volume| {

@@ -253,7 +253,7 @@ fn kind_name(kind: FileKind) -> String {
 
 #[async_trait]
 impl CopierHandler for Session<'_> {
-    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse {
+    async fn handle(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse {
         self.closed_gate = None;
         let api = self.agent.api.client(self.holder);
         let value = match call {

@@ -34,7 +34,7 @@ pub(super) fn sanitize_session_outcome(
     outcome: &mut SessionOutcome,
 ) -> Result<(), AgentError> {
     check_worker(agent, repository, |upload| {
-        limit_claims(outcome, session_age, upload.worker.is_local);
+        limit_snapshot_claims(outcome, session_age, upload.worker.is_local);
         match outcome {
             SessionOutcome::Nothing | SessionOutcome::FoundDamage => Ok(()),
             SessionOutcome::Added { snapshot, .. } => upload.check_addition(snapshot, known),
@@ -46,8 +46,9 @@ pub(super) fn sanitize_session_outcome(
     })
 }
 
-/// Corrects when and where a worker claims to have taken a snapshot.
-fn limit_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: bool) {
+/// Limits what a worker can claim about its snapshot: the snapshot cannot be older than the
+/// session, and its host id is dropped unless the worker is a `local` member.
+fn limit_snapshot_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: bool) {
     // A backdated snapshot would pass for one from before the worker was compromised.
     if let SessionOutcome::Added { age, .. } | SessionOutcome::Unchanged { age, .. } = outcome {
         *age = session_age.min(*age);
@@ -61,7 +62,8 @@ fn limit_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: b
     }
 }
 
-/// If the caller is a worker, requires that `repository` is its own and that `check` passes.
+/// Fails if the caller is a worker, and either `repository` is not its own or `check` rejects it.
+/// All other callers pass.
 fn check_worker(
     agent: &VolumeContext,
     repository: &RepositoryId,
@@ -79,7 +81,7 @@ fn check_worker(
 
     let upload =
         WorkerUpload { worker: &worker, holder: agent.cluster.me(), app: &repository.app, record };
-    check(upload).map_err(|refusal| AgentError::Forbidden(refusal.to_string()))
+    check(upload).map_err(|rejection| AgentError::Forbidden(rejection.to_string()))
 }
 
 #[cfg(test)]
@@ -91,7 +93,7 @@ mod tests {
         let snapshot = Snapshot { computer: Some("a".to_owned()), ..Snapshot::default() };
         let mut outcome = SessionOutcome::Added { snapshot: snapshot.into(), age: Duration::MAX };
 
-        limit_claims(&mut outcome, Duration::from_secs(3), false);
+        limit_snapshot_claims(&mut outcome, Duration::from_secs(3), false);
 
         let SessionOutcome::Added { snapshot, age } = outcome else { panic!("{outcome:?}") };
         assert_eq!(age, Duration::from_secs(3));

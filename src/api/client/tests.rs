@@ -214,7 +214,7 @@ fn errors_keep_their_kind_on_the_wire() {
 /// A transport that responds to watch requests with a list of versions or errors, and records their queries. The
 /// last response repeats forever.
 struct ScriptedWatch {
-    answers: Vec<Result<&'static str, AgentError>>,
+    responses: Vec<Result<&'static str, AgentError>>,
     queries: Mutex<Vec<String>>,
 }
 
@@ -222,17 +222,18 @@ struct ScriptedWatch {
 impl Transport for ScriptedWatch {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let mut queries = self.queries.lock().unwrap();
-        let answer = self.answers[queries.len().min(self.answers.len() - 1)].clone();
+        let response = self.responses[queries.len().min(self.responses.len() - 1)].clone();
         queries.push(request.into_http()?.uri().query().unwrap_or_default().to_owned());
-        json_response(&VersionedApps { version: answer?.to_owned(), apps: json!([]) })
+        json_response(&VersionedApps { version: response?.to_owned(), apps: json!([]) })
     }
 }
 
-/// Calls `wait_until` until the third successful response. Returns its result and the queries that it has sent.
+/// Calls `watch_apps_until` until the third successful response. Returns its result and the queries
+/// that it has sent.
 async fn watch(
-    answers: Vec<Result<&'static str, AgentError>>,
+    responses: Vec<Result<&'static str, AgentError>>,
 ) -> (Result<(), ClientError>, Vec<String>) {
-    let agent = Arc::new(ScriptedWatch { answers, queries: Mutex::default() });
+    let agent = Arc::new(ScriptedWatch { responses, queries: Mutex::default() });
     let client = ApiClient::with_transport(agent.clone());
     let mut count = 0;
     let check = |_| {
@@ -251,7 +252,7 @@ async fn wait_until_sends_the_last_version_and_outlasts_a_restart() {
 }
 
 #[tokio::test]
-async fn wait_until_ends_with_a_refusal_or_a_long_outage() {
+async fn wait_until_ends_with_a_rejection_or_a_long_outage() {
     let forbidden = AgentError::Forbidden("no".to_owned());
     let (result, queries) = watch(vec![Err(forbidden.clone())]).await;
     assert_eq!((result, queries.len()), (Err(forbidden.into()), 1));

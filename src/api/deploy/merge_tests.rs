@@ -253,8 +253,8 @@ fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
     }
 }
 
-/// Asserts that the writes of each side's volume owner are either in the current data, or on a member that raptor
-/// will check.
+/// Asserts that the merge loses no writes to the volume. The writes of each side's owner must
+/// either be in the current data, or be on a member whose files raptor will check for lost writes.
 fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
     let leftovers = leftovers(APP, merged);
     let mut watched: BTreeSet<NodeId> = merged.ownership.volumes.values().copied().collect();

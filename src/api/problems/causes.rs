@@ -76,7 +76,7 @@ fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> b
             | Reason::AppsUnknown,
         ) => reason.is_outage(),
         (reason, _) if reason.is_outage() => {
-            needs_member(effect.reason) && shares(SubjectKind::Member)
+            can_result_from_outage(effect.reason) && shares(SubjectKind::Member)
         }
 
         (
@@ -114,8 +114,8 @@ fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> b
     }
 }
 
-/// Returns whether a problem with this reason arises when one of its members is unreachable.
-fn needs_member(reason: Reason) -> bool {
+/// Returns whether a problem with this reason can be caused by an unreachable member.
+fn can_result_from_outage(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::ServiceDown
@@ -211,7 +211,8 @@ fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
     }
 }
 
-/// Returns the consequences whose remedies continue without the unreachable members, one for each group of volumes.
+/// Returns the consequences whose remedies recover volumes without waiting for the unreachable
+/// members. If several of them concern the same volume, a newer backup is preferred.
 fn recoveries(consequences: &[Problem]) -> Vec<&Problem> {
     let with_reason = |reason| consequences.iter().filter(move |problem| problem.reason == reason);
 

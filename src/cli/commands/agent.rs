@@ -360,7 +360,8 @@ fn unreachable_hint(home: &Home) -> String {
         .unwrap_or_else(|| "run `raptor agent start` to start the agent".to_owned())
 }
 
-/// Converts `error` and adds a hint, which `raptor slave` prints on the user's own host.
+/// Converts `error` into a command error. If the machine belongs to another cluster, this adds a
+/// hint, which `raptor slave` prints on the user's own host.
 fn home_error(error: &HomeError) -> CommandError {
     let cli_error = CommandError::from_error_chain(ErrorKind::User, error);
     match error {

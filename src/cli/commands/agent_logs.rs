@@ -53,7 +53,8 @@ pub struct AgentLogsArguments {
     pub tail: String,
 }
 
-fn parse_line_count(text: &str) -> Result<String, &'static str> {
+/// Checks the value of `--tail`, which is a number of lines or `all`, as in `docker logs`.
+pub(super) fn parse_line_count(text: &str) -> Result<String, &'static str> {
     let number = text.parse::<u32>().map(|number| number.to_string());
     if text == "all" {
         Ok(text.to_owned())

@@ -156,7 +156,8 @@ fn warn(text: &mut ReportText, warnings: &[String]) {
     }
 }
 
-/// Runs a `net ban` subcommand. The agent handles `--dry-run` itself, so the outcome is never a separate plan.
+/// Runs a `net ban` subcommand. With `--dry-run` the request is still sent, and the agent only
+/// reports what would change.
 pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
     Ok(match command {

@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_comes_and_goes_once_whatever_their_commands_and_members() {
+    fn operator_comes_and_goes_once_whatever_their_commands_and_members() {
         let first = here(&[
             ("ann", "chat", "a"),
             ("ann", "chat", "b"),

@@ -162,8 +162,8 @@ fn render(catalog: &Catalog) -> String {
         let price = price.as_ref();
         let price = price.map(|price| format!("{:.2} {}", price.monthly, price.currency));
         let numbers = [processors, memory_mb, disk_gb].map(ToString::to_string);
-        let [processors, memory, disk] = numbers;
-        sizes.push([name.clone(), processors, memory, disk, price.unwrap_or_default()]);
+        let [cpus, memory, disk] = numbers;
+        sizes.push([name.clone(), cpus, memory, disk, price.unwrap_or_default()]);
     }
     let offers = |heading: &str, offers: &[CatalogEntry]| {
         let mut table = Table::new([heading, "DESCRIPTION"]);

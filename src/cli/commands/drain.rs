@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_that_does_not_answer_is_not_called_empty() {
+    fn unreachable_member_is_not_called_empty() {
         let drained = Drained {
             moved: ["shop/web".to_owned()].into(),
             node: "web-1".parse().unwrap(),

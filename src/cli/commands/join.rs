@@ -40,7 +40,7 @@ pub async fn run(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let request = parse_join_argument(&Zeroizing::new(arguments.place))?;
-    let plan = join::plan(globals, &request).await;
+    let plan = join::plan(globals, &request).await?;
     Ok(machines::change_from_plan(globals, plan, async move |_| {
         // Start from an empty snapshot, because the cluster to join is not the one that this home directory knows.
         let known = ClusterSnapshot::for_new_cluster(globals)?;

@@ -12,7 +12,7 @@ use raptor_client::connect::endpoint::SshEndpoint;
 use raptor_client::display::{self, format_bytes, printable};
 use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
-use raptor_client::network::probe::{self, PingAnswer, PingSummary, TraceHop};
+use raptor_client::network::probe::{self, PingResult, PingSummary, TraceHop};
 use raptor_client::network::relay::keep_linked;
 use raptor_model::{JumpHosts, LinkMode, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
@@ -192,7 +192,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
 }
 
-impl Report for PingAnswer<'_> {
+impl Report for PingResult<'_> {
     fn text(&self, text: &mut ReportText) {
         if !text.is_quiet() {
             text.line(self);
@@ -360,8 +360,8 @@ mod tests {
     }
 
     #[test]
-    fn trace_shows_hops_with_and_without_an_answer() {
-        let answered = TraceHop {
+    fn trace_shows_hops_with_and_without_an_response() {
+        let responsive = TraceHop {
             node: Some("web-1".to_owned()),
             address: Some("fc00::1".parse().unwrap()),
             rtts_ms: vec![Some(0.5), None],
@@ -369,7 +369,7 @@ mod tests {
         };
         let silent = TraceHop { rtts_ms: vec![None, None], ..unresponsive_hop(2) };
         assert_eq!(
-            hop_table(&[answered, silent]),
+            hop_table(&[responsive, silent]),
             "Hop  Node   Address  RTT\n1    web-1  fc00::1  0.50 ms  *\n2    *      -        *  *\n"
         );
     }

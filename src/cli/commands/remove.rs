@@ -214,7 +214,8 @@ pub struct PruneArguments {
     pub force: bool,
 }
 
-/// Plans the removal of dead members and unneeded machines. Performing the plan asks for confirmation first.
+/// Runs `raptor prune`, which removes dead members and unneeded machines. Returns the planned
+/// change, which asks for confirmation when it is performed.
 pub async fn prune(
     globals: &GlobalOptions,
     arguments: PruneArguments,

@@ -163,7 +163,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
         }
         SecretCommand::Rotate { name } => {
             match values::rotate(globals, connection, name, ask_value).await? {
-                Rotation::Asked(change) => change.into(),
+                Rotation::Manual(change) => change.into(),
                 Rotation::Automatic(change) => change.into(),
             }
         }

@@ -17,6 +17,7 @@ use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
+use crate::cli::commands::agent_logs::parse_line_count;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, ReportText, Table, print_stream_item};
@@ -63,7 +64,8 @@ struct ServiceRow<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<&'a JobReport>,
     tasks: &'a [TaskReport],
-    /// Adds the key `unreachable`, which names the members whose tasks are missing from `tasks`.
+    /// The unreachable members, whose tasks are missing from `tasks`. In JSON, this field becomes
+    /// the key `unreachable`.
     #[serde(flatten)]
     unconfirmed: &'a UnconfirmedMembers,
 }
@@ -289,8 +291,8 @@ pub struct LogsArguments {
     pub timestamps: bool,
 
     /// Show only the last `N` lines of each task, or of each member with `--access`
-    #[arg(short = 'n', long, value_name = "N")]
-    pub tail: Option<usize>,
+    #[arg(short = 'n', long, value_name = "N", default_value = "all", value_parser = parse_line_count)]
+    pub tail: String,
 
     /// Show only lines that are newer than this duration, such as `10m`
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
@@ -306,7 +308,8 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let request = LogsRequest {
         app: app.app.clone(),
         service: service.map(|service| service.service.clone()),
-        tail: arguments.tail,
+        // The only value that is not a number is `all`.
+        tail: arguments.tail.parse().ok(),
         since_ms: arguments.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
         follow: arguments.follow,
         previous: arguments.previous,

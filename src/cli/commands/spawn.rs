@@ -79,7 +79,8 @@ pub struct SpawnArguments {
     pub check_available: bool,
 }
 
-/// Plans the creation of machines. Performing the plan shows the members and suggests what to try next.
+/// Runs `raptor spawn`. Returns the planned creation of machines, which shows the members and
+/// suggests what to try next when it is performed.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: SpawnArguments,

@@ -74,7 +74,8 @@ pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> Comm
     Ok(status.into())
 }
 
-/// Returns the agent's status, plus the warnings that only this host can detect.
+/// Returns the agent's status, plus a warning for each recovery key of the cluster that differs
+/// from the key on this host.
 fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatus {
     let mut status = agent.clone();
     status.set_problems([agent.details.clone(), foreign_key_warnings(globals, agent)].concat());

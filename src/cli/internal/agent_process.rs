@@ -142,9 +142,11 @@ pub fn block_mesh_addresses(globals: &GlobalOptions) -> Result<(), CommandError>
     held.map(drop).map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))
 }
 
-/// Loads the configuration and this machine's link policy, using the document layer that the agent last exported.
+/// Loads the agent's configuration and this machine's link policy. The document is not open yet, so
+/// its settings come from the copy that the agent last saved.
 ///
-/// Invalid values in that layer are ignored, because only a running agent can receive corrected values.
+/// Invalid values in that copy are ignored, because only a running agent can receive corrected
+/// values.
 fn configuration(
     globals: &GlobalOptions,
     home: &Home,
@@ -158,9 +160,11 @@ fn configuration(
     Ok((Config { accept, ..loaded.config }, pin))
 }
 
-/// Reads the link policy from the machine's own configuration `file`, which has already been validated.
+/// Reads the link policy, which says which mesh connections this machine makes and accepts. `file`
+/// is the machine's own configuration, which has already been validated.
 ///
-/// The document cannot set this policy. It would then apply to all members, and no member could be dialled.
+/// The document cannot set this policy. It would then apply to all members, and no member could be
+/// dialled.
 fn link_policy(file: &Value) -> LinkPolicy {
     let value = |path| file.pointer(path).cloned().unwrap_or_default();
     LinkPolicy {

@@ -85,7 +85,8 @@ impl ExecPrinter {
         }
     }
 
-    /// Describes where the command has not succeeded, such as "on 1 of 3 members". Returns `None` if it always has.
+    /// Says on how many members the command has not succeeded, such as "on 1 of 3 members". Returns
+    /// `None` if it has succeeded on all members.
     pub fn describe_failures(&self) -> Option<String> {
         let failed = self.targets.values().filter(|target| target.success != Some(true)).count();
         if failed == 0 {

@@ -35,7 +35,7 @@ const WAIT_DELAY: Duration = Duration::from_secs(2);
 const PLAIN_WAIT_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether a progress display or a prompt already shows what the command is waiting for.
-static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
+static IS_WAIT_EXPLAINED: AtomicBool = AtomicBool::new(false);
 
 /// The progress bars that are on the terminal now. A prompt must hide them.
 static SCREEN: Mutex<Option<MultiProgress>> = Mutex::new(None);
@@ -59,24 +59,25 @@ pub fn announce_waits(style: Style) {
         return;
     }
     wait::set_slow_wait_listener(if is_terminal { WAIT_DELAY } else { PLAIN_WAIT_DELAY }, |what| {
-        if !IS_EXPLAINED.load(Ordering::Relaxed) && lock(&ANNOUNCED).insert(what.to_owned()) {
+        if !IS_WAIT_EXPLAINED.load(Ordering::Relaxed) && lock(&ANNOUNCED).insert(what.to_owned()) {
             print_stderr_line(&format!("waiting for {}", printable(what)));
         }
     });
 }
 
-/// Suppresses the announcements of waits until the next progress display is dropped.
+/// Suppresses the messages that say what a long wait is for, until the next progress display is
+/// dropped.
 pub fn silence_waits() {
-    IS_EXPLAINED.store(true, Ordering::Relaxed);
+    IS_WAIT_EXPLAINED.store(true, Ordering::Relaxed);
 }
 
-/// A guard inside a progress display, which turns the announcements of waits back on when it is dropped.
+/// A guard inside a progress display. Dropping it turns the messages about long waits back on.
 #[derive(Debug, Default)]
 struct WaitAnnouncementGuard;
 
 impl Drop for WaitAnnouncementGuard {
     fn drop(&mut self) {
-        IS_EXPLAINED.store(false, Ordering::Relaxed);
+        IS_WAIT_EXPLAINED.store(false, Ordering::Relaxed);
         lock(&SCREEN).take();
     }
 }

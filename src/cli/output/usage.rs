@@ -102,7 +102,7 @@ impl Report for CurrentUsage {
 pub struct PastUsage {
     #[serde(flatten)]
     pub history: ClusterHistory,
-    /// See [`CurrentUsage::shows_members`].
+    /// Whether the text has the table of members. See [`CurrentUsage::shows_members`].
     #[serde(skip)]
     pub shows_members: bool,
 }

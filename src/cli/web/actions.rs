@@ -110,8 +110,9 @@ struct ActionContext {
 }
 
 impl ActionContext {
-    /// In a dry run, returns the plan for the dialog to show. Otherwise checks that the user has agreed to the same plan,
-    /// and returns `None`, after which the caller may perform the action.
+    /// In a dry run, returns the plan for the web UI's dialog to show. In a real run, fails unless
+    /// the user has agreed to this same plan. It then returns `None`, and the caller may perform
+    /// the action.
     ///
     /// # Errors
     ///

@@ -20,8 +20,8 @@ pub(super) struct DialogContent {
     pub(super) question: Option<String>,
 }
 
-/// Collects the messages of one action, and agrees only to the plan that the dialog has shown. Clones share the
-/// messages.
+/// The user interface for one action of the web UI. It collects the action's messages, and confirms
+/// only the plan that the dialog has shown to the user. Clones share the messages.
 #[derive(Clone)]
 pub(super) struct DialogUi {
     agreed_plan: DialogContent,

@@ -149,11 +149,11 @@ mod tests {
         }
         let guard = Guard { port: 4864, token: "right".to_owned(), is_read_only };
         let verdict = guard.check(&builder.body(()).unwrap().into_parts().0);
-        verdict.map_or_else(|refusal| refusal.status.as_u16(), |_| 200)
+        verdict.map_or_else(|rejection| rejection.status.as_u16(), |_| 200)
     }
 
     #[test]
-    fn only_the_page_itself_gets_answers() {
+    fn only_the_page_itself_gets_responses() {
         for (request, status) in [
             ("GET / | here", 200),
             ("GET / | host: LocalHost:9", 200),

@@ -56,8 +56,8 @@ pub struct Relay {
     laps_wanted: Notify,
 }
 
-/// The updates that the current member has sent so far. The web UI counts as connected only once all have arrived, so
-/// that it shows nothing from the previous member.
+/// The updates that the currently connected member has sent so far. The web UI counts as connected
+/// only once every kind of update has arrived, so that it shows nothing from an earlier connection.
 #[derive(Default)]
 struct ReceivedUpdates {
     status: Option<Box<AgentStatus>>,

@@ -51,8 +51,9 @@ const LOG_TAIL: usize = 200;
 
 /// The concurrency limits for each kind of request.
 ///
-/// An SSH tunnel has eight sessions. The cluster watch and the laps use one each, and `routes`, `logs` and `actions`
-/// divide the other six, so that no kind of request waits for another kind.
+/// An SSH tunnel has eight sessions. One follows the cluster's state, and one follows the laps of
+/// the ring's token. `routes`, `logs` and `actions` divide the other six, so that no kind of
+/// request waits for another kind.
 pub struct ConcurrencyLimits {
     routes: ConcurrencyLimit,
     logs: ConcurrencyLimit,
@@ -77,9 +78,11 @@ impl Default for ConcurrencyLimits {
 }
 
 impl ConcurrencyLimits {
-    /// Acquires a permit for a one-off query, such as the data for a graph, which may block on a hanging member.
+    /// Acquires a permit for a one-off query, such as the data for a graph, which may block on a
+    /// hanging member.
     ///
-    /// Such a query borrows a permit from the logs. Log streams never finish, so it may also borrow from the routes.
+    /// Such queries have no limit of their own, and take a permit from `logs`. Log streams can hold
+    /// all of those forever, so a permit from `routes` is accepted too.
     async fn acquire_for_query(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
         tokio::select! {
             biased;

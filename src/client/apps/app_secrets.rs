@@ -30,8 +30,8 @@ use crate::error::CommandError;
 use crate::secrets;
 use crate::session::Session;
 
-/// The maximum number of per-member keys that one deploy adds with the secrets of its services. That many keys take
-/// up half of the deploy's single write.
+/// The maximum number of encrypted keys that one deploy adds. Each new secret has one key for each
+/// full member, and this many keys take up half of the deploy's single write.
 const MAX_RECIPIENT_KEYS: usize = 1000;
 
 /// The secrets of one app during a deploy: those that the cluster has, and those that the deploy will add.
@@ -142,11 +142,11 @@ impl AppSecrets {
         key
     }
 
-    /// Moves the sensitive settings of the services in `only` (of all services if it is empty) out of `spec` into
-    /// encrypted secrets.
+    /// Moves the sensitive settings of the services in `only` (of all services if it is empty) out
+    /// of `spec` into encrypted secrets.
     ///
-    /// A value that an earlier revision has keeps its id, even if the app's key has changed. A new id would replace
-    /// the tasks of the service.
+    /// Each value is replaced with an id. A value that an earlier revision has keeps its id, even
+    /// if the app's key has changed, because a new id would replace the tasks of the service.
     pub fn seal_sensitive_settings(
         &mut self,
         spec: &mut AppSpec,
@@ -184,8 +184,9 @@ impl AppSecrets {
         }
     }
 
-    /// Puts the `sealed` values, keyed by service, into secrets, and names each service's secret in `spec`. A
-    /// secret contains one key per member, so in a large cluster several new services share a secret.
+    /// Stores each service's `sealed` (sensitive) values in a secret, and records the secret's name
+    /// in `spec`. Each secret needs one encrypted key per member, so in a large cluster several new
+    /// services share a secret.
     fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
         let mut groups = Vec::new();
         let mut shared = Vec::new();

@@ -436,7 +436,7 @@ impl Rollback {
             }
             None => default_rollback_target(record).cloned().ok_or_else(|| {
                 let history = format!("run `raptor service history {app}` to list its revisions");
-                CommandError::user(format!("{app} has had only one revision that was ready"))
+                CommandError::user(format!("{app} has no earlier revision that was ready"))
                     .with_hint(format!("{history}, or `raptor service rm {app}` to remove the app"))
             })?,
         };

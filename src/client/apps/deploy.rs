@@ -75,8 +75,8 @@ pub struct PreparedDeploy {
     networks: MemberNetworks,
     /// The names of the secrets that users know, without those that raptor generates.
     secrets: BTreeSet<String>,
-    /// The changes as if every service were new, computed before the values were encrypted so that they can be
-    /// shown.
+    /// The plan's details for each service, as if every service were new. They are computed before
+    /// the sensitive values are encrypted, so that the plan can show them.
     added: Vec<ServiceChange>,
     /// Where the ports will be open, and which of them need the user's consent.
     pub exposure: ExposurePlan,
@@ -590,10 +590,10 @@ fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId>
     record?.intent.node.filter(|node| members.iter().any(|member| member.id == *node))
 }
 
-/// Shows the progress of `attempt` until it is ready, has failed or is superseded.
+/// Shows the progress of the deploy `attempt` until it is ready, has failed or is superseded.
 ///
-/// `has_earlier` says whether another revision has run before. It selects the hint after Ctrl-C, when the
-/// connection may be gone.
+/// `has_earlier` says whether another revision has run before. If so, the hint after Ctrl-C
+/// suggests `service rollback` instead of `service rm`.
 pub(crate) async fn follow_attempt(
     client: &ApiClient,
     app: &str,
@@ -628,8 +628,8 @@ pub(crate) async fn follow_attempt(
     )))
 }
 
-/// Waits briefly before reporting that a port is taken. Members retry a port only every few seconds, so a port that
-/// is open on some members may soon be open on all.
+/// Returns `outcome`, or a later outcome if a port that is in use on only some members becomes free
+/// within a short wait. Members retry a port only every few seconds.
 async fn confirm_taken_ports(
     client: &ApiClient,
     attempt: &Attempt,
@@ -719,8 +719,9 @@ impl ProjectFiles for LocalProjectFiles {
     }
 }
 
-/// Marks the nested mounts whose source the agents must pin so that a task cannot swap it for a link. Rejects those
-/// that cannot be pinned.
+/// Marks each mount whose source lies inside a directory that a task can write, so that the agents
+/// keep the task from replacing that source with a symbolic link. Fails if a mount cannot be
+/// protected in this way.
 fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CommandError> {
     if let Some((service, mount)) = replaceable_plugin_mount(spec) {
         let message = format!(

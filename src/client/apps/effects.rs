@@ -11,8 +11,8 @@ use tokio::time::Instant;
 /// The downtime and the possible writes that were observed during a deploy.
 #[derive(Debug, Default)]
 pub struct ObservedEffects {
-    /// When each service lost its last ready task, or `None` while it has one. A service is missing until it is
-    /// seen with a ready task or a task of an older revision.
+    /// When each service lost its last ready task, or `None` while it has a ready task. A service
+    /// gets an entry once it is seen with a ready task or a task of an older revision.
     down_since: BTreeMap<String, Option<Instant>>,
     /// The accumulated time without a ready task, keyed by service name.
     downtime: BTreeMap<String, Duration>,

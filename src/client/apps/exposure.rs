@@ -6,7 +6,9 @@ use raptor_api::deploy::running_spec;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
-use raptor_planner::services::exposure::{ExposurePlan, find_port_conflict, plan_exposure};
+use raptor_planner::services::exposure::{
+    DuplicatePort, ExposurePlan, find_duplicate_port, find_port_conflict, plan_exposure,
+};
 use raptor_planner::services::survey::DataPlan;
 
 use crate::error::CommandError;
@@ -51,12 +53,19 @@ pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan:
     }
 }
 
-/// Rejects `spec` if it publishes a port that another app already uses, as Docker does for a container.
+/// Rejects `spec` if it publishes a port twice, or a port that another app already uses, as Docker does.
 pub(crate) fn reject_taken_port(
     apps: &AppRecords,
     old: Option<&AppSpec>,
     spec: &AppSpec,
 ) -> Result<(), CommandError> {
+    if let Some(DuplicatePort { port, services: [first, second] }) = find_duplicate_port(spec) {
+        return Err(CommandError::user(format!("{first} and {second} both publish port {port}"))
+            .with_hint(
+                "change the published port of one service, or give each a host name in `x-ports`",
+            ));
+    }
+
     let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
     let Some((service, port, other)) = find_port_conflict(old, spec, &running) else {
         return Ok(());
@@ -66,17 +75,21 @@ pub(crate) fn reject_taken_port(
         .with_hint(hint))
 }
 
-/// Returns a warning for each port of `spec` that is limited to a member which does not exist.
+/// Returns a warning for each service or port of `spec` that is limited to a member which does not exist.
 pub(crate) fn unknown_member_warnings(
     spec: &AppSpec,
     networks: &MemberNetworks,
 ) -> BTreeSet<String> {
+    let is_unknown = |member: &&String| networks.values().all(|network| network.name != **member);
+
     let mut warnings = BTreeSet::new();
     for (name, service) in &spec.services {
+        for member in service.placement.members.iter().filter(is_unknown) {
+            warnings.insert(format!("{name}: `x-machines` names {member}, which is not a member"));
+        }
+
         let named = service.ports.iter().flat_map(|port| &port.limits.members);
-        for member in
-            named.filter(|member| networks.values().all(|network| network.name != **member))
-        {
+        for member in named.filter(is_unknown) {
             warnings
                 .insert(format!("{name}: a port is limited to {member}, which is not a member"));
         }

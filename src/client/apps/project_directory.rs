@@ -43,8 +43,9 @@ pub struct MountedFiles {
 pub struct FileChanges {
     /// The number of new and changed files.
     pub changed: usize,
-    /// The number of files in paths that no kept revision mounts. The member may still have such a path, as after
-    /// `service rm`, so only the member knows whether these files change anything.
+    /// The number of files that are sent to writable paths which no stored revision mounts. The
+    /// member may still have such a path, as after `service rm`, so only the member knows whether
+    /// these files change anything.
     pub offered: usize,
     /// The paths of the files that the deploy deletes on the member.
     pub deleted: BTreeSet<String>,
@@ -246,8 +247,9 @@ impl DeployedFiles {
         }
     }
 
-    /// Returns the digest of the mount at `top`. The hash is keyed, because it appears in the document, and the
-    /// content of a small file could otherwise be guessed.
+    /// Returns the digest of the files in `tree` at and below the path `top`. The hash is keyed,
+    /// because it appears in the document, and the content of a small file could otherwise be
+    /// guessed.
     fn digest(&self, tree: &Tree, top: &str) -> String {
         self.key.keyed_hash::<32>(subtree_digest(tree, top).as_bytes())
     }
@@ -357,9 +359,11 @@ fn add_written_paths(
     warnings
 }
 
-/// Updates the mount digests of unselected services that mount a changed writable file, so that their tasks are
-/// replaced too. A container keeps the file that it started with, so its later writes would be lost. Returns a
-/// warning for each such mount.
+/// Updates the mount digests of the services that are not being deployed, but that mount a writable
+/// file which this deploy changes. The new digest replaces their tasks too. Returns a warning for
+/// each such mount.
+///
+/// A container keeps the file that it started with, so its later writes would otherwise be lost.
 fn update_shared_file_mounts(
     spec: &mut AppSpec,
     is_chosen: &dyn Fn(&String) -> bool,

@@ -35,7 +35,7 @@ const CHUNK_QUEUE: usize = 16;
 /// How long a failed upload waits for the file reader, to learn whether a file caused the failure.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The name under which the progress is shown.
+/// The label of the upload in the progress display.
 const NAME: &str = "files";
 
 /// The project files that a deploy must send to the member.

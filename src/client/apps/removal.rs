@@ -180,7 +180,8 @@ pub async fn plan_removal(
     }))
 }
 
-/// Fails if data of `app` has moved since its removal was planned, because the plan names the former owner.
+/// Fails if a volume of `app` has moved to another member since the removal was `planned`, because
+/// the plan still names the former owner.
 async fn check_owners_unchanged(
     client: &ApiClient,
     app: &str,

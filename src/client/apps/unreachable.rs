@@ -56,8 +56,10 @@ async fn poll_tasks(
     }
 }
 
-/// Keeps `app` from failing over during its removal. The removal erases the record that the standby may have the
-/// newest data, and a partition may hide the removal from the standby and the witness.
+/// Releases the failover leases of `app`, so that it cannot fail over during its removal.
+///
+/// The removal erases the record of which member may have the newest data, and a network partition
+/// could hide the removal from the standby and the witness.
 ///
 /// # Errors
 ///
@@ -168,9 +170,9 @@ impl UnconfirmedMembers {
         Ok(unconfirmed)
     }
 
-    /// Confirms an update of `app` with each member. `services` are the reports that showed its success. Those omit
-    /// the tasks of a member that has only just returned, so this function waits until any surplus tasks have
-    /// stopped.
+    /// Confirms an update of `app` with each member, and waits until any surplus tasks have
+    /// stopped. `services` are the reports that showed the update's success. They may omit the
+    /// tasks of a member that has only just returned.
     ///
     /// # Errors
     ///

@@ -11,7 +11,8 @@ use serde_json::Value;
 use crate::error::format_distinct_causes;
 use crate::session::Session;
 
-/// Records that the new cluster behind `client` has copied `layer` from the file.
+/// Saves `layer`, the settings that the new cluster behind `client` has copied from the user's
+/// configuration file, as the baseline against which later edits of that file are detected.
 pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
     if !leaf_paths(layer).is_empty()
         && let Ok(status) = client.status().await

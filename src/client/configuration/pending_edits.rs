@@ -57,7 +57,8 @@ pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     Ok(!pending_edits(&mut baseline.clone(), &shared, &baseline).is_empty())
 }
 
-/// Returns the edits in the user's file that `document` lacks, and adds the other edits to the baseline.
+/// Returns the edits in the user's configuration file that `document` lacks. Edits that the cluster
+/// already has are saved in the baseline, so that they no longer count as edits.
 pub(crate) fn find_and_update_baseline(
     session: &Session,
     cluster: ClusterId,

@@ -60,10 +60,11 @@ fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting
     settings
 }
 
-/// Returns whether the agent of this home directory already acts on `document`, so that asking the user for
-/// trust would protect nothing.
+/// Returns whether the agent of this home directory already applies the settings in `document`, so
+/// that asking the user to trust them would protect nothing.
 ///
-/// A document can claim any cluster id, so the command must also be unable to reach another cluster.
+/// Any document can claim this agent's cluster id. The result is therefore `true` only if the
+/// command could not have connected to another cluster.
 pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) -> bool {
     let home = Home::new(&session.home);
     let own =
@@ -99,7 +100,7 @@ pub async fn confirm_and_load_config(
             // Invalid values are ignored, and must not stop a command.
             let problems = configuration::validation_problems(session, document)?;
             let faults = problems.iter().filter(|problem| problem.is_invalid_value());
-            for ignored in faults.filter_map(|fault| fault.mend.as_ref()) {
+            for ignored in faults.filter_map(|fault| fault.fix.as_ref()) {
                 settings.retain(|setting| setting.path.relative_to(ignored.path()).is_none());
             }
         }
@@ -260,8 +261,8 @@ pub(crate) fn known_ssh_key_paths(session: &Session) -> impl Iterator<Item = Pat
     })
 }
 
-/// Returns the machine records in `document`, without any SSH key path that the user has not given to raptor
-/// on this host.
+/// Returns the machine records in `document`. The path of an SSH key is removed from a record
+/// unless the user has given that path to raptor on this host.
 pub(crate) fn trusted_machine_records(session: &Session, document: &Value) -> MachineRecords {
     let home = Home::new(&session.home);
     let mut trusted = trust::load_trusted_digests(&home);

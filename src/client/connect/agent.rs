@@ -275,7 +275,7 @@ enum WrongAgent {
     #[error("it belongs to cluster {found}, not to {wanted}")]
     OtherName { found: Name, wanted: Name },
     #[error("it belongs to another cluster that is also named {0}")]
-    Namesake(Name),
+    OtherClusterWithSameName(Name),
     #[error("it is being removed")]
     BeingRemoved,
     #[error("it is a stolen member")]
@@ -484,7 +484,7 @@ fn check_cluster(
         Some(genesis)
             if genesis.name == status.cluster && genesis.cluster_id() != status.cluster_id =>
         {
-            Err(WrongAgent::Namesake(status.cluster.clone()))
+            Err(WrongAgent::OtherClusterWithSameName(status.cluster.clone()))
         }
         _ => Ok(()),
     }
@@ -628,11 +628,12 @@ fn save(session: &Session, contexts: &Contexts, cluster: &Name) {
     }
 }
 
-/// Stores the SSH endpoint that the user gave with `--connect`. Returns whether `contexts` changed.
+/// Stores the SSH endpoint that the user gave with `--connect`, and returns whether `contexts`
+/// changed.
 ///
-/// The endpoint is stored if it leads to a known cluster, because the member may have a new address. It is
-/// also stored if no cluster is known, because the user may be on a new host. In other cases, `context use
-/// --connect` stores it.
+/// The endpoint is stored if it leads to a known cluster, because the member may have a new
+/// address. It is also stored if no cluster is known, because the user may be on a new host. In
+/// other cases, the user must run `context use --connect` to store it.
 fn learn(
     session: &Session,
     contexts: &mut Contexts,
@@ -656,7 +657,8 @@ fn learn(
     }
 }
 
-/// Returns whether the command can only refer to a cluster that `contexts.json` lists.
+/// Returns whether the command can only refer to a cluster that `contexts.json` lists. That is not
+/// the case with `--connect`, in a member's home directory, or if the user may mean root's cluster.
 pub(crate) fn means_listed_cluster(session: &Session) -> bool {
     session.connect.is_none()
         && !is_member_home(session)

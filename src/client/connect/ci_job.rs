@@ -23,10 +23,11 @@ pub fn job_cluster_name(variable: impl Fn(&str) -> Option<String>) -> Option<Nam
     format!("ci-{}", digest.get(..10)?).parse().ok()
 }
 
-/// Returns whether `name` is the cluster of this CI job, and all `known` clusters belong to CI jobs too.
+/// Returns whether `name` is the cluster of this CI job, and all `known` clusters belong to CI jobs
+/// too.
 ///
-/// The user then cannot have meant another cluster, so `config` and `compute` work before the first `spawn`,
-/// as they do outside CI.
+/// The user then cannot have meant another cluster. This lets `raptor config` and `raptor compute`
+/// work before the first `raptor spawn`, as they do outside CI.
 pub(crate) fn is_only_possible_cluster<'a>(
     name: &Name,
     mut known: impl Iterator<Item = &'a Name>,

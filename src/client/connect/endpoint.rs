@@ -15,8 +15,8 @@ pub enum Endpoint {
     Unix(PathBuf),
     /// A machine that is reached through an SSH login.
     Ssh(SshEndpoint),
-    /// A machine that a driver created. Its host key is stored under the machine request, because the
-    /// address may have belonged to another machine before.
+    /// A machine that a driver created. Its SSH host key is stored under `request_id` instead of
+    /// its address, because the address may have belonged to another machine before.
     Spawned {
         /// The id of the request that created the machine.
         request_id: RequestId,

@@ -176,7 +176,8 @@ fn is_worker(record: &Value) -> bool {
     record["role"] == Role::Worker.to_string()
 }
 
-/// Returns whether a machine is known not to be a worker. A worker could lie about its role when contacted.
+/// Returns whether `machine`, which a driver has listed, is known not to be a worker. Contacting it
+/// to find out is unsafe, because a worker could lie about its role.
 fn is_safe_to_contact(context: &Context, machine: RequestId) -> bool {
     let is_machine = |known: &Endpoint| match known {
         Endpoint::Spawned { request_id, .. } => *request_id == machine,

@@ -13,7 +13,8 @@ pub(crate) fn split_user(word: &str) -> (Option<&str>, &str) {
     word.rsplit_once('@').map_or((None, word), |(user, node)| (Some(user), node))
 }
 
-/// Finds a member by its name, or by a prefix of its id that is too long to be a word by chance.
+/// Finds a member by its name or by a prefix of its id. A very short prefix does not match, because
+/// it could be an ordinary word.
 ///
 /// # Errors
 ///

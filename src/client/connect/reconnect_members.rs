@@ -73,9 +73,11 @@ pub(crate) async fn best_connected(
     best
 }
 
-/// Tells an isolated member of its eviction, if one of `others` has the proof. Returns whether it was evicted.
+/// Delivers the proof of its eviction to an `isolated` member, if one of `others` has that proof.
+/// Returns whether the member has accepted it.
 ///
-/// No member dials an evicted member. If it cannot dial them either, this command is their only contact.
+/// No member connects to an evicted member. If the evicted member cannot connect to them either, it
+/// can learn of its eviction only through this command.
 async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool {
     if !isolated.status.links.is_empty() {
         return false;
@@ -93,10 +95,11 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
     false
 }
 
-/// Replaces a connection to an isolated member with a connection to a full member that has evicted it.
+/// Returns `connection`, unless its member is isolated and a reachable full member has evicted it.
+/// In that case, returns a connection to that full member.
 ///
-/// A member that has not learned of its eviction still lists itself, so adding it through its own agent
-/// would change nothing.
+/// A member that has not learned of its eviction still lists itself, so adding it again through its
+/// own agent would change nothing.
 pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> Connection {
     let AgentStatus { name, node, members, links, .. } = &connection.status;
     if members.all <= 1 || !links.is_empty() {

@@ -115,11 +115,11 @@ mod tests {
         });
         // A client that keeps its connection would not notice that the listener is gone.
         let status = ([("connection", "close")], status.to_string());
-        let refusal = json!({ "code": "refused", "message": name }).to_string();
-        let refusal = (StatusCode::BAD_GATEWAY, [("connection", "close")], refusal);
+        let rejection = json!({ "code": "refused", "message": name }).to_string();
+        let rejection = (StatusCode::BAD_GATEWAY, [("connection", "close")], rejection);
         let router = Router::new()
             .route("/v1/status", get(|| async { status }))
-            .route("/v1/connect/{node}/{port}", get(|| async { refusal }));
+            .route("/v1/connect/{node}/{port}", get(|| async { rejection }));
         let listener = UnixListener::bind(socket).unwrap();
         tokio::spawn(async move { drop(axum::serve(listener, router).await) })
     }

@@ -234,7 +234,8 @@ impl MachineEvidence {
         self.agent.is_none() || !self.target.is_alive()
     }
 
-    /// Returns the problems that its agent reports. `shared` are the problems of the whole cluster.
+    /// Returns the problems that this machine's agent reports and that are not among `shared`, the
+    /// problems of the whole cluster.
     fn own_problems(&self, shared: &[Problem]) -> Vec<Problem> {
         // Ignore problems about members, because a member that is cut off reports all others as failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
@@ -657,8 +658,8 @@ impl<'a> Checker<'a> {
         true
     }
 
-    /// Checks that the member has a link to each of its neighbours on the rings. Members only dial those
-    /// neighbours, so other missing links prove nothing.
+    /// Checks that the member has a direct link to each of its neighbours in the mesh's ring
+    /// topology. Members only connect to those neighbours, so other missing links prove nothing.
     fn check_neighbours(&mut self, machine: &MachineEvidence, mesh: &MeshView) {
         for check in [Check::Firewall, Check::Udp, Check::Nat] {
             self.ok(check, machine);

@@ -82,8 +82,9 @@ fn allows_port<'a>(lines: impl IntoIterator<Item = &'a str>, port: u16) -> bool 
     rule.is_some_and(|rule| !rule.contains("DENY") && !rule.contains("REJECT"))
 }
 
-/// Returns whether UDP packets to `port` may be dropped before one of the `rules` accepts them. Without a
-/// `port`, only rules for all ports count. `drops_rest` is the result if no rule matches.
+/// Returns whether UDP packets to `port` may be dropped before one of the `rules` accepts them.
+/// Without a `port`, only rules for all ports count. `drops_by_default` is the result if no rule
+/// matches.
 fn drops_udp<'a>(
     rules: impl Iterator<Item = &'a str>,
     port: Option<u16>,

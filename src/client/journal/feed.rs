@@ -57,7 +57,8 @@ pub enum FeedUpdate {
     Changes(Vec<StateChange>),
 }
 
-/// The events that follow a result of [`list`]. If its member fails, the feed continues through another member.
+/// A stream of the new journal events after those that [`list`] has returned. If the connected
+/// member fails, the feed continues through another member.
 pub struct EventFeed<'a> {
     session: &'a Session,
     watch: ClusterWatch,

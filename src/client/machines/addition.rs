@@ -94,8 +94,8 @@ impl Addition {
         Ok(addition)
     }
 
-    /// Reads the cluster for `slave`. If no member is reachable, first restarts the agents of those `targets` that
-    /// are members.
+    /// Reads the cluster for `raptor slave`. If no member is reachable, first restarts the agents
+    /// of those `targets` that are members.
     pub async fn for_slave(
         session: &Session,
         targets: &[SlaveTarget],
@@ -230,8 +230,8 @@ impl Addition {
         Ok(plan)
     }
 
-    /// Returns the ids of the machine requests from an interrupted founding. Reusing them lets the next attempt
-    /// find the machines that already exist.
+    /// Returns the ids of the machine requests that an interrupted attempt to create this cluster
+    /// has left. Reusing them lets the next attempt find the machines that already exist.
     fn unfulfilled_requests(
         &self,
         home: &Path,
@@ -327,7 +327,7 @@ impl Addition {
 
         // Until the endpoints are saved, a repeated command continues the founding and writes this again.
         if known.connection.is_none() {
-            write_first(session, built.client.as_ref(), first_write).await;
+            write_initial_settings(session, built.client.as_ref(), first_write).await;
         }
         save_endpoints(session, &built, known.connection.as_ref());
         if built.genesis.is_some() {
@@ -404,7 +404,11 @@ fn warn_of_shared_host_keys(
 }
 
 /// Makes the first write to a new cluster: `request` if there is one, and otherwise this host's settings.
-async fn write_first(session: &Session, client: Option<&ApiClient>, request: Option<WriteRequest>) {
+async fn write_initial_settings(
+    session: &Session,
+    client: Option<&ApiClient>,
+    request: Option<WriteRequest>,
+) {
     let Some(request) = request else {
         initial_settings::write_to_new_cluster(session, client).await;
         return;
@@ -583,8 +587,9 @@ fn remember_endpoints(
     }
 }
 
-/// Schedules the expiry of machines that have a lifetime, and returns it. Machines without a lifetime make the
-/// cluster permanent, so its recovery key is kept.
+/// Schedules the destruction of the machines in `jobs` that have a lifetime (`--ttl`), and returns
+/// that schedule. Machines without a lifetime make the cluster permanent, so its recovery key is
+/// kept.
 async fn prepare_lifetimes(
     session: &Session,
     known: &ClusterSnapshot,

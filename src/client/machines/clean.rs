@@ -28,7 +28,7 @@ use crate::ui::MessageKind;
 use crate::volumes::add_data_loss_to_prompt;
 
 /// The names of all entries that raptor keeps in its home directory, except the recovery keys.
-const OWNED: [&str; 20] = [
+const HOME_ENTRY_NAMES: [&str; 20] = [
     "agent",
     "artefacts",
     "expiry",
@@ -257,7 +257,7 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let is_unused =
         subdirectories(&vagrant)?.iter().all(|directory| directory.ends_with(VAGRANT_HOME));
 
-    let mut owned: Vec<PathBuf> = OWNED.iter().map(|name| home.join(name)).collect();
+    let mut owned: Vec<PathBuf> = HOME_ENTRY_NAMES.iter().map(|name| home.join(name)).collect();
     if is_unused {
         owned.push(vagrant);
     }

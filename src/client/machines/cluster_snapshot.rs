@@ -51,8 +51,10 @@ pub struct ClusterSnapshot {
 }
 
 impl ClusterSnapshot {
-    /// Reads the cluster through `connection`. `is_used` gets the document and one of its settings, and says
-    /// whether the command needs that setting, which the user may then have to confirm.
+    /// Reads the cluster through `connection`.
+    ///
+    /// `is_used` returns whether the command needs a given setting of the document. The user is
+    /// asked to trust each such setting that is not trusted yet.
     pub(crate) async fn fetch(
         session: &Session,
         connection: Connection,
@@ -233,9 +235,9 @@ impl ClusterSnapshot {
         agent::open_excluding(session, &self.cluster, &evicted).await
     }
 
-    /// Removes the endpoints of the machines that are gone from the contexts, and the whole cluster after its last
-    /// machine. Returns the added hosts that may still be members. The cluster stays in the contexts while there
-    /// are any.
+    /// Removes the endpoints of the destroyed machines from `contexts.json`, and the whole cluster
+    /// after its last machine. Returns the hosts that were added over SSH and may still be members.
+    /// While there are any, the cluster stays in `contexts.json`.
     pub(crate) fn forget_removed_machines(
         &self,
         session: &Session,

@@ -21,13 +21,14 @@ pub(crate) fn clear_drain_mark_change(node: NodeId) -> FieldChange {
     fields::drain(node).unset()
 }
 
-/// Keeps members drained while they are removed together.
+/// A temporary drain mark on members that are being removed together.
 ///
-/// A rule replaces the first removed member at once. Without the mark, it could put that stand-in inside the
-/// second, where no member could ever remove it.
+/// A scaling rule replaces the first removed member at once. Without the mark, it could create the
+/// replacement inside another of the leaving members, where no member could ever remove it.
 pub struct Cordon {
     client: ApiClient,
-    /// The members that this cordon has marked. An operator's own drain must outlast the cordon.
+    /// The members that this cordon has marked. Members that an operator had already drained are
+    /// not included, so that their drain outlasts the cordon.
     nodes: BTreeSet<NodeId>,
 }
 

@@ -238,7 +238,7 @@ pub async fn plan_drain(
                 drained.finish_moves(session, &client, results, &interrupt).await?;
             }
             if !options.undo {
-                drained.wait_for_others(&client, &scope, &interrupt).await?;
+                drained.wait_for_stateless_services(&client, &scope, &interrupt).await?;
                 wait_until_ready(&client, &drained.node, &ready_before, &interrupt).await?;
                 drained.confirm(session, &client, &scope).await?;
             }
@@ -260,7 +260,7 @@ impl Drained {
 
     /// Waits until the coordinator has moved the services without data. Fails as soon as none of
     /// the remaining services can move.
-    async fn wait_for_others(
+    async fn wait_for_stateless_services(
         &mut self,
         client: &ApiClient,
         scope: &DrainScope,
@@ -326,7 +326,8 @@ impl Drained {
         Ok(())
     }
 
-    /// Sends the mark and the moves in one request, so that a killed command leaves no half-drained member.
+    /// Asks the agent to write the drain `mark` and to move the data, and returns the result of
+    /// each move. Both go in one request, so that a killed command leaves no half-drained member.
     async fn move_data(
         &self,
         session: &Session,
@@ -347,7 +348,8 @@ impl Drained {
         }
     }
 
-    /// Reports every move, even if an earlier move has failed.
+    /// Reports the result of each move, and waits until its services are ready. A failed move does
+    /// not stop the others from being reported; the last error is returned.
     async fn finish_moves(
         &mut self,
         session: &Session,

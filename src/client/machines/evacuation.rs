@@ -67,7 +67,8 @@ impl Evacuation {
         Ok(evacuation)
     }
 
-    /// Makes the hints name members, because a bare `prune --force` also removes members that may return.
+    /// Adapts the hints to `raptor prune`: they then name the members, because `prune --force`
+    /// without names also removes members that may return.
     pub(crate) fn for_prune(self) -> Self {
         Self { is_prune: true, ..self }
     }
@@ -181,11 +182,11 @@ impl Evacuation {
             self.perform_moves(session, client, interrupt).await?;
             self.refresh(session, client).await?;
         }
-        if let Some(question) = further_question(&self.plan, &accepted) {
+        if let Some(question) = additional_loss_prompt(&self.plan, &accepted) {
             confirm(session, &question).await?;
         }
 
-        self.give_up_the_rest(session, client).await?;
+        self.abandon_remaining_data(session, client).await?;
         if interrupt.is_raised() {
             return Err(CommandError::interrupted());
         }
@@ -203,7 +204,7 @@ impl Evacuation {
             let original = planned.plan.clone();
             match planned.perform(session, client, interrupt).await {
                 Ok(()) => {
-                    await_record(client, &planned).await?;
+                    wait_until_move_is_recorded(client, &planned).await?;
                     self.plan.moves.retain(|other| *other != original);
                 }
                 Err(error) if self.force && error.exit_status() != ExitStatus::INTERRUPTED => {
@@ -228,7 +229,7 @@ impl Evacuation {
 
     /// Warns of the data that `--force` gives up. Takes a last snapshot on each reachable owner, to keep the loss
     /// small.
-    async fn give_up_the_rest(
+    async fn abandon_remaining_data(
         &self,
         session: &Session,
         client: &ApiClient,
@@ -265,7 +266,7 @@ impl Evacuation {
 
 /// Returns a prompt about the remaining data whose loss the operator has not accepted yet, or `None` if there is no
 /// such data.
-fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
+fn additional_loss_prompt(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
     let mut subjects = plan.data_at_risk();
     subjects.retain(|subject| !accepted.contains(subject));
     if subjects.is_empty() {
@@ -291,9 +292,12 @@ fn describe(loss: &Loss) -> String {
     printable(&loss.to_string())
 }
 
-/// Waits until the member behind `client` knows of a finished move. After a timeout, the next plan still
-/// finds the data on its old owner.
-async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), CommandError> {
+/// Waits until the document of the member behind `client` shows that the move has finished. A
+/// timeout is not an error, because the next plan then still finds the data on its old owner.
+async fn wait_until_move_is_recorded(
+    client: &ApiClient,
+    moved: &SizedMove,
+) -> Result<(), CommandError> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     while Instant::now() < deadline {
         let apps = deployed_app_records(&client.app_sections().await?);
@@ -335,8 +339,8 @@ mod tests {
         let accepted = BTreeSet::from([loss.describe_data()]);
         let plan = EvacuationPlan { losses: vec![loss], ..EvacuationPlan::default() };
 
-        assert_eq!(further_question(&plan, &accepted), None);
-        assert!(further_question(&plan, &BTreeSet::new()).unwrap().contains("db on a"));
+        assert_eq!(additional_loss_prompt(&plan, &accepted), None);
+        assert!(additional_loss_prompt(&plan, &BTreeSet::new()).unwrap().contains("db on a"));
     }
 
     #[test]

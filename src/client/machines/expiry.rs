@@ -34,8 +34,8 @@ use crate::session::Session;
 /// The drivers whose machines expire even if every raptor process on this host was killed.
 const SELF_EXPIRING_DRIVERS: [&str; 3] = [LOCAL_DRIVER, "docker", "vagrant"];
 
-/// How long after the expiry time the watcher acts. The members get the first chance, then the watcher, and finally
-/// the machine itself (`MachineSpec::ends_at`).
+/// How long after the expiry time the watcher destroys the machines. The delay lets the members do
+/// it first. As a last resort, the machine stops itself (`MachineSpec::ends_at`).
 const DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -53,8 +53,8 @@ pub(crate) struct Expiry {
     settings: Option<Value>,
 }
 
-/// Rejects a `ttl` for machines of the compute type `name` if nobody could destroy them after this command was
-/// killed.
+/// Fails if nothing could destroy machines of the compute type `name` at the end of their `ttl`,
+/// should this command be killed.
 pub(crate) fn check_ttl_enforceable(
     session: &Session,
     known: &ClusterSnapshot,

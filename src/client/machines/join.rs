@@ -39,7 +39,7 @@ use crate::session::Session;
 const TICKET_RESPONSE_MAX: usize = 64 * 1024;
 
 /// The hint for a join request that a member has rejected.
-const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
+const NEW_TICKET_HINT: &str = "get a new ticket: run `raptor ticket create` on a member";
 
 /// The source of the ticket with which this machine joins.
 #[derive(Debug, Clone)]
@@ -51,11 +51,16 @@ pub enum TicketSource {
 }
 
 /// Returns the plan of `join` for `--dry-run`. The plan is empty if this machine is already a member.
-pub async fn plan(session: &Session, options: &TicketSource) -> Plan {
+///
+/// # Errors
+///
+/// Fails if the ticket is malformed or was altered.
+pub async fn plan(session: &Session, options: &TicketSource) -> Result<Plan, CommandError> {
     let mut plan = Plan::default();
     let ticket_cluster = match options {
         TicketSource::Ticket(text) => {
-            text.parse().ok().map(|ticket: Ticket| ticket.genesis.cluster_id())
+            let ticket: Ticket = text.parse().map_err(|error| invalid_ticket(&error))?;
+            Some(ticket.genesis.cluster_id())
         }
         TicketSource::Host(_) => None,
     };
@@ -63,7 +68,7 @@ pub async fn plan(session: &Session, options: &TicketSource) -> Plan {
         && ticket_cluster.is_none_or(|wanted| wanted == id)
     {
         session.note(&format!("this machine is already a member of cluster {cluster}"));
-        return plan;
+        return Ok(plan);
     }
 
     let action = PlanAction::Slave {
@@ -78,7 +83,12 @@ pub async fn plan(session: &Session, options: &TicketSource) -> Plan {
         join: true,
     };
     plan.push(action, "requested with `raptor join`");
-    plan
+    Ok(plan)
+}
+
+fn invalid_ticket(error: &InvalidTicket) -> CommandError {
+    CommandError::from_error_chain(ErrorKind::User, error)
+        .with_hint("get one: run `raptor ticket create` on a member")
 }
 
 fn own_name() -> Name {
@@ -107,12 +117,8 @@ pub async fn join(
         }
     };
 
-    let invalid_ticket = |error: InvalidTicket| {
-        CommandError::from_error_chain(ErrorKind::User, &error)
-            .with_hint("get one: run `raptor ticket create` on a member")
-    };
-    let ticket: Ticket = ticket.parse().map_err(invalid_ticket)?;
-    ticket.check_not_expired(wall_clock()).map_err(invalid_ticket)?;
+    let ticket: Ticket = ticket.parse().map_err(|error| invalid_ticket(&error))?;
+    ticket.check_not_expired(wall_clock()).map_err(|error| invalid_ticket(&error))?;
     check_home(executor.home(), &ticket)?;
 
     let entered = if is_system_agent_home(executor.home()) {
@@ -250,7 +256,7 @@ fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
 fn join_error(error: &JoinError) -> CommandError {
     let command_error = CommandError::from_error_chain(ErrorKind::Remote, error);
     match error {
-        JoinError::Refused { .. } => command_error.with_hint(NEW_TICKET),
+        JoinError::Refused { .. } => command_error.with_hint(NEW_TICKET_HINT),
         JoinError::NoResponse { .. } => command_error.with_hint(
             "check that the member is running and that UDP reaches it, or get a ticket from another member",
         ),
@@ -347,8 +353,8 @@ async fn provision_and_join(
     Ok((name, notes))
 }
 
-/// Installs the agent, joins the cluster, and starts the agent. A ticket only allows joining: if the agent
-/// does not start, the cluster prunes it later.
+/// Installs the agent, joins the cluster with `ticket`, and starts the agent. A ticket cannot undo
+/// the join, so if the agent does not start, the cluster prunes the member later.
 async fn install_and_join(
     run: &mut ProvisionRun<'_>,
     home: &Home,

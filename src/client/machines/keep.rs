@@ -146,9 +146,11 @@ pub async fn spawn_and_keep(
     }))
 }
 
-/// Decides whether the rule's machines run side by side or inside the first machine. A member that is a Docker or
-/// Vagrant guest of this host cannot reach that engine to replace machines, so the first machine must then host the
-/// others.
+/// Decides whether the machines of the new scaling rule run side by side, or inside the first
+/// machine.
+///
+/// A member that is itself a Docker container or a Vagrant VM on this host cannot reach that engine
+/// to replace machines. The first machine must then host the others.
 async fn choose_nesting(
     session: &Session,
     ClusterSnapshot { config, modules, state: world, .. }: &ClusterSnapshot,
@@ -193,8 +195,9 @@ fn makes_guests(config: &Config, compute_type: &str) -> bool {
         .is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
 }
 
-/// Returns whether any member can run `docker`. The types do not tell: a machine that was created without `--keep`
-/// has the same types as a host, but no Docker engine.
+/// Returns whether `docker version` succeeds on any member. A machine's compute type and server
+/// type do not reveal this: a machine that was created without `--keep` has the same types as a
+/// Docker host, but no Docker engine.
 async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     let Some(connection) = &known.connection else { return false };
     let probes = known.state.members.keys().map(|node| {

@@ -32,7 +32,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Shell code that sets `home` and `binary` unless the caller has set them. If an agent started the script, its
 /// open lock file reveals its home directory.
-const FIND_HOME: &str = r#"PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+const FIND_HOME_SCRIPT: &str = r#"PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export LC_ALL=C
 if [ -z "$home" ]; then
   home=$(ls -l /proc/$PPID/fd 2>/dev/null | sed -n 's|.* -> \(.*\)/agent/agent\.lock$|\1|p' | head -n 1)
@@ -316,7 +316,7 @@ impl Shell {
     ) -> Result<(), FailureCause> {
         let paths = InstallPaths::default();
         let text = format!(
-            "{{\n{} installed_home={} installed_binary={}\n{FIND_HOME}{AGENT_LOG}{script}\nexit\n}} \
+            "{{\n{} installed_home={} installed_binary={}\n{FIND_HOME_SCRIPT}{AGENT_LOG}{script}\nexit\n}} \
              3<&0 </dev/null\n",
             self.variables,
             paths.home(),

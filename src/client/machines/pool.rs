@@ -240,7 +240,8 @@ fn quarantine_path(name: &str) -> FieldPath {
     host_config_path(name).join("quarantined")
 }
 
-/// Rejects a listed spare host as a worker. The worker could uninstall itself, and be taken over as a full member.
+/// Fails if one of `targets` is to be added as a worker, but is also a spare host. Such a worker
+/// could uninstall raptor, and the pool could then add it as a full member.
 pub(crate) async fn reject_as_workers(
     session: &Session,
     config: &Config,
@@ -284,8 +285,9 @@ pub(crate) async fn remove_all_keys(
     join_all(removals).await;
 }
 
-/// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
-/// no longer accept an older key.
+/// Returns the document `backup` with the spare hosts of the `running` cluster, and without the
+/// backup's SSH key for them. An older list of hosts would lift quarantines, and the hosts no
+/// longer accept an older key.
 pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
     let pool = fields::setting(&settings::compute_type(POOL_COMPUTE_TYPE));
     let hosts = match pool.json(running) {

@@ -226,7 +226,7 @@ impl Removal {
             && has_rules
             && let Some(client) = &client
         {
-            end_rules(client).await?;
+            remove_rules_and_pause(client).await?;
         }
         let context = DestroyContext {
             plan,
@@ -236,7 +236,7 @@ impl Removal {
             ends_cluster: known.is_ended_by(plan),
             has_rules,
             uninstalls: self.uninstalls,
-            spares_owners: self
+            keeps_new_owners: self
                 .evacuation
                 .as_ref()
                 .is_some_and(|evacuation| !evacuation.is_forced()),
@@ -274,7 +274,9 @@ impl Removal {
         let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
         let forgets = self.force && self.is_all;
         results.extend(
-            unreached.iter().map(|endpoint| unreached_host(endpoint).forgotten_if(forgets)),
+            unreached
+                .iter()
+                .map(|endpoint| unreached_host_result(endpoint).into_warning_if_forced(forgets)),
         );
         if forgets && !unreached.is_empty() {
             forget_cluster(session, &known.cluster)?;
@@ -402,7 +404,7 @@ fn prune_hint(error: &remove::PruneError) -> String {
 
 /// Returns the failure to report for a host that may still be a member of a cluster that was destroyed while no
 /// member was reachable.
-fn unreached_host(endpoint: &Endpoint) -> MachineResult {
+fn unreached_host_result(endpoint: &Endpoint) -> MachineResult {
     MachineResult {
         machine: endpoint.to_string(),
         step: "tell it that the cluster is being destroyed".to_owned(),
@@ -419,7 +421,7 @@ fn unreached_host(endpoint: &Endpoint) -> MachineResult {
 
 impl MachineResult {
     /// Turns a failure into a warning that the host was forgotten, if `force` is set.
-    fn forgotten_if(self, force: bool) -> Self {
+    fn into_warning_if_forced(self, force: bool) -> Self {
         if !force {
             return self;
         }
@@ -429,9 +431,10 @@ impl MachineResult {
     }
 }
 
-/// Removes the rules, so that no member replaces what `destroy --all` removes. The fleet is paused, too: a
-/// member that returns later may have changed a rule meanwhile.
-async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
+/// Removes the scaling rules, so that no member replaces the machines that `destroy --all` removes.
+/// Also pauses the fleet, because a member that returns later may bring back a rule that it has
+/// changed meanwhile.
+async fn remove_rules_and_pause(client: &ApiClient) -> Result<(), CommandError> {
     let unset = |path: FieldPath| fields::setting(&path).unset();
     let pause = fields::setting(&settings::fleet_paused()).set(&Value::Bool(true));
     let write = |changes| async move {
@@ -478,7 +481,7 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let stopped = ask_drivers(session, known, &gone, is_stopped).await;
     for (node, member) in known.state.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
         if reachable.contains(node) {
-            member.checked = DirectCheckResult::Answers;
+            member.checked = DirectCheckResult::Reachable;
         } else if stopped.contains(node) {
             member.checked = DirectCheckResult::NotRunning;
         }
@@ -604,7 +607,7 @@ pub(crate) async fn plan_uninstall_over_ssh(
             found.into_iter().map(|(found, endpoint)| uninstall_host(session, found, endpoint));
         let done = stream::iter(work).buffer_unordered(DESTROY_CONCURRENT);
         let outcomes: Vec<MachineResult> =
-            done.map(|host| host.forgotten_if(force)).collect().await;
+            done.map(|host| host.into_warning_if_forced(force)).collect().await;
         if force {
             session.note("machines that no compute type could list may still exist and cost money");
         }
@@ -677,7 +680,8 @@ async fn check_host(
     }
 }
 
-/// Keeps one endpoint of each member, because two concurrent uninstalls on one host disturb each other.
+/// Keeps only one endpoint for each member in `found`, because two concurrent uninstalls on one
+/// host disturb each other.
 fn without_repeated_hosts(
     found: Vec<(HostMembership, SshEndpoint)>,
 ) -> Vec<(HostMembership, SshEndpoint)> {

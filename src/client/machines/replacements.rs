@@ -104,8 +104,8 @@ pub async fn report_replacement_sources(session: &Session, client: &ApiClient, n
     }
 }
 
-/// Returns whether the planner's verdict on the rule `name` is final. Once all machines can be replaced, further
-/// sources cannot change it.
+/// Returns whether `plan` has the final list of sources that could replace the machines of the rule
+/// `name`. A provisional list counts as final once all machines can be replaced.
 fn is_conclusive(plan: &FleetPlan, name: &str) -> bool {
     let state = plan.rules.iter().find(|state| state.rule == name);
     state.and_then(|state| state.replacements.as_ref()).is_none_or(|replacements| {

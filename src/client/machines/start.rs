@@ -142,7 +142,7 @@ pub struct Started {
 ///
 /// Fails if the cluster's configuration or secrets cannot be loaded.
 pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPlan, CommandError> {
-    let mut stopped = stopped_here(session, context.as_ref());
+    let mut stopped = stopped_local_agents(session, context.as_ref());
     let connection = agent::open_if_any(session).await.ok().flatten();
     let off = stopped_machines(session, context.as_ref(), connection.as_ref()).await?;
     stopped.extend(off.into_iter().map(StoppedAgent::Machine));
@@ -158,7 +158,7 @@ pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPl
 /// Fails if the cluster's configuration or secrets cannot be loaded.
 pub async fn perform(session: &Session, context: Option<Context>) -> Result<Started, CommandError> {
     let context = context.as_ref();
-    let mut started = start_all(session, &stopped_here(session, context)).await;
+    let mut started = start_all(session, &stopped_local_agents(session, context)).await;
     let mut connection = agent::open_if_any(session).await;
     let member = connection.as_ref().ok().and_then(Option::as_ref);
     let off = stopped_machines(session, context, member).await?;
@@ -226,7 +226,7 @@ async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResu
 }
 
 /// Returns the agents of this home directory and of its `local` machines that are not running.
-fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgent> {
+fn stopped_local_agents(session: &Session, context: Option<&Context>) -> Vec<StoppedAgent> {
     let home = Home::new(&session.home);
     let is_stopped = |home: &Home| {
         let member = match initialise::load_key_and_machine_file(home) {

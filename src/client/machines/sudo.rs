@@ -1,4 +1,4 @@
-//! Offers a login access to the agent without a sudo password (decision 56).
+//! Offers to let an SSH login use the agent without a sudo password (decision 56).
 
 use raptor_api::error::format_error_chain;
 use raptor_machines::executor::MachineOutcome;
@@ -12,7 +12,8 @@ use crate::error::{CommandError, ExitStatus};
 use crate::machines::cluster_snapshot;
 use crate::session::Session;
 
-/// Offers agent access for each added full member whose login needs a sudo password.
+/// For each added full member whose SSH login needs a sudo password, offers to let that login use
+/// the agent without the password.
 ///
 /// # Errors
 /// Fails only if the operator interrupts it. The machines have joined, so other failures are warnings.

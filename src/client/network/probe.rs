@@ -19,7 +19,7 @@ const MAX_UNRESPONSIVE_HOPS: usize = 3;
 
 /// The result of one ping to a member.
 #[derive(Debug, Serialize)]
-pub struct PingAnswer<'a> {
+pub struct PingResult<'a> {
     address: Ipv6Addr,
     error: Option<String>,
     hops: Option<u8>,
@@ -29,7 +29,7 @@ pub struct PingAnswer<'a> {
     sequence: u64,
 }
 
-impl fmt::Display for PingAnswer<'_> {
+impl fmt::Display for PingResult<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match (self.rtt_ms.zip(self.hops), &self.error) {
             (Some((rtt_ms, 1)), _) => format!("{rtt_ms:.2} ms over 1 link"),
@@ -51,12 +51,12 @@ pub async fn ping<'a>(
     member: &'a Member,
     sequence: u64,
     timeout: Duration,
-) -> Result<PingAnswer<'a>, CommandError> {
+) -> Result<PingResult<'a>, CommandError> {
     let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     let request = EchoRequest { node: member.id.to_string(), ttl: None, timeout_ms };
     let EchoReport { answer, error, .. } = client.call(&request).await?;
-    let (rtt_ms, hops) = answer.map(|answer| (answer.rtt_ms, answer.hops)).unzip();
-    Ok(PingAnswer { address: member.address, error, hops, node: &member.name, rtt_ms, sequence })
+    let (rtt_ms, hops) = answer.map(|reply| (reply.rtt_ms, reply.hops)).unzip();
+    Ok(PingResult { address: member.address, error, hops, node: &member.name, rtt_ms, sequence })
 }
 
 /// The packet loss and round-trip times of a series of pings to one member.
@@ -172,21 +172,21 @@ async fn probe(
         if let Some(error) = report.error {
             return Ok(vec![TraceHop { error: Some(error), ..unresponsive_hop(distance) }]);
         }
-        let Some(answer) = report.answer else {
+        let Some(reply) = report.answer else {
             lost += 1;
             continue;
         };
-        let name = answer.node.map_or_else(|| answer.address.to_string(), |name| name.to_string());
+        let name = reply.node.map_or_else(|| reply.address.to_string(), |name| name.to_string());
         // The route may change between probes, so another member may respond.
-        let known = hops.iter_mut().find(|hop| hop.address == Some(answer.address));
+        let known = hops.iter_mut().find(|hop| hop.address == Some(reply.address));
         match known {
-            Some(hop) => hop.rtts_ms.push(Some(answer.rtt_ms)),
+            Some(hop) => hop.rtts_ms.push(Some(reply.rtt_ms)),
             None => hops.push(TraceHop {
-                distance: answer.hops,
+                distance: reply.hops,
                 node: Some(name),
-                address: Some(answer.address),
-                rtts_ms: vec![Some(answer.rtt_ms)],
-                is_end: answer.is_end,
+                address: Some(reply.address),
+                rtts_ms: vec![Some(reply.rtt_ms)],
+                is_end: reply.is_end,
                 error: None,
             }),
         }

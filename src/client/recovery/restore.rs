@@ -156,7 +156,7 @@ pub async fn plan_restore(
         document_updates: content.document_updates,
         from: backup.name.clone(),
         made_at: head.created_at,
-        restore: if destination.living.is_some() {
+        restore: if destination.running_cluster.is_some() {
             RestoreKind::WriteDocument
         } else {
             RestoreKind::CreateCluster
@@ -182,8 +182,10 @@ async fn perform(
     if options.drill {
         disable_automation(&session, &mut backup.archive.content.document)?;
     }
-    confirm_backup(&session, &backup.archive, destination.living.is_none()).await?;
-    destination.give_up_old(&session, &backup.archive.head.cluster, options.destroy_old).await?;
+    confirm_backup(&session, &backup.archive, destination.running_cluster.is_none()).await?;
+    destination
+        .forget_old_cluster(&session, &backup.archive.head.cluster, options.destroy_old)
+        .await?;
 
     if let Some(unfinished) = &destination.unfinished {
         session.note(&format!(
@@ -201,8 +203,8 @@ async fn perform(
     install_modules(&backup.archive.content.modules, &Home::new(&session.home))
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
-    let is_new_cluster = destination.living.is_none() || destination.unfinished.is_some();
-    let connection = match destination.living {
+    let is_new_cluster = destination.running_cluster.is_none() || destination.unfinished.is_some();
+    let connection = match destination.running_cluster {
         Some(connection) => connection,
         None => {
             match create_cluster(&mut session, options, &backup, show_machine, interrupt.clone())
@@ -244,7 +246,8 @@ async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Returns the interrupted restore that `backup` can finish in the cluster of `connection`.
+/// Returns the marker of an interrupted restore in the cluster of `connection`, if restoring
+/// `backup` can continue that restore.
 async fn find_unfinished(
     connection: &Connection,
     backup: &Backup,
@@ -525,7 +528,7 @@ const MAX_CONCURRENT_DESTROYS: usize = 8;
 #[derive(Default)]
 struct RestoreDestination {
     /// A connection to the running cluster, or `None` if a new cluster must be created.
-    living: Option<Connection>,
+    running_cluster: Option<Connection>,
     /// The interrupted restore that created the running cluster, if this command continues it.
     unfinished: Option<UnfinishedRestore>,
     /// The machines of the old cluster that drivers still list, each with its driver.
@@ -536,7 +539,7 @@ struct RestoreDestination {
 
 impl RestoreDestination {
     /// Forgets the old cluster. Asks for confirmation first if its machines are going to be destroyed.
-    async fn give_up_old(
+    async fn forget_old_cluster(
         &self,
         session: &Session,
         cluster: &Name,
@@ -568,7 +571,7 @@ async fn find_destination(
         && let Some(unfinished) = find_unfinished(connection, backup).await?
     {
         return Ok(RestoreDestination {
-            living: known?,
+            running_cluster: known?,
             unfinished: Some(unfinished),
             ..RestoreDestination::default()
         });
@@ -584,7 +587,7 @@ async fn find_destination(
         let updates = backup.archive.content.document_updates;
         check_may_overwrite(&connection, head, updates, options.force).await?;
         return Ok(RestoreDestination {
-            living: Some(connection),
+            running_cluster: Some(connection),
             ..RestoreDestination::default()
         });
     }
@@ -643,7 +646,7 @@ async fn find_destination(
         session.note(&format!("ignored, because it could not be checked: {reason}"));
     }
     Ok(RestoreDestination {
-        living: None,
+        running_cluster: None,
         unfinished: None,
         old: survivors.machines,
         is_known: known.is_err(),

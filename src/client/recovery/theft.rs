@@ -153,8 +153,10 @@ async fn read_state(
     Ok((client.document().await?, client.call(&GetAuthorship).await?))
 }
 
-/// Returns `false` for a change to a secret that sets no value. Such a change outlasts a rotation, and must not
-/// make a repeated command treat the operator's new value as stolen.
+/// Returns whether a stolen member's `change` could have planted a key or a secret's value.
+///
+/// This is `false` only for a change to a secret that sets no value. Such a change outlasts a
+/// rotation, and must not make a repeated command treat the operator's new value as stolen.
 fn may_plant_key(change: &AuthoredChange) -> bool {
     match change.path.as_slice() {
         [section, name, fields @ ..]
@@ -538,10 +540,10 @@ impl<'g> Lockout<'g> {
         pool.replace_stolen_key(|host| may_hide_host || is_suspect(host)).await
     }
 
-    /// Returns whether the thief has written the field that ties a stolen member to its spare host, so that any
-    /// spare host may be the stolen one.
+    /// Returns whether the thief has written a stolen member's `request_id`, which ties that member
+    /// to its spare host. Any spare host may then be the stolen machine.
     ///
-    /// The founder is exempt: it writes its own record, but never comes from the pool.
+    /// The cluster's founder is exempt: it writes its own record, but never comes from the pool.
     fn has_forged_origin(&self) -> bool {
         let founder = self.connection.status.genesis.founder;
         self.stolen.iter().filter(|node| **node != founder).any(|node| {
@@ -585,8 +587,9 @@ impl<'g> Lockout<'g> {
     }
 }
 
-/// How far in the future a key may be dated. A key with a later date is the thief's and must be removed,
-/// because no new key would take effect before that date.
+/// How far in the future the value of a secret that raptor manages may be dated. A value with a
+/// later date counts as the thief's and is removed, because no new value would take effect before
+/// that date.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 impl Finding {

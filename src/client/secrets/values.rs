@@ -103,7 +103,7 @@ pub struct SecretChanged {
 /// A planned rotation of a secret.
 pub enum Rotation<'a> {
     /// The user provides the new value.
-    Asked(PlannedChange<'a, SetPlan, SecretChanged>),
+    Manual(PlannedChange<'a, SetPlan, SecretChanged>),
     /// raptor generates the value, or encrypts the same value again.
     Automatic(PlannedChange<'a, WriteRequest, SecretChanged>),
 }
@@ -179,8 +179,9 @@ pub async fn set(
     check_unmanaged(&name, known)?;
     // The new record would belong to the user, so every app could use it.
     if let Some(app) = known.app() {
-        let refusal = SecretAccessError::OtherApp { name: name.to_string(), owner: app.to_owned() };
-        let error = to_user_error(&refusal);
+        let rejection =
+            SecretAccessError::OtherApp { name: name.to_string(), owner: app.to_owned() };
+        let error = to_user_error(&rejection);
         return Err(error.with_hint(format!(
             "deploy the app with the new value, or run `raptor secret rotate {name}`"
         )));
@@ -226,15 +227,15 @@ pub async fn rotate(
     let known = records.get(&name).ok_or_else(|| unknown_secret(&name, &records))?;
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
-        let refusal = SecretAccessError::UnknownOwner { name: name.to_string() };
-        return Err(to_user_error(&refusal));
+        let rejection = SecretAccessError::UnknownOwner { name: name.to_string() };
+        return Err(to_user_error(&rejection));
     }
 
     let record = SecretRecord::clone(known);
     if secrets::belongs_to_revision(&document, &name) {
         return encrypt_again(session, connection, document, name, record).await;
     }
-    Ok(Rotation::Asked(replace_value(
+    Ok(Rotation::Manual(replace_value(
         session,
         connection,
         document,
@@ -245,8 +246,8 @@ pub async fn rotate(
     )))
 }
 
-/// Plans to encrypt the values of a revision again, which clears the warning to rotate them. Only a deploy
-/// can change these values.
+/// Plans to encrypt a secret that a deploy has created again, with the same value. That clears the
+/// warning to rotate the secret. Only a deploy can change the value itself.
 async fn encrypt_again(
     session: &Session,
     connection: Connection,
@@ -316,7 +317,7 @@ fn check_settable(name: &Name) -> Result<(), CommandError> {
     Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
 }
 
-/// Rejects a stored secret that the members replace themselves.
+/// Fails if the members create and replace this secret themselves, so that a user must not set it.
 fn check_unmanaged(name: &Name, record: &SecretRecord) -> Result<(), CommandError> {
     if record.is_managed(name.as_str()) {
         let error = CommandError::user(format!("the members create the secret {name}"));
@@ -395,8 +396,8 @@ fn replace_value(
     })
 }
 
-/// Copies the list of former recipients from `old` to `new`, because they still know a value that is stored
-/// again.
+/// Copies the list of former recipients from `old` to `new`, and tells the user about each. Call
+/// this if the new value equals the old value, which those members still know.
 fn keep_exposures(session: &Session, old: &SecretRecord, new: &mut SecretRecord) {
     for (node, exposure) in old.current_value_exposures() {
         session

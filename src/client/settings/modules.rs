@@ -189,7 +189,8 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
         let directory = home.modules_directory();
         return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
             format!(
-                "use a directory, a name in {}, OWNER/REPOSITORY, or a git URL",
+                "use a directory, a name in {}, OWNER/REPOSITORY, or a git URL. Built-in modules such as \
+                 docker need no installation: use them with `--server-type` or `--compute-type`",
                 directory.display()
             ),
         ));

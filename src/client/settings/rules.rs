@@ -45,7 +45,7 @@ pub async fn add<'a>(
     mut rule: ScalingRule,
 ) -> Result<ConfigWrite<'a>, CommandError> {
     let loaded = configuration::load_with_untrusted(session, source.document.as_ref())?;
-    rule.compute_types = stored_list(rule.compute_types);
+    rule.compute_types = compute_types_to_store(rule.compute_types);
     check_compute_types(session, &loaded, &rule).await?;
     warn_of_unusable_clouds(session, &loaded.config, &rule).await;
     rule.privileged = ask_for_privileges(session, &source.client()?, &loaded, &rule).await?;
@@ -108,7 +108,7 @@ pub async fn scale<'a>(
     };
     let mut changes = vec![set("min", json!(count)), set("max", json!(count))];
     if !compute_types.is_empty() {
-        rule.compute_types = stored_list(compute_types);
+        rule.compute_types = compute_types_to_store(compute_types);
         check_compute_types(session, &loaded, &rule).await?;
         changes.push(set("compute_types", json!(rule.compute_types)));
     }
@@ -176,7 +176,7 @@ fn pause_change(is_paused: bool) -> FieldChange {
 
 /// Returns the list of compute types to store in a rule. `auto` becomes an empty list, which means the same
 /// and also suits a rule that selects one compute type.
-fn stored_list(compute_types: Vec<String>) -> Vec<String> {
+fn compute_types_to_store(compute_types: Vec<String>) -> Vec<String> {
     if compute_types == [AUTO_COMPUTE_TYPE] { Vec::new() } else { compute_types }
 }
 

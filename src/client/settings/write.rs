@@ -164,7 +164,8 @@ fn warn_if_still_in_file(session: &Session, changes: &[FieldChange]) -> Result<(
     Ok(())
 }
 
-/// Returns `changes`, preceded by the removal of each invalid value that is where a change needs an object.
+/// Returns `changes`, preceded by changes that remove the invalid values in their way. A value is
+/// in the way if it is not an object, and a change sets a path below it.
 fn with_obstacles_removed(
     changes: Vec<FieldChange>,
     layer: &Value,

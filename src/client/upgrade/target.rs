@@ -349,13 +349,15 @@ mod tests {
 
     #[test]
     fn binary_must_speak_the_protocol_of_the_oldest_member() {
-        let refusal = |protocols, of_member| {
+        let rejection = |protocols, of_member| {
             let checked = check_protocols(&binary(protocols), &view("1.0.0", "x86_64", of_member));
             checked.err().map(|error| error.message().to_owned()).unwrap_or_default()
         };
-        assert_eq!([refusal("2-3", 2), refusal("2-3", 3)], ["", ""]);
-        assert!(refusal("2-3", 1).contains("cannot work with raptor 1.0.0 on pi"));
-        assert!(refusal("2-3", 4).contains("cannot read") && refusal("", 2).contains("too old"));
+        assert_eq!([rejection("2-3", 2), rejection("2-3", 3)], ["", ""]);
+        assert!(rejection("2-3", 1).contains("cannot work with raptor 1.0.0 on pi"));
+        assert!(
+            rejection("2-3", 4).contains("cannot read") && rejection("", 2).contains("too old")
+        );
     }
 
     #[tokio::test]

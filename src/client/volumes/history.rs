@@ -239,8 +239,8 @@ pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), C
     .with_hint("choose a fork; to inspect it first, unpack it with `--as NEW`"))
 }
 
-/// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
-/// its name may have been used again.
+/// Fails if several different snapshots of `volume` have the name `word`. That can happen if an
+/// unreachable member has kept a deleted snapshot whose name was then used again.
 pub(crate) fn check_unique_name(
     rows: &[HistoryRow],
     volume: &str,

@@ -18,8 +18,8 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::volumes::list::{find, leftover_kind, may_have_unsaved_fork};
 use crate::volumes::{
-    self, VolumePlan, forget_absent, forget_path, format_with_sizes, record_left_data,
-    remove_volume, uses_of_volume, write_forgetting,
+    self, VolumePlan, forget_absent, forget_missing_volume, forget_path, format_with_sizes,
+    record_left_data, remove_volume, uses_of_volume,
 };
 
 /// The result of creating, deleting or forgetting a volume.
@@ -88,7 +88,7 @@ pub async fn remove(
                     "forget the missing volume {name}{place}, and let its snapshots expire"
                 );
                 confirm(session, &question).await?;
-                write_forgetting(session, &connection.client, &name, changes).await?;
+                forget_missing_volume(session, &connection.client, &name, changes).await?;
                 let change = VolumeChange::Forgotten(name);
                 Ok(VolumeChanged { change, driver: VolumeDriver::Directory, node })
             }));
@@ -149,11 +149,12 @@ pub async fn forget_leftover_path(
     }))
 }
 
-/// Returns the members whose instance of the volume `name` stays in use when the volume is created on another
-/// member.
+/// Returns the members that keep using their own volume `name` when a volume of that name is
+/// created on another member.
 ///
-/// If apps use several instances, as with a project directory, each has its own data and only lost ones are
-/// replaced. A single instance moves, so the result is empty.
+/// If apps use the volume on several members, as with a project directory, each member has its own
+/// data and only lost data is replaced. A volume on a single member moves instead, so the result is
+/// empty.
 pub fn members_keeping_their_data(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
     let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
     if used.clone().count() <= 1 {

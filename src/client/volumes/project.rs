@@ -71,7 +71,8 @@ impl<'a> ProjectDirectory<'a> {
         Ok(())
     }
 
-    /// Describes the paths other than `restored`. `rows` are all snapshots of the requested volume.
+    /// Returns a warning for each path of the project directory that is not in `restored`, and the
+    /// commands that would restore those paths. `rows` are all snapshots of the requested volume.
     pub fn other_paths(
         &self,
         restored: &BTreeSet<String>,

@@ -301,8 +301,9 @@ impl RestoreOptions {
         Ok(unrelated.cloned().collect())
     }
 
-    /// Returns whether `source` is restored as a Docker volume instead of a directory. The snapshot may be of a
-    /// deleted volume with the other driver, and the app would not see data that is restored with that driver.
+    /// Returns whether the volume `source` is restored as a Docker volume instead of a directory.
+    /// Unless the user has chosen a driver, the apps that use the volume decide, because they would
+    /// not see data that is restored with the other driver.
     fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
         if let Some(driver) = self.driver {
             return driver == VolumeDriver::Docker;
@@ -380,7 +381,7 @@ struct PlannedRestore {
     services: Vec<(String, String)>,
     /// The description of the restore for its plan, its prompt and its journal event.
     what: String,
-    /// See [`SnapshotRestored::remaining`].
+    /// The commands that restore the paths of a project directory which are in other snapshots.
     remaining: BTreeSet<String>,
 }
 

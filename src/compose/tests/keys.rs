@@ -34,8 +34,8 @@ fn seccomp_profile_travels_and_a_missing_one_is_refused() {
         reading.app.services["web"].engine_options,
         ["--security-opt=seccomp={\"a\": 1}", "--security-opt=seccomp=unconfined"]
     );
-    let refusals = Project::new(&[("compose.yaml", text)]).read().errors;
-    assert_eq!(refusals[0].reason, "the file ./p.json does not exist");
+    let errors = Project::new(&[("compose.yaml", text)]).read().errors;
+    assert_eq!(errors[0].reason, "the file ./p.json does not exist");
 }
 
 #[test]

@@ -4,9 +4,10 @@ use std::fmt::Write as _;
 
 use proptest::prelude::*;
 
-use crate::tests::project::{Project, accept, read_text};
+use crate::tests::project::{DIRECTORY, Project, accept, read_text};
+use crate::{ReadRequest, read};
 
-fn refusals(text: &str) -> Vec<String> {
+fn rejections(text: &str) -> Vec<String> {
     read_text(text).errors.iter().map(ToString::to_string).collect()
 }
 
@@ -27,7 +28,7 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
         ("{x-raptor: {copys: 1}}", "Did you mean `copies`"),
         ("{external: true, x-raptor: {copies: 1}}", "external or has a driver"),
     ] {
-        let found = refusals(&file(volume));
+        let found = rejections(&file(volume));
         assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
     }
     let sound = file("{x-raptor: {copies: 2, every: 10s, failover: manual}}");
@@ -37,9 +38,9 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     let fails_over = file("{x-raptor: {failover: 2m}}");
     assert_eq!(read_text(&fails_over).app.copy_policies["db"].failover_ms, Some(120_000));
     let global = fails_over.replace("image: x", "image: x, deploy: {mode: global}");
-    assert!(refusals(&global)[0].contains("only global services"));
+    assert!(rejections(&global)[0].contains("only global services"));
     let with =
-        |mount: &str| refusals(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
+        |mount: &str| rejections(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
     assert!(with("/srv:/srv")[0].contains("cannot move /srv,") && with("/srv:/srv:ro").is_empty());
 }
 
@@ -49,7 +50,7 @@ fn mounts_that_a_process_cannot_have_are_refused() {
         [("'db:/db'", "working directory"), ("'db:a/b', 'db:a'", "put it beside a")]
     {
         let process = "provider: {type: process, options: {command: a}}";
-        let found = refusals(&format!(
+        let found = rejections(&format!(
             "services: {{db: {{{process}, volumes: [{mounts}]}}}}\nvolumes: {{db: }}"
         ));
         assert!(found.len() == 1 && found[0].contains(reason), "{found:?}");
@@ -72,7 +73,7 @@ services:
     volumes_from: ['container:x']
 ";
     assert_eq!(
-        refusals(text),
+        rejections(text),
         [
             "compose.yaml:3: unknown key `imagee`. Did you mean `image`?",
             "compose.yaml:4: the variable VERSION needs a value: which one. Set it in `.env`, or: \
@@ -90,14 +91,68 @@ services:
 
 #[test]
 fn typing_mistakes_get_advice() {
-    let misspelt = refusals("services: {db: {image: x}, web: {image: x, depends_on: [dbb]}}");
+    let misspelt = rejections("services: {db: {image: x}, web: {image: x, depends_on: [dbb]}}");
     assert!(misspelt[0].ends_with("Did you mean `db`?"), "{misspelt:?}");
 
-    let tabs = refusals("services:\n\tweb:\n");
+    let tabs = rejections("services:\n\tweb:\n");
     assert!(tabs[0].contains("spaces, not tabs"), "{tabs:?}");
 
     let warnings = read_text("services: {web: {image: x, command: serve $PORT}}").warnings;
     assert!(warnings[0].to_string().contains("write `$$PORT`"), "{warnings:?}");
+
+    for (key, advice) in [
+        ("x-ports: ['https://a.org:80']", "a route is not a URL"),
+        ("replicas: 3", "Move it below `deploy`"),
+        ("cpus: 500m", "a number of CPUs"),
+        ("deploy: {resources: {limits: {cpus: 500m}}}", "a number of CPUs"),
+        ("deploy: {placement: {constraints: [node.hostname = a]}}", "Write `==` or `!=`"),
+    ] {
+        let found = rejections(&format!("services: {{web: {{image: x, {key}}}}}"));
+        assert!(found.iter().any(|found| found.contains(advice)), "{key}: {found:?}");
+    }
+}
+
+#[test]
+fn invalid_line_of_an_environment_file_is_not_quoted() {
+    let files =
+        [("compose.yaml", "services: {web: {image: x}}"), (".env", "A=1\nPASSWORD hunter2\n")];
+    let error = Project::new(&files).read().errors[0].to_string();
+    assert!(error.starts_with(".env:2:") && !error.contains("hunter2"), "{error}");
+}
+
+#[test]
+fn profile_that_no_service_has_gets_a_warning() {
+    let text = "services: {web: {image: x}, shell: {image: x, profiles: [debug]}}";
+    let advice_for = |profile: &str| -> Vec<String> {
+        let request = ReadRequest {
+            directory: DIRECTORY.to_owned(),
+            profiles: [profile.to_owned()].into(),
+            ..ReadRequest::default()
+        };
+        let reading = read(&request, &Project::new(&[("compose.yaml", text)]));
+        reading.warnings.into_iter().map(|warning| warning.advice).collect()
+    };
+
+    assert_eq!(advice_for("debgu"), ["Did you mean `debug`?"]);
+    assert!(advice_for("debug").is_empty() && advice_for("*").is_empty());
+}
+
+#[test]
+fn misspelt_extension_keys_get_a_warning() {
+    for (text, meant) in [
+        ("services: {web: {image: x, x-rapter: {schedule: '@daily'}}}", "x-raptor"),
+        ("services: {web: {image: x, x-machine: [a]}}", "x-machines"),
+        ("services: {web: {image: x, x-port: ['a.org:80']}}", "x-ports"),
+        ("{services: {web: {image: x}}, x-Raptor: {}}", "x-raptor"),
+        ("{services: {web: {image: x}}, volumes: {data: {x-ratpor: {}}}}", "x-raptor"),
+    ] {
+        let warnings = read_text(text).warnings;
+        assert_eq!(warnings.len(), 1, "{text}");
+        assert_eq!(warnings[0].advice, format!("Did you mean `{meant}`?"));
+    }
+
+    let anchors = "{x-port: 80, x-raptor-defaults: {}, services: {web: {image: x, x-hosts: []}}}";
+    assert_eq!(read_text(anchors).warnings, []);
 }
 
 #[test]
@@ -119,7 +174,7 @@ fn files_that_are_no_compose_files_are_refused() {
         ("services: {a: {provider: {type: jail, options: {a=b: c}}}}", "invalid option"),
         ("services: {a: {provider: {type: jail, options: {a-b: c, a_b: d}}}}", "two options"),
     ] {
-        let found = refusals(text);
+        let found = rejections(text);
         assert!(found.iter().any(|found| found.contains(reason)), "{text:?}: {found:?}");
     }
     let missing = Project::new(&[]).read().errors;
@@ -139,31 +194,32 @@ fn balance_that_would_have_no_effect_is_refused() {
         ("x-ports: ['a.org:80']", "balance: hash, hash_key: 'header:'", "`header:NAME`"),
         ("x-ports: ['a.org:80']", "balance: hash, hash_key: 'cookie:a b'", "`cookie:NAME`"),
     ] {
-        let found =
-            refusals(&format!("services: {{a: {{image: x, {ports}, x-raptor: {{{settings}}}}}}}"));
+        let found = rejections(&format!(
+            "services: {{a: {{image: x, {ports}, x-raptor: {{{settings}}}}}}}"
+        ));
         assert!(found.len() == 1 && found[0].contains(reason), "{settings}: {found:?}");
     }
 }
 
 #[test]
 fn deep_nesting_and_repeated_aliases_are_refused() {
-    assert!(refusals(&"[".repeat(100))[0].contains("deeper"));
-    assert!(refusals(&"[".repeat(100_000))[0].contains("limit"));
+    assert!(rejections(&"[".repeat(100))[0].contains("deeper"));
+    assert!(rejections(&"[".repeat(100_000))[0].contains("limit"));
     let mut bomb = "x-0: &a0 [a, a, a, a, a, a, a, a, a, a]\n".to_owned();
     for level in 1..20 {
         let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
         writeln!(bomb, "x-{level}: &a{level} [{aliases}]").unwrap();
     }
-    assert!(refusals(&bomb)[0].contains("100,000 values"), "{:?}", refusals(&bomb));
+    assert!(rejections(&bomb)[0].contains("100,000 values"), "{:?}", rejections(&bomb));
     let text = "a".repeat(100_000);
     let bomb = format!("x-a: &a {text}\nx-b: [{}]", vec!["*a"; 1000].join(", "));
-    assert!(refusals(&bomb)[0].contains("aliases"), "{:?}", refusals(&bomb));
+    assert!(rejections(&bomb)[0].contains("aliases"), "{:?}", rejections(&bomb));
     // Each service copies a large one.
     let mut chain = format!("services:\n  a:\n    image: x\n    x-a: [{}]\n", "1, ".repeat(50_000));
     for number in 0..100 {
         writeln!(chain, "  s{number}: {{extends: a}}").unwrap();
     }
-    assert!(refusals(&chain)[0].contains("1,000,000 values"), "{:?}", refusals(&chain));
+    assert!(rejections(&chain)[0].contains("1,000,000 values"), "{:?}", rejections(&chain));
 }
 
 #[test]
@@ -178,7 +234,10 @@ fn port_that_a_task_opens_itself_is_left_to_it_and_cannot_be_limited() {
         reading.warnings.iter().any(|warning| warning.to_string().contains("opens 80/tcp itself"))
     );
     for ports in ["['127.0.0.1:80:80']", "[{target: 80, published: 80, x-scope: mesh}]"] {
-        assert!(refusals(&file(ports))[0].contains("cannot apply the port's settings"), "{ports}");
+        assert!(
+            rejections(&file(ports))[0].contains("cannot apply the port's settings"),
+            "{ports}"
+        );
     }
 }
 
@@ -248,7 +307,7 @@ fn option_of_a_route_that_would_have_no_effect_is_refused() {
     ] {
         let secrets = "secrets: {pem: {external: true}}";
         let found =
-            refusals(&format!("services: {{a: {{image: x, x-ports: [{entry}]}}}}\n{secrets}"));
+            rejections(&format!("services: {{a: {{image: x, x-ports: [{entry}]}}}}\n{secrets}"));
         assert!(found.len() == 1 && found[0].contains(reason), "{entry}: {found:?}");
     }
 }

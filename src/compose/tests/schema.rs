@@ -191,8 +191,9 @@ fn walk(schema: &Value, node: &Value, path: &str, leaves: &mut BTreeMap<String, 
     }
 }
 
-/// Returns groups of values to try for a key. At least one value of each group must be noticed. `true` and `false`
-/// form one group, because one of them is the default.
+/// Returns groups of values to try for a key. At least one value of each group must have an effect
+/// or be named in a warning or error. `true` and `false` form one group, because one of them is the
+/// default.
 fn samples(path: &str, leaf: &Leaf) -> Vec<Vec<Value>> {
     let values: Vec<Value> = match VALUES.iter().find(|(end, _)| path.ends_with(end)) {
         _ if !leaf.words.is_empty() => leaf.words.clone(),
@@ -251,8 +252,8 @@ fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     // Each provider defines its own options, and raptor rejects all that it does not know.
     let is_free = path.starts_with("services.web.provider.");
     match with.errors.first() {
-        Some(refusal) if is_named(&refusal.reason) || is_free => return Ok(true),
-        Some(refusal) => return Err(refusal.to_string()),
+        Some(rejection) if is_named(&rejection.reason) || is_free => return Ok(true),
+        Some(rejection) => return Err(rejection.to_string()),
         None => {}
     }
     let mut new = with.warnings.iter().filter(|warning| !without.warnings.contains(warning));
@@ -282,7 +283,7 @@ fn every_key_of_the_schema_has_an_effect_or_is_named() {
                     || case.strip_prefix(key).is_some_and(|rest| rest.starts_with(['.', '=']))
             };
             match (&outcomes[0], HARMLESS.iter().find(|(key, _)| is_meant(key))) {
-                (Err(refusal), _) => faults.push(format!("{case} is refused: {refusal}")),
+                (Err(rejection), _) => faults.push(format!("{case} is refused: {rejection}")),
                 (Ok(_), Some((key, _))) => {
                     needless.remove(key);
                 }

@@ -51,8 +51,8 @@ pub(super) fn normalise_and_find_route(
     Ok(Some(route))
 }
 
-/// Rejects `normalised` if one of its lenient readings has a dot segment, or leads to a restricted route other than
-/// `matched`.
+/// Rejects the path `normalised` if a lenient server could interpret it as having a `.` or `..`
+/// segment, or as belonging to a restricted route other than `matched`.
 fn check_lenient_readings(
     routes: &[Arc<ActiveRoute>],
     matched: &Arc<ActiveRoute>,

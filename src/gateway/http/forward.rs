@@ -53,8 +53,8 @@ const NOT_HERE_HEADER: &str = "raptor-not-here";
 /// How long a client may pause in the middle of a body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much of the [`STALL_TIMEOUT`] a client earns back with each byte, so that a trickle cannot hold a request
-/// for ever.
+/// How much extra time a client may pause for each byte of the body that it sends, up to
+/// [`STALL_TIMEOUT`]. This keeps a slow trickle of bytes from holding a request open for ever.
 const PAUSE_EARNED_PER_BYTE: Duration = Duration::from_millis(10);
 
 /// The maximum size in bytes of a request body that is buffered, so that the request can be retried.

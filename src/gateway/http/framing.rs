@@ -23,7 +23,8 @@ pub(super) fn frame_request(parts: &mut Parts, length: Option<u64>) {
     }
 }
 
-/// Frames a response that still has its hop-by-hop headers.
+/// Removes `Content-Length` from a response that also has `Transfer-Encoding`. Call this before the
+/// hop-by-hop headers are removed.
 ///
 /// # Errors
 ///

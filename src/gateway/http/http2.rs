@@ -54,7 +54,7 @@ pub(super) fn set_waiting_for_client(is_for_client: bool) {
     });
 }
 
-/// Returns when the client has not accepted a frame of the current stream for [`SEND_TIMEOUT`].
+/// Waits until the client has not accepted a frame of the current stream for [`SEND_TIMEOUT`].
 async fn until_stalled() {
     loop {
         let offered_at = OFFERED_AT.with(Cell::get);
@@ -94,7 +94,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
 }
 
 impl StreamExecutor {
-    /// Returns when no stream has been open for `limit`, or after `unused` if there never was a stream.
+    /// Waits until no stream has been open for `limit`, or for `unused` if there never was a
+    /// stream.
     async fn until_idle(&self, unused: Duration, limit: Duration) {
         let mut pause = unused;
         while !pause.is_zero() {

@@ -49,7 +49,8 @@ pub(crate) fn strip_segment_prefix<'a>(prefix: &str, mut path: &'a str) -> Optio
     Some(path)
 }
 
-/// Returns whether the path is so plain that none of its [`lenient_readings`] can differ from it.
+/// Returns whether every server interprets `path` in the same way, so that its [`lenient_readings`]
+/// need no check.
 pub(super) fn has_one_reading(path: &str) -> bool {
     let is_plain = |byte: u8| {
         byte.is_ascii_graphic() && !byte.is_ascii_uppercase() && !b"%;\\".contains(&byte)

@@ -17,7 +17,7 @@ pub(super) enum Rejection {
     NoUsers,
     NoRoute,
     NoneReady,
-    /// Tells another member's gateway to try a different member.
+    /// This member has no task for the request, so the calling gateway should try another member.
     NotHere,
     BrokenOff,
     MemberDied,

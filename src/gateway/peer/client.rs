@@ -31,7 +31,8 @@ const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The extra time for a TCP handshake over the mesh, which lets a lost SYN be retransmitted.
 const HANDSHAKE_MARGIN: Duration = Duration::from_millis(1200);
 
-/// How long streams are used before the mesh is tried again, in case a firewall has been opened.
+/// How long connections are tunnelled through the agents before a direct connection over the mesh
+/// is tried again, in case a firewall has been opened.
 const MESH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// How long the result of a probe is reused.
@@ -44,11 +45,12 @@ const HEAD_SIZE_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PeerPathState {
     Unknown,
-    /// The mesh is being tried. New connections wait a moment for the result.
+    /// A direct connection over the mesh is being tried. New connections wait a moment for the
+    /// result.
     Searching,
     Mesh(PeerGatewayEndpoint),
-    /// The agents carry the connections. Contains the time at which to try the mesh again, or `None` while an
-    /// attempt is in progress.
+    /// Connections are tunnelled through the agents. Contains the time at which to try a direct
+    /// connection over the mesh again, or `None` while an attempt is in progress.
     Streams(Option<Instant>),
 }
 
@@ -60,7 +62,8 @@ struct PeerGatewayEndpoint {
     peer_token: Token,
 }
 
-/// An estimate of the time from the start of a connection to its greeting, computed as in RFC 6298.
+/// An estimate of the time from opening a connection to another gateway until its first response,
+/// computed as in RFC 6298.
 #[derive(Debug, Default)]
 struct RoundTrip {
     smoothed: Duration,
@@ -124,7 +127,8 @@ impl PeerLink {
         }
     }
 
-    /// Returns how long to wait for this member's greeting before another backend is the better choice.
+    /// Returns how long to wait for this member's first response on a new connection, before
+    /// another backend is the better choice.
     pub(crate) fn response_timeout(&self) -> Duration {
         lock(&self.round_trip).response_timeout()
     }

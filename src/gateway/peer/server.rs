@@ -135,8 +135,8 @@ impl PeerServer {
         self.respond(Stream::Unix(stream.into_inner()), hello.request, worker).await
     }
 
-    async fn greet(&self, stream: &mut Stream, answer: PeerResponse) -> io::Result<()> {
-        send(stream, &HelloReply { token: self.own_token, answer }).await
+    async fn greet(&self, stream: &mut Stream, response: PeerResponse) -> io::Result<()> {
+        send(stream, &HelloReply { token: self.own_token, answer: response }).await
     }
 
     async fn respond(
@@ -201,12 +201,12 @@ impl PeerServer {
             _ => Client::PROXY,
         };
         let connected = tcp::connect_any(&route, &client, Instant::now()).await;
-        let answer = match connected {
+        let response = match connected {
             Ok(_) => PeerResponse::Ready,
             Err(BackendConnectError::NoneReady) => PeerResponse::NotReady,
             Err(BackendConnectError::PortClosed) => PeerResponse::PortClosed,
         };
-        self.greet(&mut stream, answer).await?;
+        self.greet(&mut stream, response).await?;
         let Ok((backend_guard, backend)) = connected else { return Ok(()) };
 
         if protocol == Protocol::Tcp {

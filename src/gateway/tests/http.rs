@@ -239,7 +239,7 @@ async fn http2_client_reaches_a_task_that_speaks_http1() {
 }
 
 #[tokio::test]
-async fn answer_to_head_keeps_its_length() {
+async fn response_to_head_keeps_its_length() {
     let gateway = Fixture::start().await;
     let task = named_task("hello").await;
     let address = gateway.publish(Protocol::Http, &[task.ready()]).await;

@@ -105,7 +105,7 @@ async fn kill_member_with_open_connections() -> Duration {
 }
 
 #[tokio::test]
-async fn datagrams_reach_the_tasks_of_another_member_and_the_answers_their_clients() {
+async fn datagrams_reach_the_tasks_of_another_member_and_the_responses_their_clients() {
     exchange_datagrams(|backends| part(Protocol::Udp, None, backends)).await;
     exchange_datagrams(|backends| part_on_mesh(Protocol::Udp, backends)).await;
 }

@@ -129,7 +129,7 @@ async fn task(name: &'static str) -> Task {
 }
 
 #[tokio::test]
-async fn task_of_another_member_answers_and_hears_of_the_client() {
+async fn task_of_another_member_responds_and_learns_about_the_client() {
     let client_of = |request: Request<Incoming>| async move {
         let client = request.headers().get("x-forwarded-for").unwrap();
         Response::new(client.to_str().unwrap().to_owned())
@@ -200,12 +200,12 @@ async fn program_on_the_mesh_reaches_no_task_without_the_token() {
     peer::send(&mut stream, &Hello { token: None, request: PeerRequest::Endpoints }).await.unwrap();
     let HelloReply { token: wrong, answer: response } = peer::receive(&mut stream).await.unwrap();
     let PeerResponse::Endpoints { addresses, token } = response else { panic!("{response:?}") };
-    for (token, is_answered) in [(None, false), (Some(wrong), false), (Some(token), true)] {
+    for (token, gets_reply) in [(None, false), (Some(wrong), false), (Some(token), true)] {
         let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
         let request =
             PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
         peer::send(&mut stream, &Hello { token, request }).await.unwrap();
-        assert_eq!(peer::receive::<HelloReply>(&mut stream).await.is_ok(), is_answered);
+        assert_eq!(peer::receive::<HelloReply>(&mut stream).await.is_ok(), gets_reply);
     }
 }
 
@@ -270,7 +270,7 @@ async fn process_does_not_take_a_client_of_another_member_for_a_local_one() {
     }
 }
 
-/// The member stalls for longer than every timeout except the final one.
+/// The member stalls for longer than all short timeouts, but recovers before the gateway gives up.
 #[tokio::test]
 async fn slow_member_is_awaited_and_gets_each_request_once() {
     let seen = Arc::new(AtomicUsize::new(0));

@@ -205,7 +205,7 @@ async fn http2_client_without_a_request_is_closed() {
 
 /// This is case 8.1.2.6/1 of h2spec.
 #[tokio::test]
-async fn http2_body_of_the_wrong_length_is_reset_and_not_answered() {
+async fn http2_body_of_the_wrong_length_is_reset_without_a_response() {
     let task = raw_task(EMPTY.to_owned()).await;
     let (_gateway, address) = published(&task).await;
     // `POST http://a/` with `content-length: 1`, and `GET http://a/`, in HPACK.
@@ -241,7 +241,7 @@ async fn fault_of_the_client_is_not_blamed_on_the_task() {
 }
 
 #[tokio::test]
-async fn unusual_messages_pass_and_an_unreadable_answer_is_named() {
+async fn unusual_messages_pass_and_an_unreadable_response_is_named() {
     let many = "set-cookie: a=b\r\n".repeat(200);
     let head = format!("HTTP/1.1 200 OK\r\n{many}x-a : 1\r\nx-b: 1\r\n 2\r\n");
     let task = raw_task(format!("{head}content-length: 2\r\n\r\nok")).await;

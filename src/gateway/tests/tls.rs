@@ -160,7 +160,7 @@ async fn ask_plainly(port: u16, host: &str, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn port_80_answers_challenges_and_redirects_to_https() {
+async fn port_80_responds_to_challenges_and_redirects_to_https() {
     let gateway = Fixture::start().await;
     let settings = tls(None).await;
     let reports = gateway.client.put_tls("member", &settings).await.unwrap();

@@ -25,7 +25,7 @@ async fn reversing_task() -> Task {
 }
 
 #[tokio::test]
-async fn tcp_client_that_ends_its_side_still_gets_the_answer() {
+async fn tcp_client_that_ends_its_side_still_gets_the_response() {
     let gateway = Fixture::start().await;
     let task = reversing_task().await;
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
@@ -69,7 +69,7 @@ async fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 #[tokio::test]
-async fn udp_source_keeps_its_backend_and_gets_the_answers() {
+async fn udp_source_keeps_its_backend_and_gets_the_responses() {
     let gateway = Fixture::start().await;
     let (backend, task) = udp_task("1").await;
     let address = gateway.publish(Protocol::Udp, std::slice::from_ref(&backend)).await;

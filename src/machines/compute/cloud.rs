@@ -59,7 +59,8 @@ const CREATE_ATTEMPTS_MAX: u32 = 3;
 enum DestroyState {
     /// The deletion was first requested at this time, and is not confirmed yet.
     Requested(Instant),
-    /// The provider has confirmed the deletion, or has not known the machine for long enough.
+    /// The provider has confirmed the deletion, or has reported the machine as unknown for long
+    /// enough that it cannot appear any more.
     Certain,
 }
 
@@ -311,7 +312,7 @@ impl CloudDriver {
                 Ok(id) => return Ok(id),
                 Err(cause) => cause,
             };
-            if !cause.may_have_succeeded() && !matches!(cause, CloudCause::Taken { .. }) {
+            if !cause.may_have_succeeded() && !matches!(cause, CloudCause::NameTaken { .. }) {
                 self.requested().remove(&spec.request_id);
                 return Err(FailedStep::new(step, cause.into()));
             }
@@ -395,7 +396,8 @@ impl CloudDriver {
         server.ok_or_else(|| CloudCause::Lost { what: "disappeared during creation" }.into())
     }
 
-    /// Destroys a machine whose creation has failed. If that fails too, the machine can be found later by its tags.
+    /// Destroys the server `id`, whose creation for `spec` has failed. A failure to destroy it is
+    /// only logged, because the server can be found later by its tags.
     async fn abandon(&self, spec: &MachineSpec, id: &str) {
         let is_ours = |server: &Server| {
             server.tags.request_id == spec.request_id && server.tags.cluster == spec.cluster

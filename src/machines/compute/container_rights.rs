@@ -6,8 +6,8 @@ use raptor_model::{MachineCapabilities, MachineCapability};
 const DROP_SYS_RESOURCE: &str = "--cap-drop=SYS_RESOURCE";
 const TUN_DEVICE: &str = "--device=/dev/net/tun";
 
-/// The option that enables IPv6 in a container. The mesh uses IPv6 addresses, and a process can only reach its own
-/// member's address if the loopback interface has IPv6 too.
+/// The option that enables IPv6 in a container. The mesh uses IPv6 addresses, and a process can
+/// only reach its own member's address if the loopback interface has IPv6 too.
 const ENABLE_IPV6: &str = "--sysctl=net.ipv6.conf.all.disable_ipv6=0";
 
 /// The options that the mesh's interface needs. They grant no rights outside the container's network.
@@ -42,19 +42,19 @@ pub(super) fn run_arguments(needs: &MachineCapabilities) -> Vec<&'static str> {
     }
 }
 
-/// Returns the option that the engine's error message `refusal` complains about, if the machine also works without
+/// Returns the option that the engine's error message `message` complains about, if the machine also works without
 /// that option.
 ///
 /// An engine inside a container cannot drop a capability that it lacks, and may have no TUN device.
 pub(super) fn rejected_optional_argument(
     needs: &MachineCapabilities,
-    refusal: &str,
+    message: &str,
 ) -> Option<&'static str> {
-    if refusal.contains("CAP_SYS_RESOURCE") {
+    if message.contains("CAP_SYS_RESOURCE") {
         Some(DROP_SYS_RESOURCE)
-    } else if refusal.contains("/dev/net/tun") && !needs.contains(&MachineCapability::Network) {
+    } else if message.contains("/dev/net/tun") && !needs.contains(&MachineCapability::Network) {
         Some(TUN_DEVICE)
-    } else if refusal.contains("disable_ipv6") && needs.contains(&MachineCapability::Nesting) {
+    } else if message.contains("disable_ipv6") && needs.contains(&MachineCapability::Nesting) {
         // Swarm and Nomad use the IPv4 addresses.
         Some(ENABLE_IPV6)
     } else {

@@ -52,14 +52,14 @@ cat /etc/ssh/ssh_host_*_key.pub";
 const SSHD_READY_LINE: &str = "raptor: sshd answers";
 
 /// The number of 20 ms polls (30 s) to wait for the sshd of a new machine. An idle host needs less than a second.
-const BOOT_TRIES: &str = "1500";
+const NEW_SSHD_POLLS: &str = "1500";
 
 /// How long to follow the log of a new container while waiting for [`SSHD_READY_LINE`].
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of 20 ms polls (1 s) to wait for the sshd of an existing machine, which has either booted long ago
 /// or is not ready at all.
-const CHECK_TRIES: &str = "50";
+const EXISTING_SSHD_POLLS: &str = "50";
 
 /// How long to wait for another process that is creating or removing the same container.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -214,7 +214,8 @@ impl DockerDriver {
 
     /// Waits until the sshd in the container `id` is ready, and returns the machine.
     ///
-    /// If `is_new`, this follows the container's log, which costs the engine a third of running a command inside.
+    /// If `is_new`, the host keys are read from the container's log. That is about three times
+    /// cheaper for the engine than running a command in the container.
     async fn wait_until_booted(
         &self,
         spec: &MachineSpec,
@@ -226,7 +227,7 @@ impl DockerDriver {
             let console = if is_new { self.logged_host_keys(id).await } else { None };
             match console {
                 Some(keys) => Ok(keys),
-                None => self.host_keys(id, BOOT_TRIES).await,
+                None => self.host_keys(id, NEW_SSHD_POLLS).await,
             }
         };
         let (inspected, keys) = tokio::join!(self.inspect(&subject), keys);
@@ -289,7 +290,7 @@ impl DockerDriver {
 
     /// Waits for the sshd of a container that Vagrant has started with [`BOOT_SCRIPT`], and returns its host keys.
     pub(super) async fn wait_for_sshd(&self, id: &str) -> Result<Vec<String>, ComputeCause> {
-        let keys = self.host_keys(id, BOOT_TRIES).await;
+        let keys = self.host_keys(id, NEW_SSHD_POLLS).await;
         if keys.is_ok() || !self.has_exited(id).await {
             return keys;
         }
@@ -298,7 +299,8 @@ impl DockerDriver {
         Err(ComputeCause::DidNotBoot { console })
     }
 
-    /// Reads the data notes in the container `id`, even if the container is stopped.
+    /// Reads the marker files that say which data the container `id` holds, even if the container
+    /// is stopped.
     pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataMarker>, ComputeCause> {
         /// The phrases with which Docker 20, later versions and Podman report a missing path or container.
         const MISSING: [&str; 3] =
@@ -394,7 +396,7 @@ impl DockerDriver {
     /// container lacks raptor's labels.
     async fn machine_of(&self, container: Container) -> Option<Machine> {
         let keys = if container.state.running {
-            self.host_keys(&container.id, CHECK_TRIES).await.ok()
+            self.host_keys(&container.id, EXISTING_SSHD_POLLS).await.ok()
         } else {
             None
         };
@@ -593,7 +595,8 @@ impl Driver for DockerDriver {
     }
 }
 
-/// Returns the data notes in `archive`, the tar file that `docker cp` prints for their directory.
+/// Returns the data markers whose files are in `archive`, the tar file that `docker cp` prints for
+/// the directory of the marker files.
 fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataMarker>> {
     let mut archive = tar::Archive::new(archive);
     let mut entries = archive.entries()?;
@@ -702,7 +705,9 @@ impl Default for DockerSettings {
 }
 
 impl DockerSettings {
-    /// Returns the name of the image that a member runs machines from, and of the image that it must pull for that.
+    /// Returns two image names: the image from which a member starts machines, and the image that
+    /// the member must pull first. They are equal if `image` is set. Otherwise the first is built
+    /// from the second.
     ///
     /// The setting `dockerfile` is ignored, because members do not have that file.
     pub fn run_and_pull_images(&self) -> (String, String) {

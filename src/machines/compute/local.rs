@@ -230,7 +230,8 @@ impl Driver for LocalDriver {
     }
 }
 
-/// Reads the data notes of the member in `home`, and of the members whose home directories are inside it.
+/// Reads the marker files that say which data the member in `home` holds. This includes the markers
+/// of the `local` members whose home directories are inside `home`.
 fn read_data_notes(home: &Home) -> Result<Vec<DataMarker>, ComputeCause> {
     let unreadable = |error| ComputeCause::io("read", home.root(), error);
     let mut notes = Vec::new();
@@ -400,15 +401,17 @@ impl SupervisorRecord {
         if record.pid > 1 { Some(record) } else { None }
     }
 
-    /// Returns the state of the leader, even if it is a zombie. Returns `None` if it is gone or its id was reused.
+    /// Returns the state of the process that leads the recorded group, even if it is a zombie.
+    /// Returns `None` if that process is gone or its id was reused.
     fn leader(&self) -> Option<ProcessStat> {
         ProcessStat::read(self.pid).filter(|process| process.start_ticks == self.start_ticks)
     }
 
-    /// Returns the machine's running processes.
+    /// Returns the running processes of the machine whose home directory is `home`.
     ///
-    /// If the leader exists, its group belongs to the machine. Otherwise the group only does if one of its processes
-    /// has `home` as an argument. (The kernel never gives a new process an id that a group still uses.)
+    /// If the recorded group leader still exists, its whole process group belongs to the machine.
+    /// Otherwise the group only counts if one of its processes has `home` as an argument. (The
+    /// kernel never gives a new process an id that a group still uses.)
     fn alive(&self, home: &Path) -> Vec<ProcessStat> {
         self.processes(|member| member.start_ticks >= self.start_ticks && member.has_argument(home))
     }

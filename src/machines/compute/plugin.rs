@@ -139,7 +139,7 @@ impl PluginDriver {
             .retry(std::iter::empty::<Duration>())
             .adjust(|cause, _| {
                 attempts += 1;
-                let ComputeCause::Plugin(PluginCause::Refused { retry, .. }) = cause else {
+                let ComputeCause::Plugin(PluginCause::Rejected { retry, .. }) = cause else {
                     return None;
                 };
                 retry.filter(|wait| attempts < ATTEMPTS && *wait < left())
@@ -352,7 +352,7 @@ pub enum PluginCause {
     },
     /// The plug-in's file is unreadable, is not executable, or is writable by every user.
     #[error("refusing to run {path:?}: {why}")]
-    Distrusted {
+    UnsafeExecutable {
         /// The path of the rejected file.
         path: PathBuf,
         /// An explanation of what is wrong with the file.
@@ -360,7 +360,7 @@ pub enum PluginCause {
     },
     /// The executable does not have the SHA-256 digest that the configuration pins.
     #[error("the SHA-256 of {path:?} is {found}, but the configuration requires {expected}")]
-    Digest {
+    DigestMismatch {
         /// The path of the rejected executable.
         path: PathBuf,
         /// The configured digest, in hexadecimal.
@@ -378,7 +378,7 @@ pub enum PluginCause {
     },
     /// The plug-in exited without a response, or printed a result but exited unsuccessfully.
     #[error("`{call}` exited without a response ({ending}): {message}")]
-    Silent {
+    NoResponse {
         /// The command that was run, such as `raptor-driver-NAME create`.
         call: String,
         /// The exit status of the process, as text.
@@ -396,7 +396,7 @@ pub enum PluginCause {
     },
     /// The plug-in responded with an error.
     #[error("`{call}` failed: {message}")]
-    Refused {
+    Rejected {
         /// The command that was run, such as `raptor-driver-NAME create`.
         call: String,
         /// The category of the error, which determines the hint for the user.
@@ -453,23 +453,23 @@ impl PluginCause {
                      installed plug-ins"
                 )
             }
-            Self::Distrusted { path, .. } => {
+            Self::UnsafeExecutable { path, .. } => {
                 format!(
                     "check that {} is an executable and that only its owner can write to it (`chmod 0755`)",
                     path.display()
                 )
             }
-            Self::Digest { .. } => {
+            Self::DigestMismatch { .. } => {
                 "check what changed in the plug-in, then update `sha256` of the compute type".to_owned()
             }
             Self::Secret { .. } => {
                 "in `secrets` of the compute type, set the secret to a file of mode 0600 or to `$VARIABLE`"
                     .to_owned()
             }
-            Self::Silent { .. } | Self::Malformed { .. } => {
+            Self::NoResponse { .. } | Self::Malformed { .. } => {
                 "test the plug-in with `raptor compute conformance`, or ask its author".to_owned()
             }
-            Self::Refused { code, .. } => match code {
+            Self::Rejected { code, .. } => match code {
                 PluginErrorCode::Auth => "check that its secrets are set and still valid",
                 PluginErrorCode::Quota => {
                     "destroy machines that you do not need, or ask the provider for a higher limit"

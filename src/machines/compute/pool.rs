@@ -192,7 +192,7 @@ pub enum PoolKeyError {
     File(#[from] std::io::Error),
 }
 
-/// The state in which a visit has found a spare host.
+/// The state in which a member has found a spare host when it tried to log in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpareHostStatus {
     /// Whether the host is free, in use, unreachable or otherwise unusable.

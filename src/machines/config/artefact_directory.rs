@@ -40,7 +40,7 @@ pub enum ArtefactError {
     NoDigest(String),
     /// The content does not match the announced SHA-256 digest.
     #[error("its SHA-256 is {found}, not {expected}")]
-    OtherBytes {
+    DigestMismatch {
         /// The digest under which the file was to be stored.
         expected: String,
         /// The digest of the bytes that were written.
@@ -308,7 +308,7 @@ impl IncomingArtefact {
         let found = self.digest_on_disk().map_err(FileError::new("read", &self.path))?;
         if found != self.digest {
             self.discard();
-            return Err(ArtefactError::OtherBytes { expected: self.digest, found });
+            return Err(ArtefactError::DigestMismatch { expected: self.digest, found });
         }
         self.file.sync_all().map_err(FileError::new("write", &self.path))?;
         fs::rename(&self.path, &self.destination).map_err(FileError::new("move", &self.path))?;
@@ -348,7 +348,7 @@ mod tests {
         let other = digest_of(b"x");
         let mut incoming = artefacts.begin_write(&other).unwrap();
         incoming.write(b"y").unwrap();
-        assert!(matches!(incoming.finish(), Err(ArtefactError::OtherBytes { .. })));
+        assert!(matches!(incoming.finish(), Err(ArtefactError::DigestMismatch { .. })));
         assert_eq!(artefacts.find(&other), None);
         for wrong in ["", "../x", &digest.to_uppercase(), &digest[1..]] {
             assert!(artefacts.begin_write(wrong).is_err(), "{wrong}");

@@ -65,7 +65,7 @@ pub struct Problem {
     /// Whether the value is invalid, contradicts another value, or refers to an undefined name.
     pub severity: Severity,
     /// The change to the document that would fix the problem, if one is known.
-    pub mend: Option<FieldChange>,
+    pub fix: Option<FieldChange>,
 }
 
 impl Problem {

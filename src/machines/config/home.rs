@@ -72,7 +72,8 @@ impl Home {
         self.root.join("trusted")
     }
 
-    /// Returns the path of the file with the values on which `mutable_config.json` and `cluster` last agreed.
+    /// Returns the path of the file with the settings on which `mutable_config.json` and `cluster`
+    /// last agreed. Comparing with that file shows which side has changed a setting since.
     pub fn config_baseline_file(&self, cluster: ClusterId) -> PathBuf {
         self.root.join("config-baselines").join(format!("{cluster}.json"))
     }
@@ -228,8 +229,9 @@ impl Home {
         self.root.join("services")
     }
 
-    /// Returns the directory with the [data notes](raptor_model::data_note) of this member.
-    /// A member without any file here has no data that its destruction would lose.
+    /// Returns the directory with the [marker files](raptor_model::data_note) that say which data
+    /// this member holds. A member without any file here has no data that its destruction would
+    /// lose.
     pub fn data_notes_directory(&self) -> PathBuf {
         self.services_directory().join("data-notes")
     }

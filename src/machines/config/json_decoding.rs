@@ -21,7 +21,8 @@ pub(super) struct ValueLocation<'p> {
 }
 
 impl ValueLocation<'_> {
-    /// Creates a fault with the message `what` for the key at `path`, which is relative to this location.
+    /// Creates a problem which says that the value at `path` is invalid, with the message `what`.
+    /// `path` is relative to this location.
     pub(super) fn problem(&self, path: &FieldPath, what: impl Into<String>) -> Problem {
         let path = path.prefixed_with(self.path);
         Problem {
@@ -32,7 +33,7 @@ impl ValueLocation<'_> {
             nearest: None,
             known: Vec::new(),
             severity: Severity::Fault,
-            mend: None,
+            fix: None,
         }
     }
 }
@@ -77,7 +78,9 @@ pub(super) fn deserialise_strictly<T: DeserializeOwned + Serialize>(
     (typed, problems)
 }
 
-/// Adds to `found` each path below `here` at which `given` has a list but `read` has an object.
+/// Adds to `found` each path below `here` at which the user wrote a list where an object is
+/// expected. `given` is the user's JSON, and `read` is the same value after it was deserialised and
+/// serialised again.
 fn find_misplaced_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<FieldPath>) {
     match (given, read) {
         (Value::Array(_), Value::Object(_)) => found.push(here.clone()),

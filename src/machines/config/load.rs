@@ -201,7 +201,7 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
             nearest: None,
             known: Vec::new(),
             severity: Severity::Fault,
-            mend: None,
+            fix: None,
         })
     };
     let mut value: Value = serde_json::from_str(&jsonc::to_json(text)).map_err(|error| {
@@ -222,8 +222,11 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
     }
 }
 
-/// Checks each file alone, then all together, then the document on top of them. Problems in a file are
-/// errors; problems in the document are reported, and the invalid values ignored.
+/// Validates and merges `layers` into the effective configuration. It checks each file alone, then
+/// all files together, and then the document on top of them.
+///
+/// A problem in a file is an error. A problem in the document is a warning, and the invalid value
+/// is ignored.
 fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError> {
     let mut base = Value::Object(Map::new());
     let mut problems = Vec::new();

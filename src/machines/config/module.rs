@@ -332,7 +332,7 @@ pub enum OrderError {
     },
     /// These modules form a dependency cycle. The first name is repeated at the end.
     #[error("provisioning modules have a dependency cycle: {}", .0.join(" -> "))]
-    Circle(Vec<String>),
+    Cycle(Vec<String>),
 }
 
 /// Returns `text` between `before` and `after`, or an empty string if there is no text.
@@ -373,7 +373,7 @@ impl DependencyWalk<'_> {
         if let Some(first) = self.path.iter().position(|above| above == name) {
             let mut circle = self.path.split_off(first);
             circle.push(name.to_owned());
-            return Err(OrderError::Circle(circle));
+            return Err(OrderError::Cycle(circle));
         }
         let Some(module) = self.modules.find_provisioning(name) else {
             let known = self.modules.provisioning_names();
@@ -430,7 +430,7 @@ pub enum InlineModuleError {
     Damaged(String),
     /// The files differ from those that were installed.
     #[error("the SHA-256 of its files is {found}, not {expected}")]
-    OtherContent {
+    DigestMismatch {
         /// The digest that was recorded when the module was installed.
         expected: String,
         /// The digest of the files as they are now.
@@ -485,7 +485,7 @@ impl InlineModule {
         if found == self.sha256 {
             return Ok(files);
         }
-        Err(InlineModuleError::OtherContent { expected: self.sha256.clone(), found })
+        Err(InlineModuleError::DigestMismatch { expected: self.sha256.clone(), found })
     }
 }
 

@@ -46,9 +46,11 @@ impl fmt::Display for PendingEdit {
     }
 }
 
-/// Returns the pending edits, and records in `baseline` the edits that the cluster already has.
+/// Returns the edits in `file` that `cluster` does not have yet. `baseline` holds the values on
+/// which both last agreed, and is updated for the edits that the cluster already has.
 ///
-/// All three values are configuration layers without comments, and `file` has only shared keys.
+/// All three values are configuration layers without comments. `file` has only the keys that can be
+/// shared with the cluster.
 pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec<PendingEdit> {
     let mut paths = leaf_paths(file);
     for path in leaf_paths(baseline) {

@@ -749,7 +749,8 @@ mod tests {
         schema
     }
 
-    /// The types must agree because `config set` looks up the type of a setting without knowing the driver.
+    /// Checks that a setting has the same type in all drivers. `config set` relies on that, because
+    /// it looks up the type of a setting without knowing the driver.
     #[test]
     fn setting_has_the_same_type_in_all_drivers() {
         let schema = generate_schema();

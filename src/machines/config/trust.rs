@@ -15,10 +15,11 @@ use serde_json::{Value, json};
 use crate::config::artefact_directory::digest_of;
 use crate::config::home::Home;
 
-/// The settings that need no trust, as pairs of a section and its space-separated keys.
+/// The settings of the document that a command may use without asking the user to trust them. Each
+/// entry is a section with its space-separated keys.
 ///
-/// None of them can make a command start a process, read or delete a file, or send a credential. `release` and
-/// `accept` are listed because their values in the document are never used.
+/// None of them can make a command start a process, read or delete a file, or send a credential.
+/// `release` and `accept` are listed because their values in the document are never used.
 const HARMLESS: [(&str, &str); 15] = [
     // These only choose among types, which need trust themselves.
     ("", "default_compute_type default_server_type"),
@@ -38,9 +39,10 @@ const HARMLESS: [(&str, &str); 15] = [
     ("gateway", "trusted_proxies proxy_protocol_ports"),
 ];
 
-/// The sections whose entries are trusted individually. An entry is trusted only as a whole, because a hook
-/// without its predicate, or a token with another address, would behave differently.
-const COLLECTIONS: [&str; 7] = [
+/// The sections whose entries the user trusts one by one, such as each hook in `hooks`. An entry is
+/// trusted only as a whole, because a hook without its predicate, or a token with another address,
+/// would behave differently.
+const SECTIONS_TRUSTED_BY_ENTRY: [&str; 7] = [
     "artefacts",
     "backup.targets",
     "compute_types",
@@ -112,7 +114,8 @@ fn collect(section: &FieldPath, value: &Value, found: &mut Vec<Setting>) {
         }
         let path = section.join(key);
         let inner = path.to_string();
-        let mut sections = HARMLESS.iter().map(|(section, _)| section).chain(&COLLECTIONS);
+        let mut sections =
+            HARMLESS.iter().map(|(section, _)| section).chain(&SECTIONS_TRUSTED_BY_ENTRY);
         if value.is_object() && sections.any(|section| *section == inner) {
             collect(&path, value, found);
         } else {

@@ -17,12 +17,15 @@ use crate::config::validate::validate;
 
 /// The sections in which one invalid value causes its whole entry to be ignored. Half of a rule, for example,
 /// would not do what its author wanted.
-const WHOLE_ENTRIES: [&str; 5] = ["rules", "hooks", "server_types", "modules", "artefacts"];
+const SECTIONS_IGNORED_BY_ENTRY: [&str; 5] =
+    ["rules", "hooks", "server_types", "modules", "artefacts"];
 
-/// The number of faults after which whole sections are ignored instead of single values, to limit the work.
+/// The number of invalid values after which whole sections are ignored instead of single values, to
+/// limit the work.
 const FAULTS_MAX: usize = 100;
 
-/// The maximum number of values to try removing in the search for the cause of one fault.
+/// The maximum number of values to try removing in the search for the value that causes one
+/// validation error.
 const CANDIDATES_MAX: usize = 1_000;
 
 /// A valid configuration, together with the problems that were found in the document.
@@ -74,7 +77,7 @@ impl BaseLayers<'_> {
                 };
                 let Some(path) = path else { continue };
                 remove(&mut layer, &path);
-                ignored.push(Problem { mend: Some(FieldChange::Unset { path }), ..fault.clone() });
+                ignored.push(Problem { fix: Some(FieldChange::Unset { path }), ..fault.clone() });
                 if has_valid_types {
                     // The other faults may have had the same cause.
                     break;
@@ -165,20 +168,20 @@ pub fn new_problems(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>))
 
     new_problems.retain(|problem| {
         let is_unchanged = problem.path.value_in(old_layer) == problem.path.value_in(new_layer);
-        !old_problems.iter().any(|old| accounts_for(old, problem, is_unchanged))
+        !old_problems.iter().any(|old| shows_problem_existed(old, problem, is_unchanged))
     });
     new_problems
 }
 
 /// Returns whether the problem `old` shows that the problem `new` already existed before a write.
 /// `is_unchanged` says whether the write left the value at `new.path` as it was.
-fn accounts_for(old: &Problem, new: &Problem, is_unchanged: bool) -> bool {
+fn shows_problem_existed(old: &Problem, new: &Problem, is_unchanged: bool) -> bool {
     if old.path == new.path && (is_unchanged || old.what == new.what) {
         return true;
     }
     // When an entry is ignored completely, its first fault hides the others.
     is_unchanged
-        && is_in_whole_entry(&new.path)
+        && is_in_entry_ignored_as_whole(&new.path)
         && enclosing_entry(&old.path) == enclosing_entry(&new.path)
 }
 
@@ -198,7 +201,7 @@ fn child_paths(layer: &Value, path: &FieldPath) -> Vec<FieldPath> {
 
 /// Returns the path to remove from `layer` if the value at `path` is invalid, or `None` if `layer` does not set it.
 fn path_to_ignore(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
-    if is_in_whole_entry(path) {
+    if is_in_entry_ignored_as_whole(path) {
         removable_path(layer, &enclosing_entry(path))
     } else {
         removable_path(layer, path)
@@ -220,15 +223,16 @@ fn removable_path(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
 }
 
 /// Returns whether `path` is inside an entry, such as a rule, that is ignored as a whole if any part is invalid.
-fn is_in_whole_entry(path: &FieldPath) -> bool {
+fn is_in_entry_ignored_as_whole(path: &FieldPath) -> bool {
     match path.keys() {
         [section, key, _, ..] if has_targets(section) => key == "targets",
-        [section, _, ..] => WHOLE_ENTRIES.contains(&section.as_str()),
+        [section, _, ..] => SECTIONS_IGNORED_BY_ENTRY.contains(&section.as_str()),
         _ => false,
     }
 }
 
-/// Returns whether the entries of `section` are one level deeper, under the key `targets`.
+/// Returns whether `section` keeps its entries one level deeper, under the key `targets`, as
+/// `backup` and `notify` do.
 fn has_targets(section: &str) -> bool {
     matches!(section, "backup" | "notify")
 }
@@ -246,19 +250,20 @@ fn remove(layer: &mut Value, path: &FieldPath) {
 
 /// Makes `problem` suggest removing the offending value from `layer`, unless it already suggests a fix.
 fn with_fix(layer: &Value, problem: Problem) -> Problem {
-    if problem.mend.is_some() {
+    if problem.fix.is_some() {
         return problem;
     }
 
     // A rule without its selector would count every machine, so the whole rule must be removed.
     let is_selector = problem.path.keys().last().is_some_and(|key| key == "select");
     let target = if is_selector { enclosing_entry(&problem.path) } else { problem.path.clone() };
-    let mend = removable_path(layer, &target).map(|path| FieldChange::Unset { path });
-    Problem { mend, ..problem }
+    let fix = removable_path(layer, &target).map(|path| FieldChange::Unset { path });
+    Problem { fix, ..problem }
 }
 
-/// Resolves contradictions within each rule, so that no needed machine is removed, and no machine is created that
-/// the rule would not count.
+/// Fixes the scaling rules that contradict themselves. It raises `max` to at least `min`, so that
+/// no needed machine is removed. It also drops the compute types that the rule's selector excludes,
+/// so that no machine is created that the rule would not count.
 fn resolve_rule_conflicts(config: &mut Config) {
     for rule in config.rules.values_mut() {
         rule.max = rule.max.map(|max| max.max(rule.min));

@@ -148,12 +148,12 @@ impl Validator {
         }
     }
 
-    /// Reports two valid values that contradict each other. `mend` is the change that would resolve the conflict.
-    fn report_conflict(&mut self, path: &[&str], what: String, mend: FieldChange) {
+    /// Reports two valid values that contradict each other. `fix` is the change that would resolve the conflict.
+    fn report_conflict(&mut self, path: &[&str], what: String, fix: FieldChange) {
         self.reject(path, what);
         if let Some(problem) = self.problems.last_mut() {
             problem.severity = Severity::Conflict;
-            problem.mend = Some(mend);
+            problem.fix = Some(fix);
         }
     }
 
@@ -401,13 +401,13 @@ impl Validator {
             if let Some(max) = rule.max.filter(|max| *max < rule.min) {
                 let what = format!("{max} is less than min, which is {}", rule.min);
                 let value = Value::from(rule.min);
-                let mend = FieldChange::Set { path: rule_setting_path(name, "max"), value };
-                self.report_conflict(&["rules", name, "max"], what, mend);
+                let fix = FieldChange::Set { path: rule_setting_path(name, "max"), value };
+                self.report_conflict(&["rules", name, "max"], what, fix);
             }
             if rule.min > config.fleet.max {
                 let most = config.fleet.max;
                 let what = format!("fleet.max allows {most} machines, not {}", rule.min);
-                let mend = if rule.min > MACHINES_MAX {
+                let fix = if rule.min > MACHINES_MAX {
                     FieldChange::Set {
                         path: rule_setting_path(name, "min"),
                         value: Value::from(most),
@@ -416,7 +416,7 @@ impl Validator {
                     let path = FieldPath::root().join("fleet").join("max");
                     FieldChange::Set { path, value: Value::from(rule.min) }
                 };
-                self.report_conflict(&["rules", name, "min"], what, mend);
+                self.report_conflict(&["rules", name, "min"], what, fix);
             }
             if rule.ttl_ms.is_some_and(|ttl| ttl < 1_000) {
                 reject(self, "ttl_ms", "expected at least 1000".to_owned());
@@ -458,8 +458,8 @@ impl Validator {
                     "the rule selects only {compute_type}, but compute_types lists others: remove \
                      compute_types"
                 );
-                let mend = FieldChange::Unset { path: rule_setting_path(name, "compute_types") };
-                self.report_conflict(&path, what, mend);
+                let fix = FieldChange::Unset { path: rule_setting_path(name, "compute_types") };
+                self.report_conflict(&path, what, fix);
             }
         }
         if let Some(server_type) = rule.server_type() {

@@ -31,9 +31,10 @@ use crate::recovery_key;
 
 /// The result of adding a batch of machines with [`MachineExecutor::add_machines`].
 pub struct BatchReport {
-    /// The outcome of each job, in the order of the jobs.
+    /// The outcome for each machine, in the order in which the machines were passed in.
     pub outcomes: Vec<MachineOutcome>,
-    /// The cluster's genesis. `None` if the cluster was unreachable, or if an agent performed the batch.
+    /// The record of the cluster's founding. `None` if the cluster was unreachable, or if an agent
+    /// performed the batch.
     pub genesis: Option<Genesis>,
     /// The members after the batch. `None` if the cluster was unreachable, or if an agent performed the batch.
     pub members: Option<Vec<Member>>,
@@ -220,8 +221,8 @@ impl MachineExecutor {
     }
 }
 
-/// Records the driver's scope in each new machine's record. The scope tells which members can see the machine
-/// through their own driver.
+/// Stores in each new machine's record which host or cloud account its driver uses (see
+/// [`Driver::scope`]). That tells which members can see the machine through their own driver.
 async fn record_driver_scopes(
     jobs: &mut [MachineToAdd],
     drivers: &BTreeMap<String, Arc<dyn Driver>>,
@@ -241,12 +242,12 @@ async fn record_driver_scopes(
     }
 }
 
-/// Returns the index of the job that must bootstrap the cluster, or `None` if whichever machine is ready first
-/// may do so.
+/// Returns the index of the job whose machine must bootstrap the cluster, or `None` if whichever
+/// machine is ready first may do so.
 ///
-/// After an interruption, the machine of the last attempt is chosen again. If existing machines are added, the
-/// first job is chosen, so that a repeated command picks the same machine. New machines need no reservation, so
-/// that nobody waits for a slow one.
+/// After an interruption, the machine of the last attempt is chosen again. If existing machines are
+/// added, the first job is chosen, so that a repeated command picks the same machine. If all
+/// machines are newly created, none is chosen in advance, so that nobody waits for a slow machine.
 fn reserved_founder(pending_cluster: &PendingCluster, jobs: &[MachineToAdd]) -> Option<usize> {
     let mut joining = jobs.iter().filter(|job| job.join);
     if pending_cluster.founder.is_none() && joining.all(|job| job.origin == MachineSource::Created)
@@ -302,9 +303,10 @@ async fn fetch_cluster_id(client: &ApiClient) -> Result<ClusterId> {
     id.context("its document has no cluster id").context("query the cluster")
 }
 
-/// Returns the jobs whose machine request must be recorded before their driver is called.
+/// Returns the jobs that create a machine and whose request is not recorded yet. The request must
+/// be recorded before the driver is called, so that a crash cannot leave an unknown machine behind.
 ///
-/// An existing machine cannot be leaked, so its record is written later, when its name is known.
+/// An existing machine has no such risk, so its record is written later, when its name is known.
 fn jobs_to_record(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
     jobs.iter().filter(|job| job.origin == MachineSource::Created && !job.is_recorded)
 }
@@ -482,8 +484,8 @@ impl InFlightCounter {
     }
 }
 
-/// A guard that counts one machine as in progress. The machine drops it as soon as it only waits for the
-/// members to see it.
+/// A guard that counts one machine of a batch as in progress. It is dropped once the machine is set
+/// up, and only has to wait until the members see it.
 #[derive(Debug)]
 pub(super) struct InFlightGuard {
     in_flight: InFlightCounter,

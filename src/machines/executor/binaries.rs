@@ -185,8 +185,11 @@ impl MachineExecutor {
         Some(FoundBinary { binary, is_shared })
     }
 
-    /// Returns the SHA-256 of the binary to which the members were last upgraded, if that upgrade has the
-    /// current version. A user's command accepts only a binary that was confirmed on this host.
+    /// Returns the SHA-256 of the binary for `architecture` in the cluster's latest upgrade.
+    /// Returns `None` if that upgrade has another version than the running binary.
+    ///
+    /// A user's command, unlike an agent, also gets `None` unless the user has trusted that binary
+    /// on this host.
     fn upgrade_binary_sha256(&self, document: &Value, architecture: &str) -> Option<String> {
         let mut upgrade = Upgrade::latest(&document[UPGRADES_SECTION])
             .filter(|upgrade| upgrade.version == RELEASE_VERSION)?;

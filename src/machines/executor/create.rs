@@ -64,7 +64,8 @@ pub(super) struct RollbackState {
     pub(super) is_founder: bool,
     /// Whether this machine has bootstrapped the cluster, so that the other machines may join.
     has_founded: Arc<AtomicBool>,
-    /// The machine's membership, if it joins through SSH.
+    /// The machine's member id and whether it was a member before. Only set if the machine joins
+    /// through SSH.
     pub(super) membership: Option<Membership>,
     /// The lock that is held while a blocking thread writes to the machine's home directory.
     pub(super) home_lock: Arc<tokio::sync::Mutex<()>>,
@@ -141,7 +142,7 @@ impl BatchContext {
                     && job.origin != MachineSource::Created
                     && state.has_started_provisioning
                 {
-                    self.withdraw_interrupted(&mut state).await;
+                    self.roll_back_interrupted(&mut state).await;
                     error = error.with_hint("run `raptor slave` on it again to continue");
                 }
                 if state.is_founder {
@@ -266,10 +267,10 @@ impl BatchContext {
         driver.create(&spec).await.context("create the machine")
     }
 
-    /// Writes a data note if the new machine will run inside this member's machine.
+    /// If the new machine will run inside this member's machine, writes a marker file that says so.
     ///
-    /// Destroying this member's machine would also destroy the guest. The note keeps the other side of a
-    /// network partition from doing that (decision 45).
+    /// Destroying this member's machine would also destroy the new machine. The marker keeps the
+    /// other side of a network partition from doing that (decision 45).
     fn record_guest(&self, job: &MachineToAdd) -> Result<()> {
         let home = self.executor.home();
         let is_installed_member =
@@ -432,8 +433,8 @@ impl BatchContext {
         }
     }
 
-    /// Makes the machine of `job` the founder if the cluster still needs one. Returns whether this machine must
-    /// bootstrap the cluster.
+    /// Tries to make the machine of `job` the founder, which is the first member of a new cluster.
+    /// Returns whether this machine must bootstrap the cluster.
     pub(super) fn claim_founder_role(
         &self,
         job: &MachineToAdd,
@@ -460,8 +461,8 @@ impl BatchContext {
         saved.context("record which machine bootstraps the cluster")
     }
 
-    /// Returns the cluster that the founder must create. Returns `None` for other machines, and if the cluster
-    /// already exists.
+    /// Returns the cluster that this machine must create if it `is_founder`, the first member of a
+    /// new cluster. Returns `None` for other machines, and if the cluster already exists.
     pub(super) fn cluster_to_create(&self, is_founder: bool) -> Option<NewCluster> {
         if !is_founder {
             return None;
@@ -534,9 +535,10 @@ impl BatchContext {
         last_lines(&log.unwrap_or_default())
     }
 
-    /// Evicts an existing machine whose setup was interrupted, unless it was a member before, and reports that
-    /// partial changes remain on it.
-    async fn withdraw_interrupted(&self, state: &mut RollbackState) {
+    /// Rolls back an existing machine whose setup was interrupted. The machine is evicted, unless
+    /// it is the founder or was a member before. The rollback report says that partial changes
+    /// remain on the machine.
+    async fn roll_back_interrupted(&self, state: &mut RollbackState) {
         if let Some(membership) = &state.membership
             && self.evict_failed_machine(membership, state.is_founder).await
         {
@@ -653,11 +655,11 @@ pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
     Some(format!("its agent failed to start: {message}"))
 }
 
-/// Starts a detached `raptor destroy` for the local machine `name`, whose agent is the caller and will be
-/// terminated by it.
+/// Starts `raptor destroy` for the local machine `name` as a detached process. The caller is that
+/// machine's own agent, which the command will terminate.
 ///
-/// `own` is the home directory of that agent, and `operator` is the home directory from which the machine was
-/// created.
+/// `own` is the home directory of that agent, and `operator` is the home directory from which the
+/// machine was created.
 ///
 /// # Errors
 ///

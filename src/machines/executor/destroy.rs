@@ -14,7 +14,7 @@ use raptor_api::deploy::all_app_records;
 use raptor_api::error::format_error_chain;
 use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
-use raptor_api::snapshots::RefuseData;
+use raptor_api::snapshots::RejectData;
 use raptor_api::{
     AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest, fields,
 };
@@ -72,17 +72,17 @@ pub struct DestroyContext<'a> {
     pub known: &'a MachineRecords,
     /// The id of the cluster. Machines that turn out to belong to another cluster are left alone.
     pub cluster: ClusterId,
-    /// The member through which the API requests go. It is removed last.
+    /// The member to whose agent the command sends its API requests. It is removed last.
     pub connected_member: Option<NodeId>,
     /// Whether the plan removes the whole cluster.
     pub ends_cluster: bool,
-    /// Whether members may be following scaling rules. A member that does not learn of the cluster's removal
-    /// would then create machines again.
+    /// Whether the cluster has scaling rules that members may be following. If so, a member that
+    /// does not learn of the cluster's removal would create machines again.
     pub has_rules: bool,
     /// Whether to uninstall raptor from machines that a user added.
     pub uninstalls: bool,
     /// Whether to keep a member that has become the owner of some data since the plan was made.
-    pub spares_owners: bool,
+    pub keeps_new_owners: bool,
     /// The member that runs on this host, if the command runs as root. It is uninstalled without SSH.
     pub own: Option<NodeId>,
     /// The snapshot repositories to delete when raptor is uninstalled, keyed by member. All other repositories
@@ -120,8 +120,10 @@ pub async fn destroy_instance(
     Ok(DestroyResult::Destroyed)
 }
 
-/// Returns whether the machine of a request still exists and may have data of apps on its disk. Concurrent
-/// checks can share the cache `originals`, which the first of them fills.
+/// Returns whether the machine of a request still exists and may have data of apps on its disk.
+///
+/// `originals` caches the volumes of all members, which show whether the machine's snapshots are
+/// only spare copies. Concurrent checks can share this cache.
 ///
 /// # Errors
 ///
@@ -139,16 +141,16 @@ pub async fn may_have_data(
     // Listing the volumes measures them on all members, so it is done only if it matters.
     let has_copies = notes.iter().flatten().any(|note| matches!(note, DataMarker::Copies(_)));
     let originals = if has_copies {
-        originals.get_or_try_init(|| find_originals(client)).await?
+        originals.get_or_try_init(|| fetch_original_volumes(client)).await?
     } else {
         &OriginalVolumes::default()
     };
     Ok(check.finds_data(notes.as_deref(), originals))
 }
 
-/// Fetches the apps, and the volumes that each member has. They tell whether a machine's copies of volumes are
-/// the last ones.
-async fn find_originals(client: &ApiClient) -> Result<OriginalVolumes, ClientError> {
+/// Fetches the apps, and the volumes that each member has. They show whether the snapshots on a
+/// machine are only spare copies, or the last copy of some data.
+async fn fetch_original_volumes(client: &ApiClient) -> Result<OriginalVolumes, ClientError> {
     let reports = client.call(&ListVolumes).await?;
     let mut volumes = BTreeMap::new();
     for member in client.members().await? {
@@ -172,7 +174,7 @@ pub(crate) async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(),
 struct DestroyOptions {
     cluster: ClusterId,
     uninstalls: bool,
-    spares_owners: bool,
+    keeps_new_owners: bool,
     /// Whether the member must learn that the cluster is being removed, because it follows scaling rules.
     must_learn_of_removal: bool,
     ends_cluster: bool,
@@ -215,8 +217,9 @@ impl DestroyJob {
         }
     }
 
-    /// Returns the tombstone for a machine of `compute_type` that was destroyed at `now`. The tombstone keeps
-    /// the rule and the creation time, because the limits on creating machines count them.
+    /// Returns the tombstone for a machine of `compute_type` that was destroyed at `now`. It keeps
+    /// the machine's rule and creation time, because destroyed machines still count towards the
+    /// limits on creating machines.
     fn tombstone(&self, compute_type: &str, now: Timestamp) -> Tombstone {
         if let Some(record) = &self.record {
             return record.tombstone(now, DESTROYED_REASON, false);
@@ -251,9 +254,10 @@ impl DestroyJob {
         }
     }
 
-    /// Returns the failure for the connected member when it is kept because other machines could not be
-    /// removed. It still has their records.
-    fn kept_as_last_outcome(&self) -> MachineOutcome {
+    /// Returns the failed outcome for the member through which the command reaches the cluster, if
+    /// that member is left running. This happens when other machines could not be removed, because
+    /// only this member still has their records.
+    fn left_running_outcome(&self) -> MachineOutcome {
         let reason =
             "other machines could not be removed, and only this member still has their records";
         let failure = anyhow!(reason).context("left running").with_hint(
@@ -301,12 +305,12 @@ impl MachineExecutor {
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
         for job in last {
             if some_failed && (job.destroy.is_some() || context.ends_cluster) {
-                outcomes.push(job.kept_as_last_outcome());
+                outcomes.push(job.left_running_outcome());
                 continue;
             }
 
             // Check here, because the job may get no client below, and could then not check for itself.
-            if context.spares_owners
+            if context.keeps_new_owners
                 && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
             {
                 outcomes.push(self.keep_member(&job, reason));
@@ -339,7 +343,7 @@ impl MachineExecutor {
             let options = DestroyOptions {
                 cluster: context.cluster,
                 uninstalls: context.uninstalls,
-                spares_owners: context.spares_owners,
+                keeps_new_owners: context.keeps_new_owners,
                 must_learn_of_removal: context.ends_cluster && context.has_rules && !is_last,
                 ends_cluster: context.ends_cluster,
                 is_last,
@@ -363,7 +367,8 @@ impl MachineExecutor {
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    /// Returns the failure for a member that is kept because of the `reason` that [`reason_to_keep`] has given.
+    /// Reports that the member of `job` is not removed, and returns its failed outcome. `reason`
+    /// comes from [`reason_to_keep`].
     fn keep_member(&self, job: &DestroyJob, reason: String) -> MachineOutcome {
         self.progress().failed(job.name.as_str(), "not removed");
         let error = anyhow!(reason).context("check its data");
@@ -382,7 +387,7 @@ impl MachineExecutor {
         let mut notes = Vec::new();
         let result = if self.is_interrupted() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
-        } else if options.spares_owners
+        } else if options.keeps_new_owners
             && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
         {
             return self.keep_member(&job, reason);
@@ -478,7 +483,7 @@ impl MachineExecutor {
             (Err(remains), Some(node), Some(client))
                 if options.must_learn_of_removal && !has_latest_document(client, node).await =>
             {
-                return Err(not_informed_error(&remains));
+                return Err(unaware_of_removal_error(&remains));
             }
             (Err(remains), _, _) => Err(remains),
         };
@@ -540,7 +545,8 @@ impl MachineExecutor {
         write_removal(client, job.name.as_str(), changes).await
     }
 
-    /// Returns whether a member has created the machine with its own Docker or Vagrant.
+    /// Returns whether a scaling rule has created the machine with Docker or Vagrant, so that it
+    /// runs on the host of a member.
     fn is_guest_of_member(&self, job: &DestroyJob) -> bool {
         let Some(record) = &job.record else { return false };
         let compute_type = self.config().compute_types.get(&record.compute_type);
@@ -548,10 +554,10 @@ impl MachineExecutor {
             && compute_type.is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
     }
 
-    /// Destroys a machine through a member or through the local driver.
+    /// Destroys a machine, either by asking a member to do it or with the driver on this host.
     ///
-    /// Guests of members and pool hosts may be unreachable from this host, so a member is asked first for
-    /// those.
+    /// A member is asked first for spare hosts of the pool, and for machines that run inside a
+    /// member. This host may be unable to reach those.
     async fn destroy_where_reachable(
         &self,
         job: &DestroyJob,
@@ -654,12 +660,12 @@ fn wrong_home_error(machine_home: &Path) -> anyhow::Error {
         .with_hint("run the command with the home directory (--home) that created the machine")
 }
 
-/// Asks the member of `job` again to reject new data, because a job may start long after its plan was made.
+/// Returns why the member of `job` must not be removed: data has arrived on it, or the check has
+/// failed. Returns `None` if the member can be removed, or if there is no member or no client.
 ///
-/// Returns why the member must stay if data has arrived on it or the request has failed. Returns `None` if the
-/// member can be removed, or if there is no member or no client.
+/// The check sends [`RejectData`] again, because a job may start long after its plan was made.
 async fn reason_to_keep(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
-    let request = RefuseData { node: job.evict? };
+    let request = RejectData { node: job.evict? };
     client?.call(&request).await.err().map(|error| error.to_string())
 }
 
@@ -734,8 +740,8 @@ fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
     jobs
 }
 
-/// Returns whether the member `node` can be assumed to have the latest document, in which the rules are
-/// stopped. That is the case if it is alive, or is no longer listed.
+/// Returns whether the member `node` can be assumed to have the latest document, and so to know
+/// that the scaling rules are stopped. That is the case if it is alive, or is no longer listed.
 async fn has_latest_document(client: &ApiClient, node: NodeId) -> bool {
     let Ok(members) = client.members().await else { return false };
     let member = members.iter().find(|member| member.id == node);
@@ -763,9 +769,10 @@ fn still_installed_error(reason: &str) -> anyhow::Error {
     anyhow!(reason.to_owned()).context("uninstall raptor").with_hint(hint)
 }
 
-/// Returns the error for an unreachable member that may still follow the rules. The member stays in the
-/// document, so that it learns of the cluster's removal when it is reachable again.
-fn not_informed_error(remains: &UninstallError) -> anyhow::Error {
+/// Returns the error for an unreachable member that has not learned that its cluster is being
+/// destroyed, and so may still create machines for the scaling rules. The member stays in the
+/// document, so that it finds out when it is reachable again.
+fn unaware_of_removal_error(remains: &UninstallError) -> anyhow::Error {
     let reason = match remains {
         UninstallError::Raptor(reason) => reason.as_str(),
         UninstallError::OtherMachine => "another machine now has its address",

@@ -237,7 +237,7 @@ struct JoiningMachine<'a> {
     is_relayed: &'a AtomicBool,
 }
 
-/// A machine's place in the cluster, as far as a rollback needs to know it.
+/// The member that a joining machine has become, with the details that a rollback needs.
 #[derive(Debug, Clone)]
 pub(super) struct Membership {
     pub(super) node: NodeId,
@@ -250,7 +250,8 @@ pub(super) struct Membership {
 
 /// How a machine's key gets into the cluster.
 enum Admission {
-    /// The machine has bootstrapped the cluster with this genesis, so it is already a member.
+    /// The machine has bootstrapped the cluster that has this founding record, so it is already a
+    /// member.
     AsFounder(Genesis),
     /// The cluster behind this client must admit the machine.
     ByCluster(ApiClient),
@@ -409,8 +410,8 @@ impl JoiningMachine<'_> {
         Ok(true)
     }
 
-    /// Keeps sending the endpoints of newer members to the machine, because it may be able to reach only those.
-    /// Never returns.
+    /// Sends the joining machine the endpoints of members that have joined after it, whenever there
+    /// are new ones. The machine may be able to reach only those members. Never returns.
     async fn send_newer_peers(
         &self,
         response: &RemoteAgentInitResponse,
@@ -506,7 +507,8 @@ impl BatchContext {
     }
 }
 
-/// A machine that joins with a key that belongs to no current member.
+/// A joining machine whose key belongs to no current member. It may be a former member that has
+/// lost its key.
 pub(super) struct RekeyedMachine<'a> {
     pub(super) node: NodeId,
     pub(super) name: &'a Name,

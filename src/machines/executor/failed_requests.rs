@@ -50,8 +50,12 @@ impl MachineExecutor {
         Ok(())
     }
 
-    /// Updates the pending cluster's machine requests after a batch that bootstrapped no cluster. Returns
-    /// whether nothing is left that a later command must find.
+    /// Records the failed machines in the file of the pending cluster, after a batch has failed to
+    /// bootstrap that cluster. A request is deleted if its rollback was complete, and marked for
+    /// removal otherwise.
+    ///
+    /// Returns whether all machines were rolled back and no request is left for a later command to
+    /// clean up.
     pub(super) fn record_pending_failures(&self, outcomes: &mut [MachineOutcome]) -> bool {
         let are_all_rolled_back = outcomes.iter().all(|outcome| {
             outcome.failure.as_ref().is_some_and(|failure| failure.rollback.is_raptor_gone())

@@ -99,8 +99,8 @@ pub(super) fn verify_key_ownership(
 
 /// Checks that a machine that has the key of `member` is that member, and not a copy of its disk.
 ///
-/// The check passes if `name` matches the member's name, if the machine joined with this key before
-/// (`recorded`), or with `force`.
+/// Any one of these is enough: `name` matches the member's name, the member id in the machine's
+/// record (`recorded`) is that of `member`, or `force` is set.
 pub(super) fn check_not_disk_copy(
     member: &Member,
     name: &Name,

@@ -65,9 +65,10 @@ impl LoginRetry {
         !self.boot.is_zero()
     }
 
-    /// Returns a policy with a shorter boot timeout, for use once sshd has rejected the key at the time
-    /// `elapsed`. The machine has booted by then, so waiting much longer is unlikely to help.
-    fn after_refusal(self, elapsed: Duration) -> Self {
+    /// Returns the policy to use after sshd has rejected raptor's key, `elapsed` after the first
+    /// login attempt. It shortens the boot timeout: the machine has booted by then, so waiting much
+    /// longer is unlikely to help.
+    fn after_rejection(self, elapsed: Duration) -> Self {
         let limit = elapsed + (self.boot / 3).max(REFUSED_TIMEOUT_MIN);
         Self { boot: self.boot.min(limit), ..self }
     }
@@ -115,7 +116,7 @@ pub(super) async fn log_in(
     let start = Instant::now();
     let mut shown_cause = String::new();
     // The shortened policy that applies while sshd keeps rejecting the key.
-    let mut retry_after_refusal: Option<LoginRetry> = None;
+    let mut retry_after_rejection: Option<LoginRetry> = None;
     loop {
         let error = match OpenSshHost::connect(target.clone()).await {
             Ok(host) => return Ok(host),
@@ -123,12 +124,13 @@ pub(super) async fn log_in(
         };
 
         if !error.cause.is_key_rejected() {
-            retry_after_refusal = None;
-        } else if retry_after_refusal.is_none() {
-            retry_after_refusal = Some(retry.after_refusal(start.elapsed()));
+            retry_after_rejection = None;
+        } else if retry_after_rejection.is_none() {
+            retry_after_rejection = Some(retry.after_rejection(start.elapsed()));
         }
 
-        let Some(pause) = retry_after_refusal.unwrap_or(retry).pause(&error.cause, start.elapsed())
+        let Some(pause) =
+            retry_after_rejection.unwrap_or(retry).pause(&error.cause, start.elapsed())
         else {
             let hint = match (&error.cause, job) {
                 (SshCause::HostKeyNotRecorded, Some(job)) => reinstalled_hint(job, &target),
@@ -213,7 +215,7 @@ mod tests {
         assert_eq!(boots.pause(&refused, second * 53), Some(REFUSED_INTERVAL));
         assert_eq!(boots.pause(&unreachable, second * 30), Some(LOGIN_INTERVAL));
         assert_eq!(LoginRetry::NONE.pause(&unreachable, Duration::ZERO), None);
-        let turned_away = SshCause::TurnedAway { detail: detail() };
+        let turned_away = SshCause::DroppedBeforeLogin { detail: detail() };
         assert_eq!(LoginRetry::NONE.pause(&turned_away, second * 39), Some(TURNED_AWAY_INTERVAL));
         assert_eq!(LoginRetry::NONE.pause(&turned_away, second * 40), None);
     }
@@ -222,10 +224,10 @@ mod tests {
     fn refused_key_ends_the_wait_long_before_the_boot_timeout() {
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         let second = Duration::from_secs(1);
-        let retry_after_refusal =
-            LoginRetry::for_new_machine(second * 300).after_refusal(second * 20);
-        assert_eq!(retry_after_refusal.pause(&refused, second * 100), Some(REFUSED_INTERVAL));
-        assert_eq!(retry_after_refusal.pause(&refused, second * 120), None);
-        assert_eq!(LoginRetry::NONE.after_refusal(second).pause(&refused, second), None);
+        let retry_after_rejection =
+            LoginRetry::for_new_machine(second * 300).after_rejection(second * 20);
+        assert_eq!(retry_after_rejection.pause(&refused, second * 100), Some(REFUSED_INTERVAL));
+        assert_eq!(retry_after_rejection.pause(&refused, second * 120), None);
+        assert_eq!(LoginRetry::NONE.after_rejection(second).pause(&refused, second), None);
     }
 }

@@ -73,7 +73,7 @@ impl SessionError {
         Self {
             why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
             // POSIX shells exit with status 127 for a command that does not exist.
-            is_binary_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
+            is_binary_missing: matches!(cause, SshCause::CommandFailed { status: 127, .. }),
             needs_sudo_password: cause.needs_sudo_password(),
             is_permanent: cause.is_permanent(),
         }
@@ -252,7 +252,7 @@ mod tests {
     #[async_trait]
     impl SessionOpener for Dead {
         async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
-            Err(SshCause::Ended { status: 127, message: "raptor: not found".to_owned() })
+            Err(SshCause::CommandFailed { status: 127, message: "raptor: not found".to_owned() })
         }
     }
 

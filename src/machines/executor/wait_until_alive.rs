@@ -22,7 +22,7 @@ use crate::ssh::{Command, Host};
 
 /// How long the members may take to see one more machine. The timeout restarts whenever another member appears,
 /// because a busy host sees many new machines one after the other.
-const SEEN_TIMEOUT: Duration = Duration::from_secs(30);
+const BECOME_ALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SEEN_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -42,7 +42,7 @@ pub(super) async fn wait_until_alive_in_batch(
     node: NodeId,
     are_others_joining: impl Fn() -> bool,
 ) -> Result<()> {
-    let mut deadline = Instant::now() + SEEN_TIMEOUT;
+    let mut deadline = Instant::now() + BECOME_ALIVE_TIMEOUT;
     let mut most_alive = 0;
     loop {
         let mut alive_count = 0;
@@ -60,12 +60,12 @@ pub(super) async fn wait_until_alive_in_batch(
 
         let now = Instant::now();
         if are_others_joining() || alive_count > most_alive {
-            deadline = now + SEEN_TIMEOUT;
+            deadline = now + BECOME_ALIVE_TIMEOUT;
         }
         most_alive = most_alive.max(alive_count);
 
         if now > deadline {
-            let seconds = SEEN_TIMEOUT.as_secs();
+            let seconds = BECOME_ALIVE_TIMEOUT.as_secs();
             let reason = format!("the members do not see it after {seconds} s: {last_status}");
             return Err(anyhow!(reason).context("wait for the members").with_hint(
                 "its agent is running, but UDP to the members seems to be blocked; open their UDP port \
@@ -166,7 +166,7 @@ pub(super) async fn wait_until_unreachable(host: &dyn Host) -> anyhow::Error {
 
 /// How long a new agent may take until its API responds. A host that starts a hundred agents at once is slow.
 /// The timeout is shortened if the agent logs a startup error.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to keep waiting for an agent that has logged a startup error. Its supervisor tries again, and the
 /// previous agent may have caused the error.
@@ -237,7 +237,7 @@ async fn wait_until_ready(
     log: Option<(PathBuf, u64)>,
     permanent_failure: impl Fn() -> Option<String>,
 ) -> Result<(), OpenAgentError> {
-    let mut deadline = Instant::now() + OPEN_TIMEOUT;
+    let mut deadline = Instant::now() + AGENT_START_TIMEOUT;
     let mut startup_error = None;
     loop {
         let error = match client.status().await {
@@ -331,16 +331,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_machine_continues_while_others_become_alive() {
-        let slow = SlowCluster { began: Instant::now(), pause: SEEN_TIMEOUT / 2 };
+        let slow = SlowCluster { began: Instant::now(), pause: BECOME_ALIVE_TIMEOUT / 2 };
         wait_until_alive(&ApiClient::with_transport(Arc::new(slow)), node(COUNT - 1))
             .await
             .unwrap();
         let began = Instant::now();
-        let standing =
-            ApiClient::with_transport(Arc::new(SlowCluster { began, pause: SEEN_TIMEOUT * 2 }));
+        let standing = ApiClient::with_transport(Arc::new(SlowCluster {
+            began,
+            pause: BECOME_ALIVE_TIMEOUT * 2,
+        }));
         let failure = wait_until_alive(&standing, node(COUNT - 1)).await.unwrap_err();
         assert!(error_cause(&failure).ends_with("its status is booting"), "{failure:?}");
-        assert!(began.elapsed() < SEEN_TIMEOUT * 2);
+        assert!(began.elapsed() < BECOME_ALIVE_TIMEOUT * 2);
     }
 
     fn record_of(child: &std::process::Child) -> SupervisorRecord {
@@ -433,7 +435,7 @@ mod tests {
         let error =
             wait_until_ready(&client, Some((log.clone(), start)), || None).await.unwrap_err();
         assert_eq!(error.to_string(), "its agent failed to start: UDP port 7 is in use");
-        assert!(started.elapsed() < OPEN_TIMEOUT / 2);
+        assert!(started.elapsed() < AGENT_START_TIMEOUT / 2);
         assert_eq!(startup_error_in(&log, start + 100), None);
     }
 

@@ -99,8 +99,8 @@ async fn member_grants_nesting_only_to_a_cluster_for_which_the_owner_has_agreed(
     let driver = agent.driver("docker").unwrap();
     let cluster = fresh_cluster();
     let driver = driver.as_ref();
-    let refusal = error_text(&agent.grant(driver, "docker", cluster).await.unwrap_err());
-    assert!(refusal.contains("has not agreed"), "{refusal}");
+    let rejection = error_text(&agent.grant(driver, "docker", cluster).await.unwrap_err());
+    assert!(rejection.contains("has not agreed"), "{rejection}");
     assert_eq!(
         agent.grant(driver, "firewall", cluster).await.unwrap(),
         MachineCapabilities::from([MachineCapability::Network])

@@ -239,7 +239,8 @@ pub struct Rollback {
 }
 
 impl Rollback {
-    /// Returns whether nothing is left behind except changes by modules, which no later command needs to find.
+    /// Returns whether the rollback has removed everything of raptor. Changes by provisioning
+    /// modules may remain, because no later command needs to clean them up.
     pub(crate) fn is_raptor_gone(&self) -> bool {
         self.left.iter().all(|leftover| matches!(leftover, Leftover::ModuleStep { .. }))
     }
@@ -409,8 +410,8 @@ const HOME_ENTRIES: [&str; 9] = [
 /// The journald configuration of the module `headless`, which every machine gets by default.
 const JOURNAL_LIMIT: &str = "/etc/systemd/journald.conf.d/raptor.conf";
 
-/// The entries of the home directory for the agent's own SSH logins. They are removed only if no user works
-/// with that directory too.
+/// The entries of the home directory that the agent uses for its own SSH logins. Uninstalling
+/// removes them only if no user runs raptor with the same home directory.
 const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
 /// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because it belongs

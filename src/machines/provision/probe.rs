@@ -233,8 +233,8 @@ pub struct Requirements {
     pub now: Timestamp,
     /// The largest acceptable clock difference. It is limited because signatures and tickets contain times.
     pub clock_skew_max: Duration,
-    /// The cluster that the machine joins. A member of any other cluster is rejected, and with `None` every
-    /// member is.
+    /// The cluster that the machine joins. A machine that is a member of any other cluster is
+    /// rejected. With `None`, a member of any cluster is rejected.
     pub cluster: Option<ClusterId>,
     /// Whether a sudo password for the login is available.
     pub has_sudo_password: bool,

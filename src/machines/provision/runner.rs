@@ -43,9 +43,9 @@ const PACKAGE_LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
 
 /// One attempt to provision a machine. Repeating it is safe and fast.
 ///
-/// Call [`Self::begin`], [`Self::upload_binary`], [`Self::install`], [`Self::start_agent`] and [`Self::finish`] in this
-/// order. Before `start`, the caller adds the machine to the cluster. If any of this fails, [`Self::roll_back`]
-/// restores the machine.
+/// Call [`Self::begin`], [`Self::upload_binary`], [`Self::install`], [`Self::start_agent`] and
+/// [`Self::finish`] in this order. Before `start_agent`, the caller adds the machine to the
+/// cluster. If any of this fails, [`Self::roll_back`] restores the machine.
 #[must_use = "finish it or roll it back"]
 pub struct ProvisionRun<'a> {
     host: &'a dyn Host,
@@ -89,14 +89,15 @@ async fn preflight(
     let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
     let facts = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
         message if message.is_empty() => failed(error.into()),
-        message => {
-            failed(ProvisionCause::Login(SshCause::Ended { status: output.status, message }))
-        }
+        message => failed(ProvisionCause::Login(SshCause::CommandFailed {
+            status: output.status,
+            message,
+        })),
     })?;
 
     match check_requirements(&facts, &spec.requirements) {
         Ok(warnings) => Ok((facts, warnings)),
-        Err(problems) => Err(failed(ProvisionCause::Unfit(problems))),
+        Err(problems) => Err(failed(ProvisionCause::UnmetRequirements(problems))),
     }
 }
 
@@ -251,10 +252,10 @@ impl<'a> ProvisionRun<'a> {
             return Ok(None);
         }
 
-        let answer = report.value("init").unwrap_or_default();
-        let response = serde_json::from_str(answer).map_err(|_| {
-            let answer = answer.chars().take(200).collect();
-            self.failure("agent init", ProvisionCause::BadReply { answer })
+        let output = report.value("init").unwrap_or_default();
+        let response = serde_json::from_str(output).map_err(|_| {
+            let output = output.chars().take(200).collect();
+            self.failure("agent init", ProvisionCause::BadReply { output })
         })?;
         self.host.prewarm(1);
         self.progress.stage(self.host.name(), "joining the cluster");
@@ -379,11 +380,11 @@ impl<'a> ProvisionRun<'a> {
         ends
     }
 
-    /// Checks with a new SSH connection that the given `steps` have not locked the operator out, and confirms
-    /// their changes.
+    /// Checks with a new SSH connection that the given `steps` have not locked the operator out,
+    /// and then tells their modules to keep their changes.
     ///
-    /// A risky module reverts its change unless it is confirmed. This also confirms a change that an
-    /// interrupted run has made.
+    /// A module that could break the login reverts its change unless it gets this confirmation. A
+    /// change that an interrupted run has made is confirmed too.
     async fn confirm(
         &mut self,
         steps: Range<usize>,
@@ -406,8 +407,8 @@ impl<'a> ProvisionRun<'a> {
         self.script("confirming", builder.finish()).await.map(drop)
     }
 
-    /// Returns whether to complete the upload that was prepared during the probe. That needs a root login, and
-    /// a machine that is new or lacks the binary.
+    /// Returns whether to finish the upload of the binary that was prepared while the machine was
+    /// being checked. That needs a root login, and a machine that is new or lacks the binary.
     fn needs_early_upload(&self) -> bool {
         self.spec.join.as_ref().is_some_and(|join| {
             self.spec.is_root && (self.spec.is_new || !self.is_installed(&join.binary))
@@ -500,16 +501,18 @@ fn failure_cause(report: &ScriptReport, output: &CommandOutput) -> Option<Provis
                 ProvisionCause::AgentFault { message: message.to_owned() }
             }))
         }
-        (_, None) if !report.ended => Some(ProvisionCause::CutShort(output.status)),
+        (_, None) if !report.ended => Some(ProvisionCause::ExitedEarly(output.status)),
         _ => None,
     }
 }
 
-/// The result of an early upload, or `None` if none was attempted.
+/// The result of the upload that starts while the machine is still being checked, or `None` if no
+/// such upload was attempted.
 type UploadResult = Option<Result<UploadOutcome, HostError>>;
 
-/// An upload of the raptor binary that runs during the probe. On a new machine it transfers at once. On other
-/// machines it only prepares the session, and waits for permission.
+/// An upload of the raptor binary that starts while the machine is still being checked. On a new
+/// machine it transfers at once. On other machines it only opens the SSH session, and waits for
+/// [`Self::allow_and_wait`].
 pub(super) struct SpeculativeUpload<'a> {
     upload_future: BoxFuture<'a, UploadResult>,
     permission: Arc<Notify>,

@@ -150,7 +150,7 @@ fn systemd(layout: &InstallPaths) -> Service {
         home = layout.home()
     );
     let path = layout.under_root("/etc/systemd/system/raptor.service");
-    let protection = protection_unit(layout);
+    let protection = plaintext_blocking_unit(layout);
     Service {
         prepare: tighten_sandbox(layout),
         while_waiting: relax_sandbox(layout),
@@ -186,7 +186,7 @@ pub const NOT_INSTALLED_MESSAGE: &str = "raptor is not installed there";
 
 /// Returns the systemd unit that blocks unencrypted traffic to members' addresses from early boot until the
 /// agent runs.
-fn protection_unit(layout: &InstallPaths) -> ServiceFile {
+fn plaintext_blocking_unit(layout: &InstallPaths) -> ServiceFile {
     let text = format!(
         "[Unit]\n\
          Description=raptor: block unencrypted traffic to members until the agent runs\n\

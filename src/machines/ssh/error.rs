@@ -129,7 +129,7 @@ pub enum SshCause {
     },
     /// sshd dropped the connection before the login, because it has too many or is blocking this client.
     #[error("the host's sshd temporarily refuses connections ({detail})")]
-    TurnedAway {
+    DroppedBeforeLogin {
         /// The message of `ssh`.
         detail: String,
     },
@@ -187,7 +187,7 @@ pub enum SshCause {
     },
     /// The remote command behind a stream exited with a non-zero status.
     #[error("it exited with status {status}{}", with_message(message))]
-    Ended {
+    CommandFailed {
         /// The exit status of the command.
         status: i32,
         /// The last lines of the command's error output.
@@ -313,7 +313,7 @@ impl SshCause {
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             // A shell exits with these statuses if it cannot run or find a command.
-            Self::Ended { status, .. } => matches!(status, 126 | 127),
+            Self::CommandFailed { status, .. } => matches!(status, 126 | 127),
             Self::NoShell { .. }
             | Self::PasswordExpired
             | Self::SudoMissing
@@ -329,7 +329,7 @@ impl SshCause {
     /// succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
-            Self::TurnedAway { .. } => true,
+            Self::DroppedBeforeLogin { .. } => true,
             Self::JumpHost { cause, .. } => cause.is_temporary(),
             _ => false,
         }
@@ -367,7 +367,7 @@ impl SshCause {
             Self::ForwardingForbidden { jump } => format!(
                 "set `AllowTcpForwarding yes` in sshd_config of {jump}, or use another jump host"
             ),
-            Self::TurnedAway { .. } => format!(
+            Self::DroppedBeforeLogin { .. } => format!(
                 "this happens after failed logins, or while many users log in: try \
                  again in a few minutes; the log of sshd on {machine} shows the reason"
             ),

@@ -67,8 +67,8 @@ impl InstallPaths {
         self.under_root("/etc/sudoers.d/zz-raptor")
     }
 
-    /// Returns the path of a file that exists whenever [`Self::sudoers_file`] does. Unlike the sudoers
-    /// directory, its directory is accessible to all users.
+    /// Returns the path of a marker file that exists whenever [`Self::sudoers_file`] does. Any user
+    /// can test for the marker, whereas the sudoers directory is not accessible to all users.
     pub fn sudoers_marker_file(&self) -> String {
         format!("{}/agent-access", self.install_directory())
     }

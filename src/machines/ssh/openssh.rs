@@ -131,7 +131,8 @@ fn retry_pause(retries: u32) -> Duration {
 /// A session that was opened in advance. It may still be opening.
 type SpareSession = JoinHandle<Result<Channel, SshCause>>;
 
-/// An SSH master process and its spare sessions. Dropping it closes the spare sessions.
+/// An SSH master process, and the sessions that were opened on it in advance. Dropping it closes
+/// those sessions.
 struct Connection {
     opener: SessionFactory,
     spares: Mutex<Vec<SpareSession>>,
@@ -167,7 +168,8 @@ impl Connection {
         Ok(Self { opener, spares: Mutex::default() })
     }
 
-    /// Returns a session that waits for its command line: a spare one if possible, or else a new one.
+    /// Returns an SSH session that is waiting to be sent a command line. It takes a session that
+    /// was opened in advance if there is one, and opens a new session otherwise.
     async fn any_session(&self) -> Result<Channel, SshCause> {
         let spare = self.spares().pop();
         if let Some(spare) = spare

@@ -21,13 +21,15 @@ use crate::ssh::stderr_parser::{FailedLogin, classify_failed_login, first_line};
 
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The maximum number of bytes that are kept of the output before the mark. Beyond that, the middle is dropped.
-const BEFORE_BYTES_MAX: usize = 64 * 1024;
+/// The maximum number of bytes that are kept of what the login prints before the command starts.
+/// Beyond that, the middle is dropped.
+const LOGIN_OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// How many bytes at the start of the output before the mark are always kept.
-const BEGINNING_BYTES: usize = 4 * 1024;
+/// How many bytes at the start of the login's output are always kept when that output is shortened.
+const LOGIN_OUTPUT_HEAD_BYTES: usize = 4 * 1024;
 
-/// How many bytes are read at once while searching for the mark.
+/// How many bytes are read at once while searching for the [`OutputMark`], which precedes the
+/// command's own output.
 const READ_BYTES: usize = 8 * 1024;
 
 /// One running command on a host, with its streams and its exit status.
@@ -43,10 +45,11 @@ pub(crate) struct Session {
 /// The task that reads standard error continuously, so that the command never blocks on it.
 type StderrReader = JoinSet<Result<SessionOutput, SshCause>>;
 
-/// One output stream of a session, split at the mark.
+/// One output stream of a session, split into what the login printed and what the command itself
+/// printed.
 #[derive(Debug, Default)]
 struct SessionOutput {
-    /// What the login and sudo printed before the mark.
+    /// What the login and sudo printed before the command started.
     before: Vec<u8>,
     /// What the command itself printed.
     own: Vec<u8>,
@@ -130,7 +133,7 @@ impl Session {
     }
 }
 
-/// Returns why a session exited before its command had printed the mark.
+/// Returns why a session exited before its command had started.
 fn startup_failure(
     stdout: &MarkedOutput,
     stderr: &SessionOutput,
@@ -185,7 +188,8 @@ pub(crate) fn stream_error(error: io::Error) -> SshCause {
     error.downcast::<SshCause>().unwrap_or_else(other)
 }
 
-/// An output stream of a session that skips everything up to and including the mark.
+/// An output stream of a session that returns only the command's own output. It skips everything up
+/// to and including the [`OutputMark`], a random word that the command prints first.
 pub(crate) struct MarkedOutput {
     source: Box<dyn AsyncRead + Send + Unpin>,
     mark: Vec<u8>,
@@ -250,8 +254,9 @@ impl MarkedOutput {
             self.pending = self.before.split_off(start + position + length);
             self.before.truncate(start + position);
             self.has_seen_mark = true;
-        } else if self.before.len() > BEFORE_BYTES_MAX {
-            self.before.drain(BEGINNING_BYTES..self.before.len() - BEFORE_BYTES_MAX / 2);
+        } else if self.before.len() > LOGIN_OUTPUT_BYTES_MAX {
+            self.before
+                .drain(LOGIN_OUTPUT_HEAD_BYTES..self.before.len() - LOGIN_OUTPUT_BYTES_MAX / 2);
         }
     }
 }
@@ -309,7 +314,7 @@ mod tests {
         {
             let (has_seen_mark, own, before) =
                 read(format!("{greeting}{mark}own\nwords").as_bytes()).await;
-            assert!(has_seen_mark && before <= BEFORE_BYTES_MAX, "{before}");
+            assert!(has_seen_mark && before <= LOGIN_OUTPUT_BYTES_MAX, "{before}");
             assert_eq!(own, b"own\nwords");
         }
         let (has_seen_mark, own, before) = read(b"This account is not available.\n").await;

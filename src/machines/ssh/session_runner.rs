@@ -284,7 +284,7 @@ impl SessionStream {
                 let message = message
                     .rsplit_once(": exec: ")
                     .map_or(message.as_str(), |(_, message)| message);
-                Some(SshCause::Ended { status: output.status, message: message.to_owned() })
+                Some(SshCause::CommandFailed { status: output.status, message: message.to_owned() })
             }
             Err(cause) => Some(cause),
         };

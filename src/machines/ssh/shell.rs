@@ -1,9 +1,10 @@
 //! Generates the shell code that runs commands safely on a host. This module does no I/O.
 //!
-//! ssh passes one string to the host's login shell, whichever shell that is. So that string is normally the
-//! constant `WAITING`, which sh, bash, fish and csh all understand. The real command line follows on standard
-//! input. This works even if a shell startup file reads a line, because it gets an empty one. It also works if
-//! such a file starts another shell, because that shell then runs the command line.
+//! ssh passes one string to the host's login shell, whichever shell that is. So that string is
+//! normally the constant `RUN_LINE_FROM_STDIN`, which sh, bash, fish and csh all understand. The
+//! real command line follows on standard input. This works even if a shell startup file reads a
+//! line, because it gets an empty one. It also works if such a file starts another shell, because
+//! that shell then runs the command line.
 //!
 //! Every program first writes a mark to both outputs. The text before the mark comes from the login, such as a
 //! greeting or a warning of sudo.
@@ -23,11 +24,12 @@ const END_MARKER: &str = "#raptor-end";
 const EMPTY_LINES: &str = "\n\n\n";
 
 /// A command that reads the first non-empty line of standard input, and runs it.
-const WAITING: &str =
+const RUN_LINE_FROM_STDIN: &str =
     "exec sh -c 'while IFS= read -r t; do test -z \"$t\" || break; done; eval \"$t\"'";
 
-/// Prefixes shell code with commands that print the mark, which is in `$0`, to both outputs. The prefix also
-/// resets the umask, because the login's umask must not apply to files that everyone should be able to read.
+/// Prefixes shell code with commands that print the [`OutputMark`], which is in `$0`, to standard
+/// output and standard error. The prefix also resets the umask, because the login's umask must not
+/// apply to files that everyone should be able to read.
 macro_rules! with_mark {
     ($text:expr) => {
         concat!("umask 022; echo \"$0\"; echo \"$0\" >&2; ", $text)
@@ -132,7 +134,8 @@ const IN_TERMINAL_WITH_PASSWORD: &str = concat!(
     "<&3 >&4 2>&5 3<&- 4>&- 5>&-",
 );
 
-/// Shell code that discards unread password lines from standard input, up to the mark.
+/// Shell code that discards unread password lines from standard input, up to the line with the
+/// [`OutputMark`].
 const SKIP_PASSWORD_LINES: &str = "while IFS= read -r q; do test \"$q\" = \"$0\" && break; done; ";
 
 /// Whether and how a command is run as root.
@@ -193,7 +196,8 @@ impl OutputMark {
 pub(crate) struct MarkedProgram {
     text: &'static str,
     arguments: Vec<String>,
-    /// Whether a login with agent access may run these arguments through sudo without a password.
+    /// Whether the command is covered by the sudoers rule that lets login users reach the agent
+    /// without a password.
     uses_agent_access: bool,
 }
 
@@ -228,11 +232,13 @@ pub(crate) fn agent_bridge() -> MarkedProgram {
 }
 
 impl MarkedProgram {
-    /// Returns shell code that runs the command through the passwordless sudoers rule for agent access, if the
-    /// host has that rule. Returns an empty string for other programs.
+    /// Returns shell code that runs the command through the sudoers rule that lets login users
+    /// reach the agent without a password, if the host has that rule. Returns an empty string for a
+    /// command that the rule does not cover.
     ///
-    /// The rule names the exact command, so the command must not be wrapped in a shell. The marker file spares
-    /// other hosts a call of sudo, and `--version` detects a rule that the host's owner has deleted.
+    /// The rule names the exact command, so the command must not be wrapped in a shell. The code
+    /// first tests for a marker file, so that hosts without the rule need no call of sudo. It then
+    /// runs `--version` through sudo, which detects a rule that the host's owner has deleted.
     fn agent_access_shortcut(&self, mark: &OutputMark) -> String {
         if !self.uses_agent_access {
             return String::new();
@@ -275,7 +281,7 @@ impl MarkedProgram {
 
 /// Returns the command for a session that receives its real command line later, on standard input.
 pub(crate) fn spare_session_command() -> String {
-    WAITING.to_owned()
+    RUN_LINE_FROM_STDIN.to_owned()
 }
 
 /// Returns the input that makes a [`spare_session_command`] session run `command_line`. Returns `None` if the command has

@@ -140,7 +140,7 @@ fn classify_direct(stderr: &str, connect_timeout: Duration) -> SshCause {
                 SshCause::NotSsh { message: message.chars().take(GREETING_LENGTH_MAX).collect() }
             }
             None if has("invalid characters") => SshCause::NotSsh { message: String::new() },
-            None => SshCause::TurnedAway { detail: detail() },
+            None => SshCause::DroppedBeforeLogin { detail: detail() },
         };
     }
     if has("Broken pipe") {
@@ -392,7 +392,10 @@ mod tests {
             Connection reset by 10.0.0.9 port 22\r\n";
         let cause = classify(&format!("{full}{end}"), &attempt(Some("hop")));
         assert!(matches!(&cause, SshCause::JumpHost { .. }) && cause.is_temporary(), "{cause:?}");
-        assert!(matches!(classify(end, &attempt(Some("hop"))), SshCause::TurnedAway { .. }));
+        assert!(matches!(
+            classify(end, &attempt(Some("hop"))),
+            SshCause::DroppedBeforeLogin { .. }
+        ));
         let silent = "Connection timed out during banner exchange\r\n\
             Connection to UNKNOWN port 65535 timed out\r\n";
         assert_eq!(shown(silent, Some("hop")), "no response within 10 s through the jump host hop");

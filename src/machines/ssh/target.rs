@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn command_for_a_person_has_the_port_the_user_the_jump_host_and_the_own_known_hosts() {
+    fn command_for_an_operator_has_the_port_the_user_the_jump_host_and_the_own_known_hosts() {
         let mut target = target("ann@10.0.0.1:23");
         target.host_key_alias = Some("id".into());
         target.host_keys = vec!["ssh-ed25519 A".into()];

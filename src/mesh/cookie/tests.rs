@@ -29,7 +29,8 @@ impl Responder {
         self.checker.admit(now, &mut self.random, source, b"initiation", proof)
     }
 
-    /// Uses up the initiations that are processed without a cookie.
+    /// Floods the checker with initiations until its limit for those without a cookie is used up.
+    /// Returns how many it accepted.
     fn load(&mut self, now: Moment) -> usize {
         let flood = (0..10_000).map(|number| self.admit(now, source(number), &[0; 16]));
         flood.filter(|admission| *admission == InitiationVerdict::Read).count()

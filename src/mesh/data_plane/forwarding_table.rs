@@ -122,9 +122,9 @@ pub(super) struct ForwardingTables {
     /// The first hop, keyed by destination.
     routes: BTreeMap<u128, u128>,
     /// The sessions that decrypt incoming packets, keyed by local index.
-    pub(super) opening: BTreeMap<u32, Arc<E2eSession>>,
+    pub(super) decrypting: BTreeMap<u32, Arc<E2eSession>>,
     /// The sessions that encrypt outgoing packets, keyed by destination.
-    sealing: BTreeMap<u128, Arc<E2eSession>>,
+    encrypting: BTreeMap<u128, Arc<E2eSession>>,
 }
 
 impl ForwardingTables {
@@ -138,7 +138,7 @@ impl ForwardingTables {
     }
 
     pub(super) fn sealing_session(&self, destination: Ipv6Addr) -> Option<&Arc<E2eSession>> {
-        self.sealing.get(&destination.to_bits())
+        self.encrypting.get(&destination.to_bits())
     }
 }
 
@@ -229,25 +229,25 @@ impl DataPlane {
         self.write().routes = routes;
     }
 
-    /// Updates the sessions with `peer`. `sealing` encrypts outgoing packets, and the sessions in `opening`
+    /// Updates the sessions with `peer`. `encrypting` encrypts outgoing packets, and the sessions in `decrypting`
     /// decrypt incoming packets. The sessions with the local indices in `removed` are deleted.
     pub fn set_sessions(
         &self,
         peer: Ipv6Addr,
-        sealing: Option<Arc<E2eSession>>,
-        opening: impl IntoIterator<Item = Arc<E2eSession>>,
+        encrypting: Option<Arc<E2eSession>>,
+        decrypting: impl IntoIterator<Item = Arc<E2eSession>>,
         removed: impl IntoIterator<Item = u32>,
     ) {
         let mut tables = self.write();
         for index in removed {
-            tables.opening.remove(&index);
+            tables.decrypting.remove(&index);
         }
-        for session in opening {
-            tables.opening.insert(session.local_index, session);
+        for session in decrypting {
+            tables.decrypting.insert(session.local_index, session);
         }
-        match sealing {
-            Some(session) => tables.sealing.insert(peer.to_bits(), session),
-            None => tables.sealing.remove(&peer.to_bits()),
+        match encrypting {
+            Some(session) => tables.encrypting.insert(peer.to_bits(), session),
+            None => tables.encrypting.remove(&peer.to_bits()),
         };
     }
 
@@ -279,7 +279,8 @@ impl DataPlane {
         let is_usable = age.is_some_and(|age| age < self.reject_after);
         let needs_new_session = session.as_ref().is_none_or(|session| {
             let grace = u32::from(!session.initiator);
-            let rekey_after = self.rekey_after + self.rekey_after / GRACE_SHARE * grace;
+            let rekey_after =
+                self.rekey_after + self.rekey_after / RESPONDER_REKEY_DELAY_DIVISOR * grace;
             now.since(session.created_at) >= rekey_after || session.needs_rekey()
         });
         if needs_new_session && destination != self.own {
@@ -324,7 +325,7 @@ impl DataPlane {
             return self.forward(&tables, peer, &header, datagram);
         }
 
-        let Some(session) = tables.opening.get(&header.session) else {
+        let Some(session) = tables.decrypting.get(&header.session) else {
             drop(tables);
             self.push(PlaneEvent::SessionUnknown { peer: header.source, neighbour: peer });
             return PacketAction::Drop;
@@ -345,7 +346,7 @@ impl DataPlane {
             self.push(PlaneEvent::SessionUsed { peer, index });
         }
         match opened.protocol {
-            None | Some(PayloadType::Nothing) => PacketAction::Drop,
+            None | Some(PayloadType::Empty) => PacketAction::Drop,
             Some(protocol) => {
                 PacketAction::Deliver { source: session.peer, protocol, payload: opened.payload }
             }
@@ -425,9 +426,9 @@ impl DataPlane {
     }
 }
 
-/// The responder of a session waits longer by `rekey_after` divided by this number before replacing the session,
-/// so that usually only one side initiates.
-const GRACE_SHARE: u32 = 12;
+/// The responder of a session replaces its keys later than the initiator, by `rekey_after` divided
+/// by this number. That way, usually only one side starts the new handshake.
+const RESPONDER_REKEY_DELAY_DIVISOR: u32 = 12;
 
 /// Encrypts payloads for one destination. Keep it for one batch only, because keys and routes change.
 pub struct PacketEncryptor {

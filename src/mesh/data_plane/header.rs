@@ -36,7 +36,7 @@ const SESSION_OFFSET: usize = 66;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PayloadType {
     /// An empty payload, which only shows the peer that the session works.
-    Nothing = 0,
+    Empty = 0,
     /// A gossip packet.
     Gossip = 1,
     /// QUIC packets of streams.
@@ -52,7 +52,7 @@ impl PayloadType {
     /// Decodes the type byte of a data packet. Returns `None` for an unknown type.
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
-            0 => Some(Self::Nothing),
+            0 => Some(Self::Empty),
             1 => Some(Self::Gossip),
             2 => Some(Self::Stream),
             3 => Some(Self::Ip),

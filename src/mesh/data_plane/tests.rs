@@ -77,7 +77,7 @@ fn row(suite: Suite) -> [DataPlane; 3] {
     planes
 }
 
-/// Returns a datagram from the first to the third machine.
+/// Returns an encrypted datagram from the first to the third machine.
 fn sealed(planes: &[DataPlane; 3], payload: &[u8]) -> Vec<u8> {
     let sender = planes[0].encryptor_for(NOW, address(3)).unwrap();
     let mut datagram = vec![0; PacketEncryptor::HEADROOM];
@@ -179,7 +179,7 @@ fn session_is_renewed_after_two_minutes_and_unusable_after_three() {
 }
 
 #[test]
-fn link_with_traffic_is_reported_once_until_a_ping_is_answered() {
+fn link_with_traffic_is_reported_once_until_a_ping_gets_a_pong() {
     let planes = row(Suite::Aes256Gcm);
     let loaded = |plane: &DataPlane, peer: u16| {
         let event = PlaneEvent::LinkInUse(address(peer));

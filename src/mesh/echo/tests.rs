@@ -42,7 +42,7 @@ struct EchoResponse {
 /// Returns the response that machine `from` has received to the request `request`.
 fn response(sim: &NetworkSimulation, from: usize, request: EchoToken) -> Option<EchoResponse> {
     sim.machines[from].outputs.iter().find_map(|output| match output {
-        MeshOutput::Echoed { token, by, is_end, hops, rtt } if *token == request => {
+        MeshOutput::EchoReplyReceived { token, by, is_end, hops, rtt } if *token == request => {
             let responder = sim.machines.iter().position(|machine| machine.id == *by)?;
             Some(EchoResponse { responder, is_end: *is_end, hops: *hops, rtt: *rtt })
         }
@@ -51,7 +51,7 @@ fn response(sim: &NetworkSimulation, from: usize, request: EchoToken) -> Option<
 }
 
 #[test]
-fn echo_request_is_answered_by_the_hop_where_its_ttl_ends() {
+fn echo_request_gets_a_reply_from_the_hop_where_its_ttl_expires() {
     let mut sim = chain(5, 40);
     for (ttl, who) in [(1, 1), (2, 2), (3, 3), (4, 4), (ECHO_TTL_MAX, 4)] {
         let token = send_echo(&mut sim, 0, 4, ttl).unwrap();
@@ -151,7 +151,7 @@ fn forged_echo_replies_are_ignored() {
 }
 
 #[test]
-fn altered_echo_requests_are_not_answered() {
+fn altered_echo_requests_get_no_reply() {
     let mut sim = chain(3, 44);
     let (_, request) = send_request(&mut sim, 0, 2);
     sim.run(seconds(2));

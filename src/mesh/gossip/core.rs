@@ -25,13 +25,15 @@ const REACH_OUT_FANOUT: usize = 3;
 const REACH_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// The longest time between two rounds of contacting members that are not alive.
 const REACH_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Replaces [`REACH_INTERVAL_MAX`] while no other member is alive.
+/// The longest time between two rounds of contacting members while no other member is alive. It
+/// replaces [`REACH_INTERVAL_MAX`].
 const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 /// How many times the notice to a suspected member is repeated.
 const NOTICE_REPEATS: u8 = 2;
 /// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
 const FLAPPING_SUSPICION_FACTOR: u32 = 4;
-/// While the links of a probe's target work, the probe's timeout is restarted up to this many times.
+/// The maximum number of times that a probe's timeout is restarted because the target's mesh links
+/// still work.
 const PROBE_EXTENSIONS_MAX: u8 = 5;
 /// How long an unresponsive member may count as alive because its links are open.
 pub(super) const LINKED_SUSPICION_MAX: Duration = Duration::from_secs(30);
@@ -171,7 +173,7 @@ impl Gossip {
         self.swim.configure(self.settings.foca(self.members.len() + 1));
         if !change.added.is_empty() && !self.has_left {
             self.reach_interval = REACH_INTERVAL_MIN;
-            self.timers.replace(now, Duration::ZERO, GossipTimer::ReachOut);
+            self.timers.replace(now, Duration::ZERO, GossipTimer::ContactUnreachable);
         }
         self.process_swim_output(now);
     }
@@ -221,8 +223,9 @@ impl Gossip {
         self.timers.slowdown()
     }
 
-    /// Returns the suspected members, each with [`Self::slowdown`] at the start of its suspicion. Decisions that used
-    /// the current factor would be taken back whenever the factor rises.
+    /// Returns the suspected members, each with the timeout factor ([`Self::slowdown`]) that
+    /// applied when its suspicion began. Use that factor for decisions about the member, so that
+    /// they are not reversed whenever the current factor rises.
     pub fn suspicion_slowdowns(&self) -> &BTreeMap<NodeId, u32> {
         &self.suspicion_slowdowns
     }
@@ -290,12 +293,12 @@ impl Gossip {
                     None => self.swim.handle_timer(timer),
                 },
                 GossipTimer::Broadcasts => self.gossip_broadcasts(now),
-                GossipTimer::ReachOut => self.contact_missing_members(now),
+                GossipTimer::ContactUnreachable => self.contact_missing_members(now),
                 GossipTimer::Exchange => self.begin_exchange(now),
-                GossipTimer::Notice { identity, incarnation, repeats } => {
+                GossipTimer::NotifySuspect { identity, incarnation, repeats } => {
                     self.notify_suspect(now, identity, incarnation, repeats);
                 }
-                GossipTimer::Verify { identity, greetings } => {
+                GossipTimer::VerifyReportedDead { identity, greetings } => {
                     self.verify_reported_death(
                         now,
                         identity,
@@ -377,7 +380,7 @@ impl Gossip {
         let longest =
             if self.swim.is_connected() { REACH_INTERVAL_MAX } else { REACH_INTERVAL_ALONE };
         self.reach_interval = (self.reach_interval * 2).min(longest);
-        self.timers.insert(now, self.reach_interval, GossipTimer::ReachOut);
+        self.timers.insert(now, self.reach_interval, GossipTimer::ContactUnreachable);
     }
 
     fn begin_exchange(&mut self, now: Moment) {
@@ -408,7 +411,7 @@ impl Gossip {
                 self.timers.insert(
                     now,
                     self.refutation_time(),
-                    GossipTimer::Notice { identity, incarnation, repeats: repeats - 1 },
+                    GossipTimer::NotifySuspect { identity, incarnation, repeats: repeats - 1 },
                 );
             }
         }
@@ -504,8 +507,8 @@ impl Gossip {
             }
             self.outputs.push_back(GossipOutput::StatusChanged { node, status });
             let is_gone = matches!(status, Status::Failed | Status::Left);
-            if is_gone && !self.timers.contains(&GossipTimer::ReachOut) {
-                self.timers.insert(now, REACH_INTERVAL_MAX, GossipTimer::ReachOut);
+            if is_gone && !self.timers.contains(&GossipTimer::ContactUnreachable) {
+                self.timers.insert(now, REACH_INTERVAL_MAX, GossipTimer::ContactUnreachable);
             }
         }
     }
@@ -577,8 +580,10 @@ impl Gossip {
         self.swim.receive(&packet);
     }
 
-    /// Removes updates that contain nothing new, are about unknown members, or are about earlier runs of this
-    /// member. If an update is about a later generation of this member, this member moves to an even later
+    /// Returns the SWIM membership updates that are worth applying. Drops those that contain
+    /// nothing new, or are about unknown members or earlier runs of this member.
+    ///
+    /// If an update names a later generation of this member, this member moves to an even later
     /// generation.
     pub(super) fn filter_updates(
         &mut self,

@@ -12,15 +12,17 @@ use raptor_model::Moment;
 use crate::gossip::swim::MemberIdentity;
 use crate::slowdown::Slowdown;
 
-/// A member flaps if it has two absences within this time. It is stable again after this time without an absence.
+/// A member counts as flapping if it is declared dead twice within this time, each time because
+/// it was paused or isolated. It is stable again after this time without another such event.
 const FLAPPING_WINDOW: Duration = Duration::from_secs(300);
 
-/// How long after an absence a member may learn that it was declared dead.
+/// How long after a pause or a period of isolation a member may still learn that it was declared
+/// dead during that period.
 const DEATH_NOTICE_DELAY_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct LocalHealth {
-    /// The slowdown that the lag of the event loop calls for, from 1 to 8.
+    /// The factor for timeouts, from 1 to 8, that is derived from the lag of the event loop.
     pub(super) lag_factor: u32,
     false_suspicions: Slowdown,
     /// The last suspicion of this member. Several members may send notices of the same suspicion.

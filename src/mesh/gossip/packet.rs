@@ -20,7 +20,7 @@ const FRAME_SIZE: usize = 2;
 pub(super) const SWIM_SIZE_MAX: NonZeroUsize =
     NonZeroUsize::new(PACKET_SIZE_MAX - FRAME_SIZE).unwrap();
 
-/// The packet kind (the second byte) of a foca packet.
+/// The value of a gossip packet's second byte that marks a SWIM message of the `foca` crate.
 const SWIM: u8 = 1;
 const BROADCASTS: u8 = 2;
 const SUSPECTED: u8 = 3;

@@ -19,7 +19,7 @@ use crate::gossip::swim::{MemberIdentity, Swim};
 
 /// The maximum number of updates from an exchange that are gossiped onwards. More updates mean that this member
 /// was away, and that the others already know them.
-const PASSED_ON_MAX: usize = 16;
+const FORWARDED_UPDATES_MAX: usize = 16;
 
 /// Protocol version, the first byte of every message.
 const VERSION: u8 = 1;
@@ -294,7 +294,7 @@ impl Gossip {
         }
 
         let updates = self.filter_updates(updates);
-        let should_gossip = updates.len() <= PASSED_ON_MAX;
+        let should_gossip = updates.len() <= FORWARDED_UPDATES_MAX;
         self.swim.apply(updates, should_gossip);
     }
 
@@ -314,7 +314,7 @@ impl Gossip {
 
     /// Stores new facts, and forwards them if they are few.
     fn merge_facts(&mut self, now: Moment, facts: &[EncodedFacts]) {
-        let should_gossip = facts.len() <= PASSED_ON_MAX;
+        let should_gossip = facts.len() <= FORWARDED_UPDATES_MAX;
         for encoded in facts {
             if self.accept_facts(encoded) && should_gossip {
                 self.queue_broadcast(now, &Broadcast::Facts(encoded.clone()));

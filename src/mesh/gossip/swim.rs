@@ -263,8 +263,8 @@ pub(super) fn padding(length: usize) -> usize {
     SWIM_SIZE_MAX.get().saturating_sub(length + COUNT_SIZE) % UPDATE_SIZE
 }
 
-/// Postcard with padded headers, so that the rest of a packet holds a whole number of updates. The padding is
-/// not sent.
+/// The codec for `foca`'s packets: Postcard, with headers padded so that the rest of a packet holds
+/// a whole number of updates. The padding is not sent.
 ///
 /// Foca fills a packet to its last byte. While any byte is free, it searches all pending updates for one that
 /// fits. When a cluster is created there are updates about every member, and these searches would take more

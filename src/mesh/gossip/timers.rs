@@ -20,16 +20,16 @@ pub(super) enum GossipTimer {
     Swim(Timer<MemberIdentity>),
     Broadcasts,
     /// Contact members that are not alive.
-    ReachOut,
+    ContactUnreachable,
     Exchange,
     /// Notify a member again that it is suspected because it did not respond to a probe.
-    Notice {
+    NotifySuspect {
         identity: MemberIdentity,
         incarnation: Incarnation,
         repeats: u8,
     },
     /// Contact a member again that a worker has reported as dead, or declare it dead after the last attempt.
-    Verify {
+    VerifyReportedDead {
         identity: MemberIdentity,
         greetings: u8,
     },
@@ -108,7 +108,7 @@ impl Timers {
     pub(super) fn is_verifying(&self, address: Ipv6Addr) -> bool {
         let mut timers = self.queue.values();
         timers.any(
-            |timer| matches!(timer, GossipTimer::Verify { identity, .. } if identity.address == address),
+            |timer| matches!(timer, GossipTimer::VerifyReportedDead { identity, .. } if identity.address == address),
         )
     }
 
@@ -140,9 +140,9 @@ impl Timers {
         self.queue.clear();
     }
 
-    /// Detects a pause of the process and delays all timers by its length, because responses that arrived in time
-    /// may still be unread in the socket. For the same reason Lifeguard (section IV-A) considers that the member
-    /// itself may be slow.
+    /// Detects that the process was paused, and delays all timers by the length of the pause.
+    /// Responses that arrived in time may still be unread in the socket, so the other members must
+    /// not be suspected. See the Lifeguard paper, section IV-A.
     pub(super) fn compensate_for_pause(&mut self, now: Moment) {
         let Some(due) = self.next_due(false) else { return };
         let late = now.since(due);

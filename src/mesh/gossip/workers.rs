@@ -11,9 +11,9 @@ use crate::gossip::swim::{GENERATION_MAX, MemberIdentity};
 use crate::gossip::timers::GossipTimer;
 use crate::link_health::LinkHealth;
 
-/// How many times a member that a worker has reported as dead is contacted. Together the attempts take as long as
-/// a suspicion.
-const GREETINGS: u8 = 6;
+/// How many times this member tries to contact a member that a worker has reported as dead, before
+/// it believes the report. Together the attempts take as long as a suspicion.
+const CONTACT_ATTEMPTS: u8 = 6;
 
 impl Gossip {
     /// Sets the members with the role worker, whose reports about other members are not trusted.
@@ -21,8 +21,9 @@ impl Gossip {
         self.workers = workers.into_iter().map(|node| node.address()).collect();
     }
 
-    /// Returns whether to believe `source` that this member has reached `generation`. Workers may not report very
-    /// high generations, because a member that takes the last generation can never refute anything again.
+    /// Returns whether to believe a report from `source` that this member has reached `generation`.
+    /// Very high generations from workers are rejected, because a member that adopts the highest
+    /// generation can never refute a suspicion again.
     pub(super) fn accepts_generation(&self, source: Ipv6Addr, generation: u64) -> bool {
         !self.workers.contains(&source) || generation < GENERATION_MAX / 2
     }
@@ -49,7 +50,7 @@ impl Gossip {
             && !self.timers.is_verifying(identity.address)
         {
             self.accused.insert(identity.address, now);
-            self.contact_accused(now, identity, GREETINGS - 1);
+            self.contact_accused(now, identity, CONTACT_ATTEMPTS - 1);
         }
         false
     }
@@ -81,8 +82,12 @@ impl Gossip {
         self.swim.announce(identity.address);
 
         let suspicion = self.settings.suspicion * self.suspicion_factor(identity.address);
-        let delay = suspicion / u32::from(GREETINGS);
-        self.timers.insert(now, delay, GossipTimer::Verify { identity, greetings: greetings_left });
+        let delay = suspicion / u32::from(CONTACT_ATTEMPTS);
+        self.timers.insert(
+            now,
+            delay,
+            GossipTimer::VerifyReportedDead { identity, greetings: greetings_left },
+        );
     }
 }
 

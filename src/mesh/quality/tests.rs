@@ -27,13 +27,13 @@ fn is_advertised_after_pong(quality: &mut LinkQuality, token: u32, now: Moment) 
     }
 }
 
-/// Sends each ping when it is due, until `end`. A pong arrives after 20 ms if `answered` returns `true`. Returns
+/// Sends each ping when it is due, until `end`. A pong arrives after 20 ms if `gets_pong` returns `true`. Returns
 /// the number of pings.
 fn keep_pinging(
     quality: &mut LinkQuality,
     from: Moment,
     end: Moment,
-    answered: impl Fn(Moment) -> bool,
+    gets_pong: impl Fn(Moment) -> bool,
 ) -> u32 {
     let mut now = from;
     let mut received_at = from;
@@ -46,7 +46,7 @@ fn keep_pinging(
         quality.update_suspicion(now);
         count += 1;
         quality.record_ping(count + 1_000, now);
-        if answered(now) {
+        if gets_pong(now) {
             received_at = now + Duration::from_millis(20);
             quality.on_pong(count + 1_000, received_at, &settings());
         }
@@ -227,9 +227,9 @@ fn packet_loss_is_advertised_without_delay() {
     let changed = (1..40u64).any(|step| {
         quality.record_received(20, 15);
         quality.record_ping(1, at(step * 1_000));
-        let answered = quality.on_pong(1, at(step * 1_000 + 20), &settings());
-        assert_ne!(answered, PongEffect::CostDiffers, "step {step}");
-        answered == PongEffect::Changed
+        let effect = quality.on_pong(1, at(step * 1_000 + 20), &settings());
+        assert_ne!(effect, PongEffect::CostDiffers, "step {step}");
+        effect == PongEffect::Changed
     });
     assert!(changed);
 }

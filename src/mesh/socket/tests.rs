@@ -274,7 +274,7 @@ fn datagrams_are_not_batched_when_offload_is_disabled() {
 }
 
 #[test]
-fn full_send_backlog_rejects_datagrams_until_there_is_room() {
+fn full_send_backlog_rejects_datagrams_until_there_is_capacity() {
     let mut backlog = Backlog::new(250);
     assert!(backlog.push(address(1), &[0; 100], 1));
     assert!(backlog.push(address(1), &[0; 100], 1));

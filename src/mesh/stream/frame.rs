@@ -24,7 +24,7 @@ pub enum FrameError {
     },
     /// The stream ended within a message.
     #[error("the stream ended {missing} bytes before the end of a message")]
-    Cut {
+    Truncated {
         /// The number of bytes missing from the length prefix or the message.
         missing: usize,
     },
@@ -68,7 +68,7 @@ where
     let header: [u8; HEADER_BYTES] = header
         .as_ref()
         .try_into()
-        .map_err(|_| FrameError::Cut { missing: HEADER_BYTES - header.len() })?;
+        .map_err(|_| FrameError::Truncated { missing: HEADER_BYTES - header.len() })?;
     let length = usize::try_from(u32::from_be_bytes(header)).unwrap_or(usize::MAX);
     if length > limit {
         return Err(FrameError::TooLong { length, limit });
@@ -76,7 +76,7 @@ where
 
     let message = read_up_to(reader, length).await?;
     if message.len() < length {
-        return Err(FrameError::Cut { missing: length - message.len() });
+        return Err(FrameError::Truncated { missing: length - message.len() });
     }
     Ok(Some(message.freeze()))
 }
@@ -143,7 +143,7 @@ mod tests {
         let stream = [claim.as_slice(), &[9; 10]].concat();
         assert!(matches!(
             read(&mut stream.as_slice(), LIMIT),
-            Err(FrameError::Cut { missing }) if missing == LIMIT - 10
+            Err(FrameError::Truncated { missing }) if missing == LIMIT - 10
         ));
         let taken = read_up_to(&mut [9u8; 10].as_slice(), LIMIT).now_or_never().unwrap().unwrap();
         assert!(taken.capacity() <= 2 * STEP_BYTES);
@@ -153,7 +153,7 @@ mod tests {
     fn truncated_message_header_is_an_error() {
         assert!(matches!(
             read(&mut [0u8, 0].as_slice(), LIMIT),
-            Err(FrameError::Cut { missing: 2 })
+            Err(FrameError::Truncated { missing: 2 })
         ));
     }
 

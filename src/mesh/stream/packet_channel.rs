@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_producers_are_woken_when_the_queue_has_room() {
+    async fn waiting_producers_are_woken_when_the_queue_has_capacity() {
         let queue = Arc::new(Queue::new(4));
         let producers: Vec<_> = (0..8u32)
             .map(|producer| {

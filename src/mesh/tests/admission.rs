@@ -39,7 +39,7 @@ fn received_request(sim: &NetworkSimulation) -> Option<(JoinRequestId, Vec<u8>)>
 
 fn received_response(sim: &NetworkSimulation) -> Option<Vec<u8>> {
     sim.machines[1].outputs.iter().find_map(|output| match output {
-        MeshOutput::JoinAnswered { response } => Some(response.to_vec()),
+        MeshOutput::JoinResponseReceived { response } => Some(response.to_vec()),
         _ => None,
     })
 }

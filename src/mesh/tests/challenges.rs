@@ -44,9 +44,9 @@ fn flood_from_forged_addresses_blocks_nobody_and_is_not_amplified() {
     let captured = sim.capture.take().unwrap();
     let bytes = |sent: &SentDatagram| sent.datagram.len();
     let asked = captured.iter().filter(|sent| sent.source.port() == 9).map(bytes).sum::<usize>();
-    let answered =
+    let response_bytes =
         captured.iter().filter(|sent| sent.destination.port() == 9).map(bytes).sum::<usize>();
-    assert!(answered > 0 && answered * 2 < asked, "{answered} bytes for {asked}");
+    assert!(response_bytes > 0 && response_bytes * 2 < asked, "{response_bytes} bytes for {asked}");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn initiation_shorter_than_a_challenge_is_not_challenged() {
 }
 
 #[test]
-fn at_most_four_challenges_from_the_dialled_endpoint_are_answered() {
+fn at_most_four_challenges_from_the_dialled_endpoint_get_a_response() {
     let mut sim = NetworkSimulation::new(2, 88);
     sim.capture = Some(Vec::new());
     sim.start(0);

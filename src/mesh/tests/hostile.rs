@@ -29,7 +29,7 @@ fn evicted_machine_loses_its_links_and_routes() {
 }
 
 #[test]
-fn machine_with_an_unknown_key_gets_no_answer() {
+fn machine_with_an_unknown_key_gets_no_response() {
     let mut sim = NetworkSimulation::new(2, 21);
     sim.start(0);
     sim.start(1);

@@ -65,7 +65,7 @@ fn leaf_links_only_to_its_parent_and_outbound_members_are_not_dialled() {
 }
 
 #[test]
-fn outbound_and_leaf_members_do_not_answer_incoming_dials() {
+fn outbound_and_leaf_members_do_not_respond_to_incoming_dials() {
     // An outbound member would dial a full one by itself, so use other pairs.
     for (pinned, dialler) in [(LinkMode::Outbound, 3), (LinkMode::Leaf, 0)] {
         let mut sim = NetworkSimulation::new(4, 141);

@@ -15,7 +15,7 @@ fn path_with_a_reduced_mtu_delivers_again_within_seconds() {
     sim.run(seconds(20));
     assert_eq!((mtu(&sim, 0), mtu(&sim, 1)), (9_000, 9_000));
     // Only one direction is affected. Each side finds its own path MTU.
-    sim.longest.insert((0, 1), NARROW);
+    sim.path_mtus.insert((0, 1), NARROW);
     let narrowed = sim.now;
     assert!(!delivers(&mut sim, 0, 1), "the long datagram was swallowed");
     while !delivers(&mut sim, 0, 1) {
@@ -30,7 +30,7 @@ fn path_with_a_reduced_mtu_delivers_again_within_seconds() {
 fn packets_cross_a_relayed_path_with_a_small_mtu_in_fragments() {
     let mut sim = NetworkSimulation::new(3, 151);
     for pair in [(1, 2), (2, 1)] {
-        sim.longest.insert(pair, NARROW);
+        sim.path_mtus.insert(pair, NARROW);
     }
     sim.cut(0, 2);
     for index in 0..3 {
@@ -50,7 +50,7 @@ fn route_avoids_a_path_that_carries_only_pings() {
     sim.run(seconds(10));
     assert_eq!(sim.route(0, 1), Some((1, 1)));
     for pair in [(0, 1), (1, 0)] {
-        sim.longest.insert(pair, 400);
+        sim.path_mtus.insert(pair, 400);
     }
     let narrowed = sim.now;
     while sim.route(0, 1) != Some((2, 2)) {

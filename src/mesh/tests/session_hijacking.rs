@@ -61,15 +61,15 @@ fn session_initiation_counts_once_and_only_from_its_own_address() {
         let sessions = &sim.mesh(0).peer_sessions[&two];
         sessions.next.as_ref().map(|(session, _)| session.local_index)
     };
-    let answered = session(&sim);
+    let established = session(&sim);
     // A copy and an older message change nothing. Without a session the machine starts a handshake itself.
     inject(&mut sim, two, &messages[1..]);
     inject(&mut sim, two, &messages[..1]);
-    assert_eq!(session(&sim), answered);
+    assert_eq!(session(&sim), established);
     let mut altered = initiations(1, 2);
     altered[0][60] ^= 1;
     inject(&mut sim, two, &altered);
-    assert_eq!(session(&sim), answered);
+    assert_eq!(session(&sim), established);
 }
 
 #[test]

@@ -132,7 +132,7 @@ struct Held {
 /// The last monitor that a watcher asked with that monitor's last lap, and all laps that the watcher has seen.
 type Watcher = (Option<(usize, u64)>, Vec<Lap>);
 
-/// A simulation that drives the stations as agents do.
+/// A simulation that drives each member's [`TokenRingNode`] as an agent does.
 struct World {
     random: SplitMix,
     now: Moment,

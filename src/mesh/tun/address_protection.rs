@@ -24,13 +24,15 @@ use crate::tun::address_protection::routes::{MESH_NETWORK, RULE_PRIORITY};
 use crate::tun::device::DeviceFile;
 use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build_ip_packet};
 
-/// The number of members whose routes are restored in one renewal.
+/// The number of members whose routes are checked in one call of
+/// [`AddressProtection::restore_rules_and_routes`].
 const RENEW_BATCH: usize = 64;
 /// The maximum number of addresses per IP version in the packet filter. Further addresses are protected only by
 /// routes.
 const FILTERED_MAX: usize = 5_000;
 
-/// The number of renewals between two attempts to install the packet filter, after the kernel has rejected it.
+/// After the kernel has rejected the packet filter, the number of calls of
+/// [`AddressProtection::restore_rules_and_routes`] between two attempts to install it.
 const RETRY_RENEWALS: u32 = 6;
 
 /// The configuration of an [`AddressProtection`], apart from the members' addresses.
@@ -66,9 +68,10 @@ pub struct AddressProtection {
     settings: ProtectionSettings,
     interface: String,
     netlink: Netlink,
-    /// The addresses of all members since the start, because connections to an evicted member may still be open.
+    /// The addresses of all current and former members since the agent started. Former members
+    /// stay, because connections to an evicted member may still be open.
     members: BTreeSet<IpAddr>,
-    /// The first address to check in the next renewal.
+    /// The first address whose route the next call of [`Self::restore_rules_and_routes`] checks.
     next: IpAddr,
     is_set: bool,
     renewals: u32,

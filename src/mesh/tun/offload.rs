@@ -100,7 +100,7 @@ pub struct Segmenter<'a> {
     sequence: u32,
     /// The number of resulting packets, which is at least one.
     pub count: usize,
-    /// Whether the receiver completes the checksums.
+    /// Whether the packets' checksums are left incomplete, for the receiver to finish.
     pub is_partial: bool,
 }
 
@@ -330,8 +330,9 @@ impl<'a> CoalescedPackets<'a> {
         self.first.is_none()
     }
 
-    /// Adds a packet to the run. If the packet does not continue the run, it is returned as the error, and the
-    /// caller must call [`CoalescedPackets::flush`] first. An empty run accepts every packet.
+    /// Adds a packet to those that are being joined. If it does not continue them, it is returned
+    /// as the error, and the caller must call [`CoalescedPackets::flush`] first. The first packet
+    /// is always accepted.
     pub fn push(&mut self, packet: &'a mut [u8], is_partial: bool) -> Result<(), &'a mut [u8]> {
         let found = layout(packet, is_partial);
         let Some(first) = &self.first else {
@@ -368,14 +369,15 @@ impl<'a> CoalescedPackets<'a> {
         Ok(())
     }
 
-    /// Returns whether the TCP sequence number of `packet` directly follows the data in the run.
+    /// Returns whether the TCP sequence number of `packet` directly follows the data collected so
+    /// far.
     fn follows(&self, first: &FirstPacket<'_>, layout: PacketLayout, packet: &[u8]) -> bool {
         let carried = u32::try_from(self.length - layout.headers).unwrap_or_default();
         sequence(first.packet).wrapping_add(carried) == sequence(packet)
     }
 
-    /// Empties the run and passes the joined packet to `write`: the device's header and the slices of the
-    /// packet. Does nothing if the run is empty.
+    /// Joins the collected packets, passes the result to `write`, and starts over. `write` gets the
+    /// device's header and the slices of the packet. Does nothing if no packets were collected.
     pub fn flush(&mut self, write: impl FnOnce(&[IoSlice<'_>])) {
         let Some(FirstPacket { packet, is_partial, layout }) = self.first.take() else { return };
         let is_joined = !self.payloads.is_empty();

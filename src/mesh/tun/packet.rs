@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_errors_are_valid_and_answer_no_error_or_later_fragment() {
+    fn ipv4_errors_are_valid_and_not_sent_for_an_error_or_later_fragment() {
         let from = [198, 19, 0, 1].into();
         let to = [198, 19, 0, 2].into();
         let mut long = build_ip_packet(from, to, UDP, &[0; 3_000], UDP_CHECKSUM_OFFSET).unwrap();
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn no_icmp_error_answers_an_icmp_error_or_a_multicast_packet() {
+    fn no_icmp_error_is_sent_for_an_icmp_error_or_a_multicast_packet() {
         let mut about_error = packet(ICMPV6, 3_000);
         assert_eq!(packet_too_big(&about_error, 1_400), None);
         about_error[40] = 128;

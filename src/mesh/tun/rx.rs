@@ -15,7 +15,8 @@ use crate::tun::packet_transport::PacketTransport;
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
 const BUFFERS: usize = 16;
-/// A batch is at most one IP packet long.
+/// The size of one receive buffer. It fits the largest batch of datagrams that the kernel coalesces
+/// into one read.
 const BUFFER_BYTES: usize = 65_536;
 
 /// Where a received datagram goes if it is not written to the TUN device.

@@ -288,16 +288,17 @@ impl Drop for TunWorker {
     }
 }
 
-/// The number of consecutive iterations with packets to send after which the second thread takes over sending.
+/// The number of consecutive loop iterations with packets to send, after which the main TUN thread
+/// hands sending to a second thread.
 const BUSY_TURNS: u32 = 16;
-/// The shortest sleep that counts as a pause in the traffic. The thread's CPU has then slept too, and perhaps
-/// another CPU. Waking a CPU takes longer than all other work on a packet.
+/// The shortest sleep that counts as a pause in the traffic. After such a sleep a CPU has to wake
+/// up, which takes longer than all other work on a packet.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// How long the second thread waits for more packets before it hands sending back to the first thread.
 const HAND_BACK_AFTER: Duration = Duration::from_millis(5);
 
-/// How long the first thread spins for a response before it sleeps. This is longer than a neighbour in the same
-/// building needs, and short enough to cost little.
+/// How long the main TUN thread busy-waits for a response before it sleeps. This is longer than a
+/// neighbour in the same building needs, and short enough to cost little.
 const SPIN_TIME: Duration = Duration::from_micros(100);
 /// The number of consecutive unsuccessful spins after which spinning becomes rare.
 const MISSES_MAX: u32 = 4;

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn mesh_frames_round_trip() {
     let observed = "192.0.2.1:4863".parse().unwrap();
-    let probe = PingPayload { token: 9, wanted: true, observed, padded: 3, clock: 7 };
+    let probe = PingPayload { token: 9, wanted: true, observed, padded_pings: 3, clock: 7 };
     let one = Ipv6Addr::from(1);
     let two = Ipv6Addr::from(2);
     let routed =

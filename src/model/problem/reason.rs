@@ -32,7 +32,8 @@ reasons! {
     Theft: [
         /// A stolen member has made changes that no user has reviewed.
         UnreviewedChanges,
-        /// A member's record is damaged, which a thief could have done to hide that member.
+        /// A member's record in the document is damaged. An attacker could have done that to hide
+        /// the member.
         HiddenMember,
         /// A stolen member knows the current value of a secret.
         SecretStolen,
@@ -86,7 +87,8 @@ reasons! {
         ClockSkewed,
         /// When the agent started, its clock was behind the time of its previous run.
         ClockSetBack,
-        /// The other members hold back a member's changes, because their times are in the future.
+        /// The other members delay applying a member's changes to the document, because their
+        /// timestamps are in the future.
         ChangesDatedAhead,
     ]
     Network: [
@@ -344,7 +346,8 @@ reasons! {
         MachinesUnknown,
         /// A member does not report its tasks.
         TasksUnknown,
-        /// A member ignores the coordinator's orders, because the coordinator lacks the member's changes.
+        /// A member ignores the coordinator's orders, because the coordinator has not received that
+        /// member's changes to the document.
         OrdersIgnored,
         /// A newer version uses a reason that this version does not know.
         #[default]
@@ -362,9 +365,11 @@ impl Reason {
         )
     }
 
-    /// Returns whether only the affected member reports such a problem.
+    /// Returns whether such a problem is only visible on the affected member. The coordinator does
+    /// not record it in the journal.
     ///
-    /// That member cannot reach the others, or they already know the cause: a wrong clock.
+    /// Either that member cannot reach the others, or they already know the cause, which is a wrong
+    /// clock.
     pub fn is_reported_locally(self) -> bool {
         matches!(
             self,

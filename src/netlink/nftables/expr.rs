@@ -152,7 +152,8 @@ impl Field {
 pub enum Expr {
     /// Loads a field into the register.
     Load(Field),
-    /// Loads a field behind the earlier parts of a concatenated key.
+    /// Loads a field into the register at an offset, to append it to the earlier parts of a
+    /// concatenated key.
     LoadAt {
         /// The field to load.
         field: Field,

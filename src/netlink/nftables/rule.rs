@@ -101,6 +101,7 @@ impl Rule {
 
     /// Matches until connection tracking has seen a reply (`ct state new`).
     pub fn new_connection(self) -> Self {
+        /// The bit of the connection tracking state for a new connection:
         /// `NF_CT_STATE_BIT(IP_CT_NEW)`.
         const STATE_NEW: u32 = 8;
 

@@ -104,7 +104,9 @@ impl History {
         self.episodes_of(&episode.start.key).iter().filter(move |other| other.start.cause == cause)
     }
 
-    /// Returns whether `episode` began soon after the end of a recurrence that was long enough for a message.
+    /// Returns whether `episode` began within [`FLAP_WINDOW`] after the end of an earlier episode
+    /// of the same problem. An earlier episode counts only if it lasted long enough to cause a
+    /// notification.
     pub(super) fn is_flapping(&self, episode: &Episode) -> bool {
         let began_at = episode.start.at;
         self.recurrences_of(episode).any(|earlier| {

@@ -111,7 +111,8 @@ impl<'a> Outbox<'a> {
         self.history.is_delivered(&recipient.url_version, event_id)
     }
 
-    /// Returns whether an earlier message has reported `problem`, or one of its consequences.
+    /// Returns whether `recipient` has already been notified of `problem`, or of one of its
+    /// consequences.
     fn is_announced(&self, recipient: &Recipient, problem: &Problem) -> bool {
         let mut keys =
             problem.iter_with_consequences().flat_map(|part| self.observation.keys_of(part));
@@ -142,7 +143,8 @@ impl<'a> Outbox<'a> {
         episode.end.as_ref().is_none_or(is_due)
     }
 
-    /// Returns whether the problem of `episode` has been gone for too long to be flapping. Short returns do not count.
+    /// Returns whether the problem of `episode` has stopped flapping, because it has been gone for
+    /// [`FLAP_WINDOW`]. A past recurrence that was too short to cause a notification is ignored.
     fn is_stable(&self, episode: &Episode) -> bool {
         self.history.recurrences_of(episode).all(|other| match &other.end {
             Some(end) => {
@@ -153,8 +155,9 @@ impl<'a> Outbox<'a> {
         })
     }
 
-    /// Returns the names for a message's "Flapping" paragraph: the subjects that will cause no further message until they
-    /// are stable. `reported` has the ids of the events in that message.
+    /// Returns the names of the subjects, such as members or services, that a notification lists as
+    /// flapping. They cause no further notification until they are stable. `reported` has the ids
+    /// of the events in the notification that is being built.
     fn flapping_subjects(&self, recipient: &Recipient, reported: &[String]) -> BTreeSet<&'a str> {
         let mut subjects = BTreeSet::new();
         for episode in self.history.episodes() {

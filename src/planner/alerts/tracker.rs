@@ -35,8 +35,9 @@ pub struct ObservedProblems {
 }
 
 impl ObservedProblems {
-    /// Like [`Problem::keys`], but a worker causes only a few different keys. Otherwise a hostile worker could report one
-    /// reason after the other, or upload one fork after the other, and use up the quota of a target.
+    /// Returns the keys that identify `problem` in the journal. These are [`Problem::keys`], except
+    /// that most problems of a worker share one key. A hostile worker could otherwise invent ever
+    /// new problems, and use up the message quota of a notification target.
     pub(super) fn keys_of(&self, problem: &Problem) -> Vec<ProblemKey> {
         let mut keys = problem.keys();
         if problem.reason.is_outage()
@@ -64,16 +65,18 @@ impl ObservedProblems {
         keys
     }
 
-    /// Returns the reason in the key of the root cause of `problem`.
+    /// Returns the [`Reason`] of the problem that causes `problem`, or the reason of `problem`
+    /// itself if no other problem causes it.
     fn cause_of(&self, problem: &Problem) -> Reason {
         let root = self.problems.iter().find(|root| root.consequences.contains(problem));
         let keys = self.keys_of(root.unwrap_or(problem));
         keys.first().map_or(problem.reason, |key| key.reason)
     }
 
-    /// Returns the problems that the journal records.
+    /// Returns the problems that are worth an event in the journal.
     ///
-    /// Most consequences add nothing to their cause, such as an outdated copy on a dead member.
+    /// Warnings and problems that only this member can see are left out. So are most consequences
+    /// of another problem, such as an outdated copy on a dead member.
     fn recorded_problems(&self) -> impl Iterator<Item = &Problem> {
         let is_own_news = |problem: &&Problem| {
             matches!(problem.kind, ProblemKind::Service | ProblemKind::Task | ProblemKind::Fleet)
@@ -97,7 +100,7 @@ impl ObservedProblems {
 /// Tracks when each problem appeared and disappeared, as seen by one member since it became the coordinator.
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
-    /// The times of the first and the last observation without a gap between them.
+    /// The period in which this member has observed the cluster without a gap.
     watched: Option<TimeSpan>,
     /// When each present problem was first seen.
     first_seen: BTreeMap<ProblemKey, Timestamp>,
@@ -141,7 +144,8 @@ impl ProblemTracker {
         Some(now.since(first_seen.min(episode.start.at)))
     }
 
-    /// Returns whether the problem of an open episode is gone, but not yet for long enough.
+    /// Returns whether the problem of `episode` has disappeared, but too recently for its end to be
+    /// recorded.
     pub(super) fn is_ending(&self, episode: &Episode) -> bool {
         self.pending_ends.contains_key(&episode.id)
     }
@@ -160,9 +164,11 @@ impl ProblemTracker {
         self.watched = Some(TimeSpan { first: now, last: now });
     }
 
-    /// Starts the clock of each problem that the journal records, and stops the clocks of the others.
+    /// Records when each problem that belongs in the journal was first seen, and forgets the
+    /// problems that are gone.
     ///
-    /// A consequence often outlasts its cause by some seconds. Its clock starts only when the cause is gone.
+    /// A consequence often outlasts its cause by some seconds, so it counts as first seen only once
+    /// the cause is gone.
     fn update_first_seen(
         &mut self,
         observation: &ObservedProblems,

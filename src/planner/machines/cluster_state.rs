@@ -53,7 +53,7 @@ pub enum DirectCheckResult {
     #[default]
     Unknown,
     /// The member's agent responded.
-    Answers,
+    Reachable,
     /// The driver reports that the member's machine is not running.
     NotRunning,
 }
@@ -139,8 +139,9 @@ impl ClusterState {
 
     /// Returns the names that a newly added machine cannot use.
     ///
-    /// The name of an added machine that has left is allowed, because the same machine may be returning. Its node
-    /// key and its SSH host key show whether that is so when it joins.
+    /// The name of a member with the status `left` stays available unless raptor created its
+    /// machine, because the same machine may be returning. Its node key and its SSH host key show
+    /// whether that is so when it joins.
     pub(super) fn reserved_names(&self) -> BTreeSet<Name> {
         let is_present = |node: &NodeId| {
             self.members.get(node).is_some_and(|member| member.status != Status::Left)

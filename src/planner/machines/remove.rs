@@ -92,7 +92,8 @@ pub fn plan_destroy(
 pub struct PruneRequest {
     /// The names or ids of the machines to prune. An empty list selects all dead machines.
     pub names: Vec<String>,
-    /// Whether to prune members that may return. If the executor may be cut off itself, `names` must be given too.
+    /// Whether to also prune members that may come back. If the member that runs the command may
+    /// itself be cut off from the cluster, this works only together with `names`.
     pub force: bool,
     /// How long a member must have been dead, or a machine without a member must have existed, to be pruned.
     pub dead_for: Duration,
@@ -215,7 +216,7 @@ fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String>
     if member.is_alive() {
         return None;
     }
-    if member.checked == DirectCheckResult::Answers {
+    if member.checked == DirectCheckResult::Reachable {
         return Some(
             "its agent is reachable from this computer, but not from the other members".to_owned(),
         );

@@ -385,7 +385,7 @@ fn prune_keeps_members_that_may_return_unless_they_are_named() {
     cluster.0.executor = Some(node(1));
     cluster.member_mut(2).status_for = None;
     cluster.member_mut(2).restarting_for = Some(Duration::from_secs(5));
-    cluster.member_mut(3).checked = DirectCheckResult::Answers;
+    cluster.member_mut(3).checked = DirectCheckResult::Reachable;
     let pruned = plan_prune(&prune(&[], false), &cluster.0).unwrap();
     assert_plan(&pruned.plan, &[]);
     assert_eq!(

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn file_and_running_revision_come_before_the_own_processor() {
+    fn file_and_running_revision_come_before_the_local_architecture() {
         let cluster = members(&["amd64", "amd64", "arm64"]);
         let arm = Some("linux/arm64".to_owned());
         let [mut placed, mut last, mut named] = [(); 3].map(|()| ServiceSpec::default());

@@ -103,7 +103,8 @@ fn policy_in(spec: &AppSpec, key: &str) -> SnapshotPolicy {
     declared(key).or(declared(""))
 }
 
-/// Returns the first current revision that declares `volume`. Any revision matches a volume without a key.
+/// Returns the first of the app's current revisions that declares `volume`. A volume that has no
+/// key in the Compose file matches any revision.
 fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a AppSpec> {
     record
         .current_specs()
@@ -195,7 +196,8 @@ pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<Volu
     volume_groups(app, record).into_iter().find(|group| group.owner == owner)
 }
 
-/// Returns the epoch of the current generation of `volume`, or 0 if the volume has no history.
+/// Returns the epoch (the sequence number) of the current period of ownership of `volume`, or 0 if
+/// the volume has no history.
 pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     let generations = volume.ownership_keys.iter().filter_map(|key| record.volume_generation(key));
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
@@ -218,7 +220,7 @@ pub fn has_volume_moved_away(
         })
 }
 
-/// Returns all past and current generations of `volume`.
+/// Returns all past and current generations (periods of ownership) of `volume`.
 fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
@@ -311,10 +313,12 @@ pub fn latest_copy<'a>(
     })
 }
 
-/// Attributes the repositories of a volume's later owner to the owner that `apps` records.
+/// Makes the newest snapshots usable after the document was restored from a backup that predates a
+/// move or a recovery of a volume.
 ///
-/// A restored document may be older than a move or a recovery, and would otherwise ignore the newest snapshots.
-/// Call this only for the repositories of a backup target, which members have checked.
+/// Such snapshots belong to an owner that `apps` does not know, so this relabels their repositories
+/// with the owner that `apps` records. Call this only for the repositories of a backup target,
+/// which members have checked.
 pub fn reattribute_repositories(apps: &AppRecords, repositories: &mut [RepositoryReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {

@@ -103,7 +103,7 @@ fn classify_job(
     None
 }
 
-/// Returns whether an exit with status 0 would show that `service` is a job.
+/// Returns whether `service` would be treated as a job if its tasks exited with status 0.
 ///
 /// A service that has listened on a port is a server, even if the Compose file names no ports. Such a server also
 /// exits with status 0 when somebody stops it.
@@ -214,7 +214,8 @@ pub fn stops_first(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
         || (service.update.order.is_none() && !unnamed_volumes(app, name, service).is_empty())
 }
 
-/// Returns the recorded unnamed volumes of a service by slot, except those that another mount has replaced.
+/// Returns the recorded unnamed volumes of a service, by replica number. A volume is left out if
+/// the service now mounts something else at its path.
 fn unnamed_volumes(
     app: &AppRecord,
     name: &str,
@@ -347,7 +348,8 @@ fn fingerprint_input(
     if needs_lease(spec, service) { json!([content, "lease"]) } else { content }
 }
 
-/// Returns the data and the exclusive rights that tie all tasks of a service to one member.
+/// Returns the resources that force all tasks of a service onto one member: its volumes, its
+/// written paths and, for an exclusive service, its right to run.
 ///
 /// A read-only path ties the service to the written paths that it overlaps. The read-only path itself is not
 /// returned, because every path in the app's record counts as written.

@@ -135,8 +135,9 @@ pub struct Departure {
     pub with_unknown_data: BTreeSet<NodeId>,
     /// The snapshot repositories that the reachable members have listed.
     pub repositories: Vec<RepositoryReport>,
-    /// The volumes of each member that was asked. The caller must ask the reachable members that leave, and
-    /// [`Self::owners_to_ask`]. The volumes of an owner without an entry count as unavailable.
+    /// The volumes that each member has reported. The caller must query the reachable leaving
+    /// members, and the members from [`Self::owners_to_ask`]. If an owner has no entry, its volumes
+    /// count as unavailable.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
     /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
     pub worker_engines: BTreeMap<NodeId, String>,
@@ -181,8 +182,9 @@ impl Departure {
         redundant
     }
 
-    /// Returns whether each snapshot in `repository` is also on a remaining member, or expires and has a surviving
-    /// original.
+    /// Returns whether `repository` can be deleted without losing data. Each of its snapshots must
+    /// either exist on a remaining member too, or be an expiring snapshot of a volume that survives
+    /// the removal.
     fn is_redundant(&self, repository: &RepositoryReport) -> bool {
         // A repository whose catalog cannot be read looks empty.
         if repository.snapshots.is_empty() {
@@ -493,8 +495,8 @@ impl<'a> LeavingMember<'a> {
         own.is_some() && staying.any(|node| engine(node) == own)
     }
 
-    /// Records a loss if the member may have the last copy of a volume whose owner is unreachable, is gone, or has
-    /// lost the files.
+    /// Records a loss for each volume whose original is unavailable, and whose last copy may be on
+    /// this member.
     fn check_last_copies(&mut self) {
         for (app, record) in &self.departure.apps {
             let copied = volume_groups(app, record).into_iter().flat_map(|group| group.volumes);
@@ -538,7 +540,8 @@ impl<'a> LeavingMember<'a> {
         })
     }
 
-    /// Records a loss for each member that runs in the Docker engine of this worker.
+    /// Records a loss for each remaining member that runs as a container in this worker's Docker
+    /// engine, and would be destroyed with it.
     ///
     /// The worker may lie, so its report stops the removal instead of moving the data of those members.
     fn check_guests_of_worker(&mut self) {

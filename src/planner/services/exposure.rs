@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts, PortConsent, Scope, is_public};
-use raptor_model::service::PublishedPort;
+use raptor_model::service::{PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, NodeId};
 
 use crate::certificates::is_private_host;
@@ -20,7 +20,7 @@ pub struct ExposureContext<'a> {
     pub runs_service: bool,
 }
 
-/// The reach with which a member opens a published port.
+/// The clients to which a member opens a published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortReach {
     /// The clients that may connect to the port.
@@ -30,7 +30,7 @@ pub struct PortReach {
 }
 
 impl<'a> ExposureContext<'a> {
-    /// Looks up the site of `service` on the member `node` in the app's record.
+    /// Builds the context for `service` on the member `node` from the app's record.
     pub fn of(
         record: &'a AppRecord,
         service: &str,
@@ -171,6 +171,37 @@ pub fn find_port_conflict<'a>(
         let number = format!("{}/{}", port.published?, port.protocol);
         Some((service, number, format!("{}/{other}", app.name)))
     })
+}
+
+/// A port that two services of one app publish on the same member and address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DuplicatePort<'a> {
+    /// The port, as in `8080/tcp`.
+    pub port: String,
+    /// The names of the two services, in alphabetical order.
+    pub services: [&'a str; 2],
+}
+
+/// Finds a port that two services of `spec` publish. A service with `replicas: 0` does not count, as under Compose.
+pub fn find_duplicate_port(spec: &AppSpec) -> Option<DuplicatePort<'_>> {
+    // Only ports with the same number are compared, because a service may publish thousands of ports.
+    let mut by_number: BTreeMap<u16, Vec<(&str, &PublishedPort)>> = BTreeMap::new();
+    for (service, port) in ports(spec) {
+        let Some(number) = port.published else { continue };
+        if spec.services[service].replicas == Replicas::Count(0) {
+            continue;
+        }
+
+        let earlier = by_number.entry(number).or_default();
+        for (other_service, other_port) in earlier.iter() {
+            if *other_service != service && needs_same_socket(port, other_port) {
+                let port = format!("{number}/{}", port.protocol);
+                return Some(DuplicatePort { port, services: [other_service, service] });
+            }
+        }
+        earlier.push((service, port));
+    }
+    None
 }
 
 fn ports(app: &AppSpec) -> impl Iterator<Item = (&str, &PublishedPort)> {

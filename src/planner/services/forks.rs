@@ -16,7 +16,8 @@ use crate::services::volumes::{
     AppVolume, app_data_locations, can_have_copies, data_name, histories_of, volumes_of,
 };
 
-/// The files of a former owner, which nobody has compared with the current data yet.
+/// An old copy of a volume that remains on a former owner after the volume got a new owner. Nobody
+/// has checked yet whether it has writes that the current data lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leftover<'a> {
     app: &'a str,
@@ -85,12 +86,12 @@ pub fn leftovers_on<'a>(app: &'a str, record: &'a AppRecord, member: NodeId) -> 
     found
 }
 
-/// Returns whether `member` has a leftover of the app.
+/// Returns whether `member` has an unchecked old copy ([`Leftover`]) of one of the app's volumes.
 pub(crate) fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
     !leftovers_on(app, record, member).is_empty()
 }
 
-/// The old volume of a former owner, which has saved it as a fork.
+/// An old copy of a volume that its former owner has already saved as a fork.
 struct ForkedVolume {
     name: String,
     former_owner: NodeId,
@@ -120,8 +121,9 @@ fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
     found
 }
 
-/// Returns the names of the old volumes on `member` that may have the only copy of some writes, because they have no
-/// fork yet or their fork is out of reach.
+/// Returns the names of the old volumes on `member` that may have the only copy of some writes.
+/// Either they have not been saved as a fork yet, or the member that stores the fork is
+/// unreachable.
 pub fn volumes_needing_fork(
     app: &str,
     record: &AppRecord,
@@ -161,9 +163,9 @@ fn with_successors<'a>(
 }
 
 impl Leftover<'_> {
-    /// Returns whether the former owner has since received other paths of the same project directory as `volume`.
-    ///
-    /// The former owner saved the old files at that time.
+    /// Returns whether this old copy is in use again as `volume`. That happens when the former
+    /// owner later receives other paths of the same project directory, at which time it saves the
+    /// old files.
     fn is_reused_as(&self, volume: &AppVolume) -> bool {
         // A path that was added during a concurrent recovery has the epoch of the old files.
         let mut generations =
@@ -210,8 +212,9 @@ pub struct FormerOwner {
     pub is_reachable: bool,
 }
 
-/// Describes the leftovers of all apps for `status`. `find_member` returns `None` for a member that a user
-/// has removed, and whose data the user has thereby given up.
+/// Returns the problems that `raptor status` shows for unchecked old copies of volumes on their
+/// former owners. `find_member` returns `None` for a member that a user has removed, and whose old
+/// copies are not reported.
 pub fn leftover_problems(
     apps: &AppRecords,
     find_member: impl Fn(NodeId) -> Option<FormerOwner>,
@@ -263,8 +266,8 @@ pub fn leftover_problems(
     problems
 }
 
-/// Warns about old volumes whose fork has left the cluster with its holder. `name_of` returns `None` for a
-/// former member.
+/// Returns a warning for each old volume whose fork was stored on a member that has left the
+/// cluster. `name_of` returns `None` for a former member.
 pub fn lost_fork_problems(
     apps: &AppRecords,
     name_of: impl Fn(NodeId) -> Option<Name>,
@@ -331,7 +334,8 @@ pub fn unpacking_remedy<'a>(
     )
 }
 
-/// The [`Snapshot::taken_at`] of the newest snapshot in a repository that has become a fork, by volume and epoch.
+/// For each volume and epoch, when the newest snapshot that has been turned into a fork was taken
+/// ([`Snapshot::taken_at`]).
 ///
 /// Without this record, deleting that fork would turn the snapshot before it into the next fork.
 pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;

@@ -33,8 +33,8 @@ pub struct LeaseHolderRecord {
 pub struct LeaseHolder {
     record: LeaseHolderRecord,
     expiry: Moment,
-    /// Whether a grantor has revoked the lease. The owner then asks for a release, so that it can begin a new lease
-    /// which both grantors renew.
+    /// Whether the standby or the witness has revoked the lease. The owner then asks to have the
+    /// lease released, so that it can begin a new lease which both of them renew.
     is_revoked: bool,
 }
 
@@ -71,13 +71,15 @@ impl LeaseHolder {
 
     /// Begins the lease that [`Self::propose`] has returned.
     ///
-    /// The lease is valid without a response, because no grantor has begun to wait for its expiry. The fence must
-    /// know the new expiry before the first request is sent.
+    /// The lease is valid at once, because neither the standby nor the witness can be waiting for
+    /// it to expire yet. The caller must pass the new expiry to the fence before it sends the first
+    /// request.
     pub fn begin(&mut self, record: LeaseHolderRecord, now: Moment) {
         *self = Self::new(record, record.terms.map(|terms| now + terms.duration()));
     }
 
-    /// Gives up the lease without a release, because its tenure is over or a user has removed its grantors.
+    /// Drops the lease without having it released. This is for an owner whose period of ownership
+    /// is over, or whose standby and witness a user has removed.
     pub fn abandon(&mut self) {
         self.record.terms = None;
     }
@@ -115,7 +117,8 @@ impl LeaseHolder {
     }
 }
 
-/// The state of a lease that a grantor keeps on its disk, for one owner and app.
+/// The state of a lease that a grantor (the standby or the witness) keeps on its disk, for one
+/// owner and app.
 ///
 /// A change must be on disk before the grantor tells any other member about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,7 +148,8 @@ impl GrantorRecord {
         Some(Self { lease, state })
     }
 
-    /// Returns the record with which the grantor agrees to a failover, or `None` if it must not agree.
+    /// Returns the record that revokes `lease`, by which the grantor agrees to a failover. Returns
+    /// `None` if the grantor must not agree.
     ///
     /// `silence` is the time since the grantor last granted the lease. It counts at most from the start of the
     /// grantor's agent, because the previous agent may have granted the lease just before.

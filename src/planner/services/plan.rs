@@ -47,12 +47,13 @@ pub use view::{
     JobRuns, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
 
-/// The reason for waiting of a service whose update has failed with `failure_action: pause`.
+/// The status message of a service whose update has failed with `failure_action: pause`.
 const PAUSED: &str =
     "its update failed and is paused (`failure_action: pause`); deploy again to continue";
 
-/// The reason for waiting of a service whose new task is late but must not be stopped. See [`failure::is_protected_from_stop`].
-const SPARED: &str = "it is running and has data, so raptor keeps waiting for it; add a \
+/// The status message of a service whose new task is not ready in time, but must not be stopped.
+/// See [`failure::is_protected_from_stop`].
+const SLOW_TASK_MESSAGE: &str = "it is running and has data, so raptor keeps waiting for it; add a \
                       `healthcheck` to set a time limit";
 
 /// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans again.
@@ -307,7 +308,7 @@ fn plan_service<'a>(
     let is_late =
         |task: &TaskView| failure::is_protected_from_stop(view, task) && task.has_given_up(target);
     if view.is_deploying() && rollout.tasks.iter().copied().any(is_late) {
-        wait(plan, SPARED.to_owned());
+        wait(plan, SLOW_TASK_MESSAGE.to_owned());
     }
 
     // A service that the deploy does not change must not delay the deploy.
@@ -316,7 +317,7 @@ fn plan_service<'a>(
     plan.is_settled &= is_complete || is_stuck || waits || gate.is_stuck(name);
 }
 
-/// How far one service or job is with reaching its desired state.
+/// How close one service or job is to its desired state.
 struct Progress {
     /// Whether the service has all its tasks, or the job needs no further waiting.
     is_complete: bool,

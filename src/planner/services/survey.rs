@@ -244,7 +244,7 @@ impl MemberInventory {
         self.inventory.as_ref().map_or(&[][..], |inventory| &inventory.projects)
     }
 
-    fn shares_computer(&self, other: &Self) -> bool {
+    fn shares_host(&self, other: &Self) -> bool {
         let both = self.inventory.as_ref().zip(other.inventory.as_ref());
         both.is_some_and(|(own, other)| own.computer == other.computer)
     }
@@ -338,31 +338,30 @@ impl DataPlan {
 }
 
 /// Decides which member's data each volume and path of a deploy uses, and rejects deploys that would endanger data.
-pub fn plan_data(situation: &DataPlanInput<'_>) -> DataPlan {
-    let mut data_uses = data_uses(situation.spec, situation.record);
-    add_read_project_paths(situation, &mut data_uses);
+pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
+    let mut data_uses = data_uses(input.spec, input.record);
+    add_read_project_paths(input, &mut data_uses);
 
     let mut plan = DataPlan::default();
-    let taken = situation
-        .pending_takeover()
-        .and_then(|pending| takeover::plan(situation, pending, &mut plan));
-    if situation.record.observed.last_good.is_none() {
-        takeover::check_namesakes(situation, taken, &data_uses, &mut plan);
+    let taken =
+        input.pending_takeover().and_then(|pending| takeover::plan(input, pending, &mut plan));
+    if input.record.observed.last_good.is_none() {
+        takeover::check_projects_with_same_name(input, taken, &data_uses, &mut plan);
     }
-    continuity::check(situation, &data_uses, &mut plan);
+    continuity::check(input, &data_uses, &mut plan);
 
     // Existing data is placed first, because it decides the member for everything that is mounted together with it.
     let mut data_uses: Vec<(&String, &DataUse<'_>)> = data_uses.iter().collect();
     data_uses.sort_by_key(|(key, data_use)| {
         (
-            situation.members.iter().all(|member| member.found(key) != Some(FoundContents::Data)),
+            input.members.iter().all(|member| member.found(key) != Some(FoundContents::Data)),
             data_use.kind,
         )
     });
     for (key, data_use) in data_uses {
-        places::plan_data_owner(situation, key, data_use, taken, &mut plan);
+        places::plan_data_owner(input, key, data_use, taken, &mut plan);
     }
-    host::check_engines(situation, &mut plan);
+    host::check_engines(input, &mut plan);
     plan
 }
 
@@ -413,10 +412,10 @@ fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath
 /// Adds to `data_uses` the project paths that were written before, and that services only read now.
 ///
 /// The key is the path that was written. A parent directory as the key would make all its other files count as written.
-fn add_read_project_paths<'a>(situation: &DataPlanInput<'a>, data_uses: &mut DataUses<'a>) {
-    let spec = situation.spec;
-    let recorded = &situation.record.ownership.volumes;
-    let inventories = situation.members.iter().flat_map(|member| &member.inventory);
+fn add_read_project_paths<'a>(input: &DataPlanInput<'a>, data_uses: &mut DataUses<'a>) {
+    let spec = input.spec;
+    let recorded = &input.record.ownership.volumes;
+    let inventories = input.members.iter().flat_map(|member| &member.inventory);
     let found = inventories.flat_map(|inventory| inventory.found.keys());
     let mut keys: Vec<String> = found.filter(|key| key.starts_with('.')).cloned().collect();
 
@@ -509,7 +508,7 @@ fn one_per_host<'a>(
 ) -> Vec<&'a MemberInventory> {
     let mut distinct: Vec<&MemberInventory> = Vec::new();
     for member in members {
-        if !distinct.iter().any(|other| other.shares_computer(member)) {
+        if !distinct.iter().any(|other| other.shares_host(member)) {
             distinct.push(member);
         }
     }

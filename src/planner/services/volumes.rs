@@ -48,7 +48,7 @@ pub fn project_volume_name(app: &str) -> String {
 
 /// Returns whether `name` has the suffix of a volume that raptor creates for its own use.
 ///
-/// The removal of a member gives up such volumes, unless the document lists them as data.
+/// Such a volume does not prevent the removal of its member, unless the document lists it as data.
 pub fn is_internal_volume(name: &str) -> bool {
     [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
 }
@@ -159,8 +159,8 @@ pub enum UnusedData {
     Outdated,
 }
 
-/// Classifies the unused volume `name` on `node`. Returns `None` if no history tells. `apps` includes the
-/// removed apps.
+/// Returns whether the unused volume `name` on `node` has current or outdated data, or `None` if
+/// the volume histories do not say. `apps` must include the removed apps.
 pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Option<UnusedData> {
     let mut found = None;
     for history in apps.iter().flat_map(|(app, record)| histories_of(app, record, name)) {

@@ -163,7 +163,7 @@ fn later_of_two_upgrades_counts_and_the_rest_of_a_removed_one_does_not() {
 }
 
 proptest! {
-    /// Members act in any order, and those that are not switching come and go.
+    /// Members upgrade in a random order, and randomly become unreachable and return.
     #[test]
     fn first_member_goes_alone_and_all_end_up_upgraded(
         count in 1..12u64,

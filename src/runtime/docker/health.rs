@@ -283,8 +283,8 @@ fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
 mod tests {
     use super::*;
 
-    /// Returns the second and value of each health report for a container that is `age` seconds old, and whose
-    /// process exits after `lives` more seconds.
+    /// Returns each health report with its time in seconds, for a container that is `age` seconds
+    /// old and whose process exits after `lives` more seconds.
     async fn reports(age: u64, lives: u64) -> Vec<(u64, Health)> {
         let began = tokio::time::Instant::now();
         let found = Mutex::new(Vec::new());

@@ -43,7 +43,7 @@ pub(super) async fn send_lines(
         let send = async {
             let tail = match query.tail {
                 Some(count @ 1..) if cursor.newest.is_none() => {
-                    Some(log.pieces_of_last(count).await?)
+                    Some(log.tail_for_last_lines(count).await?)
                 }
                 tail => tail,
             };
@@ -119,9 +119,9 @@ impl Log<'_> {
         Ok(Reader { response, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
     }
 
-    /// Returns the `tail` value that yields the last `count` lines. The engine's `tail` counts 16 KiB pieces,
-    /// not lines.
-    async fn pieces_of_last(&self, count: usize) -> Result<usize, DockerError> {
+    /// Returns the value for the engine's `tail` parameter that yields the last `count` lines. The
+    /// engine splits long lines into pieces of 16 KiB, and `tail` counts those pieces.
+    async fn tail_for_last_lines(&self, count: usize) -> Result<usize, DockerError> {
         // Fetch one extra line, to be sure that the first wanted line is complete.
         let mut tail = count.saturating_add(1);
         loop {

@@ -29,8 +29,9 @@ const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 /// The engine names a bridge `br-` followed by this many characters of the network's ID.
 const BRIDGE_ID_LENGTH: usize = 12;
 
-/// The longest prefix at which a subnet counts as shared even without an IP range, as when a user created it.
-/// The engine assigns the lowest free address, and 2,000 containers fit into the lower half of such a subnet.
+/// A subnet with a prefix of at most this length is large enough for the gateway to use half of its
+/// addresses, even if no IP range confines the containers. The engine assigns the lowest free
+/// address, and 2,000 containers fit into the lower half.
 const LARGE_PREFIX_LENGTH: u32 = 20;
 
 /// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may give to

@@ -39,7 +39,8 @@ use crate::{TaskErrorCause, volume_name};
 /// The maximum size in bytes of a JSON file in a task's directory. A revision has at most a few hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// The size of a spare file in bytes. This is one block on most file systems.
+/// The size in bytes of a preallocated spare file, which lets a JSON file be replaced on a full
+/// disk. This is one block on most file systems.
 const SPARE_SIZE: usize = 4096;
 
 /// The name prefix of a task directory that is being created. No task ID begins with a dot.
@@ -202,7 +203,8 @@ impl TaskDirectory {
         paths.any(|path| is_lost(path)) && self.stop_request().is_none()
     }
 
-    /// Replaces the symlinks to single, unwritten project files in the working directory by copies.
+    /// Replaces each symlink to a single project file in the working directory with a copy, unless
+    /// a service writes that file.
     ///
     /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may
     /// be unable to read the original. The supervisor does the copying, because a sandboxed agent may be unable

@@ -20,8 +20,8 @@ use crate::{LOG_QUEUE, split_off_overlong};
 /// The size in bytes at which a log file is rotated. Containers have the same limit.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
 const CHUNK_SIZE: usize = 4 * 1024;
-/// The most chunks to copy in one go, so that a task with constant output cannot starve the supervisor. A pipe
-/// holds 16.
+/// The maximum number of chunks of a task's output that are copied in one go, so that constant
+/// output cannot starve the supervisor. A full pipe holds 16 chunks.
 const CHUNKS_AT_ONCE: usize = 32;
 
 /// Copies a task's output from its two named pipes into its log files.

@@ -119,7 +119,7 @@ pub(super) fn build_task_command(
 /// Replaces `error` with a clearer one if the program of `command` is in no directory of its `PATH`.
 ///
 /// `execvp` reports "Permission denied" in that case if the task's user may not search one of the directories.
-fn explain_spawn_error(command: &std::process::Command, error: io::Error) -> io::Error {
+pub(super) fn explain_spawn_error(command: &std::process::Command, error: io::Error) -> io::Error {
     let program = command.get_program();
     let path = command.get_envs().find(|(name, _)| *name == "PATH").and_then(|(_, value)| value);
     let Some(path) = path else { return error };
@@ -132,7 +132,7 @@ fn explain_spawn_error(command: &std::process::Command, error: io::Error) -> io:
     }
     io::Error::new(
         io::ErrorKind::NotFound,
-        "it is not in PATH (correct `command`, or install the program on the member)",
+        "it is not in PATH (correct the command, or install the program on the member)",
     )
 }
 

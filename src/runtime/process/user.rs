@@ -146,10 +146,15 @@ impl User {
         }
 
         if run_as(Some(self), || directory.working_directory().metadata()).is_err() {
-            return Err(self.error(
-                outermost,
-                "a parent directory is not accessible; run `chmod o+x` on it, move raptor's home directory, or",
-            ));
+            // The outermost parent that the user cannot search is the one that blocks the way.
+            let is_closed =
+                |parent: &&Path| run_as(Some(self), || parent.join(".").metadata()).is_err();
+            let closed = outermost.ancestors().filter(is_closed).last().unwrap_or(outermost);
+            let reason = format!(
+                "a parent directory is not accessible; run `chmod o+x {}`, move raptor's home directory, or",
+                closed.display()
+            );
+            return Err(self.error(outermost, &reason));
         }
         for key in spec.service.mounts.iter().filter_map(Mount::volume) {
             self.check_volume(&volumes.join(volume_name(spec, key)))?;

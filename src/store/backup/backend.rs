@@ -196,6 +196,12 @@ impl BackupBackend for DirectoryBackend {
         match spawn_blocking(work).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) if error.source.kind() == ErrorKind::NotFound => Ok(None),
+            Ok(Err(error)) if error.source.kind() == ErrorKind::NotADirectory => {
+                Err(fail(format!(
+                    "the path leads through a file; give a directory, or an archive whose name ends with \
+                 {ARCHIVE_SUFFIX}"
+                )))
+            }
             Ok(Err(error)) => Err(fail(error.source.to_string())),
             Err(error) => Err(fail(error.to_string())),
         }

@@ -181,7 +181,9 @@ pub async fn download_archive(
             })?;
 
         let mut names = candidates.archives.into_iter().map(|entry| entry.name.clone());
-        let latest = names.next().ok_or_else(|| fail("there is no backup".to_owned()))?;
+        let latest = names.next().ok_or_else(|| {
+            fail("there is no backup; give the location that `raptor backup` wrote to".to_owned())
+        })?;
         older = names.take(OLDER_MAX).collect();
         passed_over =
             candidates.passed_over.iter().take(OLDER_MAX).map(|entry| entry.name.clone()).collect();

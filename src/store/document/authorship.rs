@@ -104,8 +104,8 @@ impl Document {
 }
 
 impl Authorship {
-    /// Returns `node`, the members whose records it has written, the members whose records those have written, and
-    /// so on.
+    /// Returns `node` and the members that it may have admitted, directly or indirectly. A member
+    /// counts if `node`, or another member in the result, has written to its record.
     pub fn descendants(&self, node: NodeId) -> BTreeSet<NodeId> {
         let mut found = BTreeSet::from([node]);
         let mut waiting = vec![node];

@@ -93,7 +93,8 @@ pub(super) struct UnsignedBatch {
 pub(super) struct UnsignedChange {
     /// The new value, which is never an object with keys. `None` deletes the path.
     pub(super) value: Option<Json>,
-    /// The birth of the record that is changed. See [`super::merged_tree::LwwTimestamp`].
+    /// The creation time of the record that is changed, which decides conflicts. See
+    /// [`super::merged_tree::LwwTimestamp`].
     pub(super) birth: Hlc,
     /// The time of the newest change at or below the path that the author knew, or `None` if the author knew of
     /// none.
@@ -105,10 +106,10 @@ pub(super) struct UnsignedChange {
 pub(super) struct ChangeBody<'b> {
     /// The new value as JSON, or `None` for a deletion.
     pub(super) value: Option<&'b str>,
-    /// The birth of the record that is changed, or `None` if it equals the batch's time.
+    /// The creation time of the record that is changed, or `None` if it equals the batch's time.
     pub(super) birth: Option<Hlc>,
-    /// The age in milliseconds, at the batch's time, of the newest change at or below the path that the author
-    /// knew.
+    /// How much older than the batch, in milliseconds, the newest change was that the author knew
+    /// at or below the path.
     pub(super) saw: Option<u64>,
 }
 
@@ -442,8 +443,9 @@ fn message(cluster: ClusterId, subject: &[u8; 32]) -> Vec<u8> {
 }
 
 impl Document {
-    /// Admits the unknown authors of `batches` who prove their admission with certificates in their own batches.
-    /// This happens after a member has re-dated the batch that admitted it.
+    /// Admits each unknown author of `batches` whose batches contain a valid chain of admission
+    /// certificates. This is needed when the batch that first admitted the author was replaced,
+    /// because its timestamp was too far in the future.
     pub(super) fn admit_certified(&mut self, batches: &[Batch]) {
         let unknown: BTreeSet<&[u8; 32]> = batches
             .iter()

@@ -93,7 +93,7 @@ impl WorkingCopy {
         self.own.clone().map_or(VisibleValue::Nothing, VisibleValue::Leaf)
     }
 
-    /// Returns the latest birth at or below this node.
+    /// Returns the latest record creation time (`birth`) among the changes at or below this node.
     fn youngest(&self) -> Hlc {
         self.below.values().map(Self::youngest).fold(self.birth, Hlc::max)
     }
@@ -182,8 +182,9 @@ impl BatchBuilder {
             && !write.iter().any(creates_app)
     }
 
-    /// Returns the birth for a change at `keys`. A change inside a record has the record's birth, and any other
-    /// change has the batch's time.
+    /// Returns the `birth` timestamp for a change at `keys`, which decides conflicts. It is the
+    /// creation time of the enclosing record, or the batch's time for a change outside a record.
+    /// Inside an app, it is the time of the app's last removal.
     fn birth_for(&self, keys: &[String]) -> Hlc {
         if let Some(app) = enclosing_app(keys) {
             // The birth of an app is the time of its last removal, or zero. Two members that create the

@@ -249,10 +249,12 @@ impl Document {
     }
 }
 
-/// Returns how many of `count` batches share one fingerprint.
+/// Returns how many batches to group into one fingerprinted time range, if the document has `count`
+/// batches.
 ///
-/// The result makes a summary as long as the request for two ranges. A summary takes 16 bytes per range, and a
-/// request 6 bytes per batch. One changed value makes two ranges differ: those of the old and of the new batch.
+/// Longer ranges shorten the summary (16 bytes per range) but lengthen the request (6 bytes per
+/// batch). The result makes both equally long if two ranges differ, which is what one changed value
+/// causes: the ranges of the old and of the new batch.
 fn range_length(count: usize) -> usize {
     (count * 4 / 3).isqrt().max(1)
 }

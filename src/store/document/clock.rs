@@ -48,11 +48,11 @@ impl Hlc {
     }
 }
 
-/// Returns the time that a member should use: the median of its `own` clock and its neighbours' clocks, or `own` if
-/// that is close to the median.
+/// Returns the time that a member should use: the median of its `own` clock and its neighbours'
+/// clocks, or `own` if that is close to the median.
 ///
-/// A host without a clock battery starts in 1970, and would reject all batches of other members. Therefore, of two
-/// clocks, the later one is the median.
+/// With an even number of clocks, the later of the two middle clocks wins. A host without a clock
+/// battery starts in 1970, and would otherwise reject all batches of other members.
 pub fn agreed_time(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
     let mut clocks = neighbours;
     clocks.push(own);

@@ -299,7 +299,8 @@ fn histories() -> u32 {
     asked.and_then(|count| count.parse().ok()).unwrap_or(1_000)
 }
 
-/// The histories are divided among all cores.
+/// Runs random sequences of writes and faults on all CPU cores, and compares the documents with the
+/// specification.
 #[test]
 fn every_history_gives_what_the_specification_says() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);

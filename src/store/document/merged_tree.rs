@@ -12,10 +12,11 @@ use crate::document::batch::{Batch, BatchId, ChangeBody};
 use crate::document::changed_paths::ChangedPaths;
 use crate::document::clock::Hlc;
 
-/// The "last writer wins" priority of a change. Of two conflicting changes, the greater one is in effect.
+/// The "last writer wins" priority of a change. Of two conflicting changes, the greater one is in
+/// effect.
 ///
-/// The birth is compared first, so that the removal of a record wins over a concurrent change inside that record.
-/// The author and the id only break ties.
+/// The record's creation time (`birth`) is compared first, so that the removal of a record wins
+/// over a concurrent change inside that record. The author and the id only break ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LwwTimestamp {
     /// The time at which the changed record was created, or the batch's time for a change outside a record.
@@ -52,8 +53,8 @@ const ROOT: TreeNode = TreeNode { id: 0, change: None };
 #[derive(Debug)]
 struct StoredBatch {
     batch: Batch,
-    /// The number of the batch's changes that are in effect, plus one if it has certificates. Admissions are never
-    /// dropped.
+    /// The number of the batch's changes that are in effect. A batch with admission certificates
+    /// counts one more, so that it is never dropped.
     live: u32,
 }
 

@@ -108,7 +108,8 @@ impl Records {
         parser.parsed_count
     }
 
-    /// Returns a hash of the writes on which the plans for services depend.
+    /// Returns a hash of the writes that affect scheduling. Members with the same hash plan tasks
+    /// from the same state.
     pub fn scheduling_stamp(&self) -> SchedulingStamp {
         self.stamps.combined()
     }

@@ -21,15 +21,15 @@ const SECTIONS: [&str; 5] = [
     VOLUME_HISTORIES_SECTION,
 ];
 
-/// The fields of an app that only repeat what members have reported. If the stamp included them, every placement
-/// would make all members report again.
+/// The fields of an app that are left out of the scheduling hash, because they only repeat what
+/// members have reported. Otherwise every placement would make all members report again.
 const OBSERVED_FIELDS: [&str; 3] = ["nodes", "slots", "unready"];
 
-/// Hashes the ids of the writes on which plans for services depend. Each record has its own hash, so that a write
-/// costs only as much as the records that it touches.
+/// The hashes of the writes that affect scheduling, one for each record. A write therefore only has
+/// to rehash the records that it touches.
 ///
-/// A hash of the values would not do: after `scale` from 2 to 3 and back, a member that knows both writes would
-/// look like a member that knows neither.
+/// The ids of the writes are hashed, not the values. Otherwise, after `scale` from 2 to 3 and back,
+/// a member that knows both writes would look like a member that knows neither.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct RecordStamps {
     /// The stamps by section and key. A record without relevant writes has no entry.
@@ -93,7 +93,7 @@ fn collect_writes(tree: &MergedTree, node: TreeNode, writes: &mut BTreeSet<Sched
     }
 }
 
-/// Returns the stamp of the single write that has set or removed `node`.
+/// Returns the scheduling hash of the single write that has set or removed `node`.
 fn write_at(tree: &MergedTree, node: TreeNode) -> Option<SchedulingStamp> {
     let (batch, _) = tree.change(node.change?)?;
     Some(SchedulingStamp { hash: truncate(&batch.id().0), newest_write: batch.time().0 })

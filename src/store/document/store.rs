@@ -40,7 +40,8 @@ pub struct DocumentStore<F = File> {
     file: F,
     /// The number of bytes of the current file that are valid and on disk.
     length: u64,
-    /// The length of the current file when it was written. After a restart, this is estimated.
+    /// The length of the current file when it was created, before anything was appended. After a
+    /// restart, this is estimated.
     initial_length: u64,
     /// True if the current file must not be appended to, until [`DocumentStore::rewrite`] has replaced it.
     is_broken: bool,

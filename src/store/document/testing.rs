@@ -92,8 +92,8 @@ pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchang
         return Exchanged { to_client: vec![], to_server: vec![], overhead: offer.len() };
     }
     let request = client.build_sync_request(&summary).unwrap();
-    let answer = server.respond_to_sync(&request.message).unwrap();
-    let wanted = client.requested_batches(&answer.wanted).unwrap();
+    let response = server.respond_to_sync(&request.message).unwrap();
+    let wanted = client.requested_batches(&response.wanted).unwrap();
     let carry = |batches: &[Batch]| {
         let mut incoming = BatchReceiver::default();
         let more: Vec<bool> =
@@ -101,8 +101,8 @@ pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchang
         assert!(more.iter().rev().skip(1).all(|more| *more) && more.last() == Some(&false));
         incoming.into_batches()
     };
-    let overhead = offer.len() + summary.len() + request.message.len() + answer.wanted.len();
-    Exchanged { to_client: carry(&answer.batches), to_server: carry(&wanted), overhead }
+    let overhead = offer.len() + summary.len() + request.message.len() + response.wanted.len();
+    Exchanged { to_client: carry(&response.batches), to_server: carry(&wanted), overhead }
 }
 
 /// Syncs two documents, and commits what each side receives. Returns the number of bytes sent in addition to the

@@ -190,7 +190,7 @@ fn writes_of_an_unknown_author_wait_until_it_is_admitted() {
 }
 
 #[test]
-fn strangers_have_limited_room() {
+fn strangers_have_limited_capacity() {
     let (_, mut a, ..) = pair();
     let batches = (0..1_100).map(|time| draft(&key(9), Hlc(time), Hlc(time + 1)));
     let refused = a.receive(batches.collect(), at(9)).refused.len();

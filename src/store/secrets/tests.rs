@@ -9,7 +9,8 @@ use raptor_model::identity::testing::key;
 
 use crate::secrets::{self, AgeIdentity, AgeRecipient, Decryptor, SealError, age};
 
-/// A key file from age 1.1.1. `AGE_HELLO` is encrypted for this key, and `AGE_EMPTY` for this key and another.
+/// A key file from age 1.1.1. `AGE_HELLO` is encrypted for this key, and `AGE_EMPTY` for this key
+/// and another.
 const AGE_KEY: &str = "# created: 2026-11-21T17:42:06Z
 # public key: age16kzwh4mp4n3efxl0nc58txhuxpef6asv5w02eu0uxf68e96hkdgsy5sjjj
 AGE-SECRET-KEY-1NV5UFRNEFX32MQJGES6VD8WN4UFTAUDNY403UP58W0DYEZTZ7J9SCY3W4Y

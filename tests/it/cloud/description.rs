@@ -34,7 +34,7 @@ impl Description {
         Self { operations: operations.collect() }
     }
 
-    /// The errors in a request.
+    /// Returns the ways in which a request violates the description.
     pub fn faults(
         &self,
         method: &str,
@@ -79,24 +79,23 @@ impl Description {
 
 /// Whether a path matches a template such as `/servers/{id}`.
 fn is_path(template: &str, path: &str) -> bool {
-    let (left, right) = (template.split('/'), path.split('/'));
+    let template_parts = template.split('/');
+    let path_parts = path.split('/');
     template.split('/').count() == path.split('/').count()
-        && left.zip(right).all(
-            |(part, own)| {
-                if part.starts_with('{') { !own.is_empty() } else { part == own }
-            },
-        )
+        && template_parts.zip(path_parts).all(|(part, actual)| {
+            if part.starts_with('{') { !actual.is_empty() } else { part == actual }
+        })
 }
 
 #[test]
 fn api_requests_with_a_wrong_path_query_or_body_are_reported() {
     let description = Description::read(super::DIGITALOCEAN);
     let none = BTreeMap::new();
-    let sound = json!({"name": "a", "size": "s", "image": "i", "region": "r"});
+    let valid = json!({"name": "a", "size": "s", "image": "i", "region": "r"});
     let faults = |method: &str, path: &str, body: &Value| {
         description.faults(method, path, &none, body).len()
     };
-    assert_eq!(faults("POST", "/v2/droplets", &sound), 0);
+    assert_eq!(faults("POST", "/v2/droplets", &valid), 0);
     assert_eq!(faults("GET", "/v2/droplets/7", &Value::Null), 0);
     assert_ne!(faults("POST", "/v2/droplets", &json!({"name": "a", "size": "s"})), 0);
     assert_ne!(

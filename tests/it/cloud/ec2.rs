@@ -1,4 +1,4 @@
-//! The API of EC2: signed forms as requests, XML as answers.
+//! Simulates the API of EC2, which takes signed forms as requests and responds with XML.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use ring::{digest, hmac};
 use serde_json::Value;
 
 use super::world::{Server, World, page};
-use super::{Asked, No, Said, TOKEN};
+use super::{ApiError, ApiRequest, ApiResponse, TOKEN};
 
 /// The accepted access key.
 pub const ACCESS_KEY_ID: &str = "AKIDEXAMPLE";
@@ -45,12 +45,12 @@ const ACTIONS: [(&str, &[&str]); 6] = [
     ("DescribeImages", &["Owner.N", "Filter.N.Name", "Filter.N.Value.N", "NextToken"]),
 ];
 
-pub fn faults(asked: &Asked) -> Vec<String> {
+pub fn faults(request: &ApiRequest) -> Vec<String> {
     let mut faults = Vec::new();
-    let form = &asked.query;
+    let form = &request.query;
     let action = form.get("Action").map(String::as_str).unwrap_or_default();
-    if asked.method != "POST" || asked.path != "/" {
-        faults.push(format!("{}: expected POST /", asked.title()));
+    if request.method != "POST" || request.path != "/" {
+        faults.push(format!("{}: expected POST /", request.title()));
     }
     if form.get("Version").map(String::as_str) != Some("2016-11-15") {
         faults.push("Version is not 2016-11-15".to_owned());
@@ -77,20 +77,21 @@ pub fn faults(asked: &Asked) -> Vec<String> {
         if form.get("ClientToken").is_some_and(|token| token.len() > 64) {
             faults.push("ClientToken is longer than 64".to_owned());
         }
-        if decoded(form).is_none_or(|text| text.len() > 16_384) {
+        if decode_user_data(form).is_none_or(|text| text.len() > 16_384) {
             faults.push("UserData is not base64 of at most 16 KiB".to_owned());
         }
     }
     faults
 }
 
-fn decoded(form: &BTreeMap<String, String>) -> Option<String> {
+fn decode_user_data(form: &BTreeMap<String, String>) -> Option<String> {
     String::from_utf8(BASE64.decode(form.get("UserData")?.as_bytes()).ok()?).ok()
 }
 
 /// Whether the request has a valid signature with the stub's secret.
-pub fn is_authorized(asked: &Asked) -> bool {
-    let header = |name: &str| asked.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or("");
+pub fn is_authorized(request: &ApiRequest) -> bool {
+    let header =
+        |name: &str| request.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
     let Some((head, given)) = header("authorization").split_once(", Signature=") else {
         return false;
     };
@@ -108,7 +109,7 @@ pub fn is_authorized(asked: &Asked) -> bool {
     for name in names.split(';') {
         writeln!(headers, "{name}:{}", header(name)).unwrap();
     }
-    let canonical = format!("POST\n/\n\n{headers}\n{names}\n{}", hash(&asked.raw));
+    let canonical = format!("POST\n/\n\n{headers}\n{names}\n{}", hash(&request.raw));
     let date = header("x-amz-date");
     let text = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hash(canonical.as_bytes()));
     let mut key = format!("AWS4{TOKEN}").into_bytes();
@@ -119,28 +120,32 @@ pub fn is_authorized(asked: &Asked) -> bool {
     HEXLOWER.encode(&key) == given
 }
 
-pub fn no(no: No) -> Said {
-    let (status, code, message) = match no {
-        No::Unauthorized => {
+pub fn error_response(error: ApiError) -> ApiResponse {
+    let (status, code, message) = match error {
+        ApiError::Unauthorized => {
             (401, "AuthFailure", "AWS was not able to validate the credentials".to_owned())
         }
-        No::Limited => (503, "RequestLimitExceeded", "Request limit exceeded.".to_owned()),
-        No::Broken => (500, "InternalError", "An internal error has occurred".to_owned()),
-        No::Quota => (400, "VcpuLimitExceeded", "You have requested more vCPU capacity".to_owned()),
-        No::SoldOut => (500, "InsufficientInstanceCapacity", "We do not have capacity".to_owned()),
-        No::Absent => {
+        ApiError::Limited => (503, "RequestLimitExceeded", "Request limit exceeded.".to_owned()),
+        ApiError::Broken => (500, "InternalError", "An internal error has occurred".to_owned()),
+        ApiError::Quota => {
+            (400, "VcpuLimitExceeded", "You have requested more vCPU capacity".to_owned())
+        }
+        ApiError::SoldOut => {
+            (500, "InsufficientInstanceCapacity", "We do not have capacity".to_owned())
+        }
+        ApiError::Absent => {
             (400, "InvalidInstanceID.NotFound", "The instance ID does not exist".to_owned())
         }
-        No::Taken => (
+        ApiError::Taken => (
             400,
             "IdempotentParameterMismatch",
             "Arguments on this idempotent request are inconsistent".to_owned(),
         ),
-        No::Invalid(why) => {
+        ApiError::Invalid(why) => {
             (400, "InvalidParameterValue", why.replace('<', "&lt;").replace('&', "&amp;"))
         }
     };
-    Said::new(
+    ApiResponse::new(
         status,
         Value::from(format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Response><Errors><Error><Code>{code}</Code>\
@@ -149,31 +154,34 @@ pub fn no(no: No) -> Said {
     )
 }
 
-pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
-    let form = &asked.query;
+pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let form = &request.query;
     let part = |key: &str| form.get(key).map(String::as_str).unwrap_or_default();
     let number_of = |id: &str| id.strip_prefix("i-")?.parse::<u64>().ok();
     let inner = match part("Action") {
-        "RunInstances" => run(world, form)?,
+        "RunInstances" => run_instances(world, form)?,
         "DescribeInstances" if !part("InstanceId.1").is_empty() => {
             let server = number_of(part("InstanceId.1")).and_then(|number| world.server(number));
-            let server = server.filter(|it| it.found_at <= Instant::now()).ok_or(No::Absent)?;
+            let server = server
+                .filter(|server| server.found_at <= Instant::now())
+                .ok_or(ApiError::Absent)?;
             reservations(std::slice::from_ref(server), "")
         }
         "DescribeInstances" => {
             let key = part("Filter.1.Name").strip_prefix("tag:").unwrap_or_default();
             let tag = format!("{key}={}", part("Filter.1.Value.1"));
             // EC2 lists destroyed instances for about an hour.
-            let meant = |it: &&Server| it.listed_at <= Instant::now() && it.has_tag(&tag);
-            let found: Vec<Server> = world.servers.iter().filter(meant).cloned().collect();
+            let is_selected =
+                |server: &&Server| server.listed_at <= Instant::now() && server.has_tag(&tag);
+            let found: Vec<Server> = world.servers.iter().filter(is_selected).cloned().collect();
             let number = part("NextToken").parse().unwrap_or(1);
-            let (cut, more) = page(&found, number, 1000);
-            reservations(&cut, &next(more, number))
+            let (entries, more) = page(&found, number, 1000);
+            reservations(&entries, &next_token(more, number))
         }
         "TerminateInstances" => {
-            let number = number_of(part("InstanceId.1")).ok_or(No::Absent)?;
+            let number = number_of(part("InstanceId.1")).ok_or(ApiError::Absent)?;
             let server = world.server(number);
-            server.filter(|it| it.found_at <= Instant::now()).ok_or(No::Absent)?;
+            server.filter(|server| server.found_at <= Instant::now()).ok_or(ApiError::Absent)?;
             world.remove(number);
             "<instancesSet/>".to_owned()
         }
@@ -188,14 +196,14 @@ pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
         "DescribeInstanceTypes" => {
             let all: Vec<u64> = (1..=5).collect();
             let number = part("NextToken").parse().unwrap_or(1);
-            let (cut, more) = page(&all, number, 100);
+            let (entries, more) = page(&all, number, 100);
             let item = |n: &u64| {
                 format!(
                     "<item><instanceType>t{n}.micro</instanceType><vCpuInfo><defaultVCpus>2</defaultVCpus></vCpuInfo><memoryInfo><sizeInMiB>1024</sizeInMiB></memoryInfo></item>"
                 )
             };
-            let items: String = cut.iter().map(item).collect();
-            format!("<instanceTypeSet>{items}</instanceTypeSet>{}", next(more, number))
+            let items: String = entries.iter().map(item).collect();
+            format!("<instanceTypeSet>{items}</instanceTypeSet>{}", next_token(more, number))
         }
         _ => {
             let item = |n| {
@@ -208,21 +216,24 @@ pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
     };
     let action = part("Action");
     let head = "xmlns=\"http://ec2.amazonaws.com/doc/2016-11-15/\"";
-    Ok(Said::new(200, Value::from(format!("<{action}Response {head}>{inner}</{action}Response>"))))
+    Ok(ApiResponse::new(
+        200,
+        Value::from(format!("<{action}Response {head}>{inner}</{action}Response>")),
+    ))
 }
 
-fn next(more: bool, number: usize) -> String {
+fn next_token(more: bool, number: usize) -> String {
     if more { format!("<nextToken>{}</nextToken>", number + 1) } else { String::new() }
 }
 
-fn run(world: &mut World, form: &BTreeMap<String, String>) -> Result<String, No> {
+fn run_instances(world: &mut World, form: &BTreeMap<String, String>) -> Result<String, ApiError> {
     let token = form.get("ClientToken").cloned().unwrap_or_default();
-    let user_data = decoded(form).unwrap_or_default();
-    let before = world.servers.iter().find(|server| !token.is_empty() && server.token == token);
-    if let Some(before) = before {
+    let user_data = decode_user_data(form).unwrap_or_default();
+    let existing = world.servers.iter().find(|server| !token.is_empty() && server.token == token);
+    if let Some(existing) = existing {
         // A repeated request returns the same instance, whatever its state is.
-        let same = before.user_data == user_data;
-        return if same { Ok(instances(before)) } else { Err(No::Taken) };
+        let same = existing.user_data == user_data;
+        return if same { Ok(instances(existing)) } else { Err(ApiError::Taken) };
     }
     let tags = (1..).map_while(|number| {
         let part = |end: &str| form.get(&format!("TagSpecification.1.Tag.{number}.{end}"));

@@ -1,4 +1,4 @@
-//! Faults between a client and a provider, drawn from a seed.
+//! Injects faults and delays between a client and a provider, drawn from a seed.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ pub enum Fault {
     Limited,
     /// The provider fails without doing anything.
     BrokenBefore,
-    /// The provider does it and then returns an error.
+    /// The provider performs the request and then returns an error.
     BrokenAfter,
-    /// The provider does nothing and never answers.
+    /// The provider does nothing and never responds.
     SilentBefore,
-    /// The provider does it and never answers.
+    /// The provider performs the request and never responds.
     SilentAfter,
     /// The account has reached its quota (only for create requests).
     Quota,
@@ -21,30 +21,31 @@ pub enum Fault {
     SoldOut,
 }
 
-/// The future faults.
+/// A seeded source of the faults and delays that the stub injects.
 #[derive(Debug, Clone)]
 pub struct Weather {
     state: u64,
-    /// Number of faults in a thousand requests.
+    /// The number of faults per thousand requests.
     per_mille: u64,
-    /// Number of remaining faults, so that every test ends.
+    /// The number of faults that may still occur. The limit ensures that every test finishes.
     left: u32,
-    /// Longest delay until a change is visible in lists, in queries by id, and as a started server.
+    /// The longest delay until a change is visible in lists or in queries by id, or until a server
+    /// starts.
     lag_max: Duration,
 }
 
 impl Weather {
-    /// No faults and no delays.
+    /// Injects no faults and no delays.
     pub fn fair() -> Self {
         Self { state: 1, per_mille: 0, left: 0, lag_max: Duration::ZERO }
     }
 
-    /// Every third request fails for a while, and all changes are delayed by up to `lag_max`.
+    /// Fails about a third of the requests for a while, and delays all changes by up to `lag_max`.
     pub fn rough(seed: u64, lag_max: Duration) -> Self {
         Self { state: seed, per_mille: 330, left: 14, lag_max }
     }
 
-    /// A random number below `bound`. SplitMix64 (Steele, Lea, Flood 2014).
+    /// Returns a random number below `bound`, using SplitMix64 (Steele, Lea, Flood 2014).
     pub fn draw(&mut self, bound: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.state;
@@ -53,7 +54,7 @@ impl Weather {
         (mixed ^ (mixed >> 31)) % bound
     }
 
-    /// The fault of the next request.
+    /// Draws the fault of the next request, if any.
     pub fn fault(&mut self, is_create: bool) -> Option<Fault> {
         if self.left == 0 || self.draw(1000) >= self.per_mille {
             return None;
@@ -70,7 +71,7 @@ impl Weather {
         })
     }
 
-    /// The delay of the next change.
+    /// Draws the delay of the next change.
     pub fn lag(&mut self) -> Duration {
         let most = u64::try_from(self.lag_max.as_millis()).unwrap();
         Duration::from_millis(if most == 0 { 0 } else { self.draw(most + 1) })

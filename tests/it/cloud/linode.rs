@@ -1,80 +1,82 @@
-//! The API of Linode.
+//! Simulates the API of Linode.
 
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use super::world::{Server, World, page, text, texts};
-use super::{Asked, No, Said, several};
+use super::{ApiError, ApiRequest, ApiResponse, several};
 
 /// Checks rules that are in the documentation but not in the API description.
-pub fn faults(asked: &Asked) -> Vec<String> {
-    let mut faults: Vec<String> = texts(&asked.body["tags"])
+pub fn faults(request: &ApiRequest) -> Vec<String> {
+    let mut faults: Vec<String> = texts(&request.body["tags"])
         .iter()
         .filter(|tag| !(3..=50).contains(&tag.len()))
         .map(|tag| format!("tag {tag:?} has not 3 to 50 characters"))
         .collect();
-    if decoded(&asked.body).is_none_or(|text| text.len() > 65_535) {
+    if decode_user_data(&request.body).is_none_or(|text| text.len() > 65_535) {
         faults.push("user_data is not base64 of at most 65535 bytes".to_owned());
     }
-    if asked.method == "POST"
-        && !asked.body["image"].is_null()
-        && text(&asked.body, "root_pass").is_empty()
+    if request.method == "POST"
+        && !request.body["image"].is_null()
+        && text(&request.body, "root_pass").is_empty()
     {
         faults.push("root_pass is required with an image".to_owned());
     }
     faults
 }
 
-fn decoded(body: &Value) -> Option<String> {
+fn decode_user_data(body: &Value) -> Option<String> {
     let encoded = body["metadata"]["user_data"].as_str().unwrap_or_default();
     String::from_utf8(BASE64.decode(encoded.as_bytes()).ok()?).ok()
 }
 
-pub fn no(no: No) -> Said {
-    let (status, reason) = match no {
-        No::Unauthorized => (401, "Invalid Token".to_owned()),
-        No::Limited => (429, "Too many requests".to_owned()),
-        No::Broken => (500, "An unexpected error occured.".to_owned()),
-        No::Quota => (400, "Account Limit reached. Please open a support ticket.".to_owned()),
-        No::SoldOut => (400, "This plan is currently unavailable in this region.".to_owned()),
-        No::Absent => (404, "Not found".to_owned()),
-        No::Taken => (400, "Label must be unique among your linodes".to_owned()),
-        No::Invalid(why) => (400, why),
+pub fn error_response(error: ApiError) -> ApiResponse {
+    let (status, reason) = match error {
+        ApiError::Unauthorized => (401, "Invalid Token".to_owned()),
+        ApiError::Limited => (429, "Too many requests".to_owned()),
+        ApiError::Broken => (500, "An unexpected error occured.".to_owned()),
+        ApiError::Quota => (400, "Account Limit reached. Please open a support ticket.".to_owned()),
+        ApiError::SoldOut => (400, "This plan is currently unavailable in this region.".to_owned()),
+        ApiError::Absent => (404, "Not found".to_owned()),
+        ApiError::Taken => (400, "Label must be unique among your linodes".to_owned()),
+        ApiError::Invalid(why) => (400, why),
     };
-    Said::new(status, json!({"errors": [{"reason": reason}]}))
+    ApiResponse::new(status, json!({"errors": [{"reason": reason}]}))
 }
 
-pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
-    let parts: Vec<&str> = asked.path.split('/').skip(1).collect();
-    match (asked.method.as_str(), parts.as_slice()) {
-        ("POST", ["linode", "instances"]) => create(world, &asked.body),
+pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let parts: Vec<&str> = request.path.split('/').skip(1).collect();
+    match (request.method.as_str(), parts.as_slice()) {
+        ("POST", ["linode", "instances"]) => create(world, &request.body),
         ("GET", ["linode", "instances"]) => {
-            let filter = asked.headers.get("x-filter").and_then(|value| value.to_str().ok());
-            let filter: Value = filter.map_or(Value::Null, |it| serde_json::from_str(it).unwrap());
+            let filter = request.headers.get("x-filter").and_then(|value| value.to_str().ok());
+            let filter: Value =
+                filter.map_or(Value::Null, |header| serde_json::from_str(header).unwrap());
             let tag = filter["tags"].as_str();
-            let meant =
+            let is_selected =
                 |server: &&Server| server.is_listed() && tag.is_none_or(|tag| server.has_tag(tag));
-            let instances: Vec<Value> = world.servers.iter().filter(meant).map(instance).collect();
-            Ok(paged(asked, &instances))
+            let instances: Vec<Value> =
+                world.servers.iter().filter(is_selected).map(instance).collect();
+            Ok(paged(request, &instances))
         }
         ("GET", ["linode", "instances", number]) => {
             let server = number.parse().ok().and_then(|number| world.server(number));
-            let server = server.filter(|server| server.is_found()).ok_or(No::Absent)?;
-            Ok(Said::new(200, instance(server)))
+            let server = server.filter(|server| server.is_found()).ok_or(ApiError::Absent)?;
+            Ok(ApiResponse::new(200, instance(server)))
         }
         ("DELETE", ["linode", "instances", number]) => {
             let removed = number.parse().is_ok_and(|number| world.remove(number));
-            if removed { Ok(Said::new(200, json!({}))) } else { Err(No::Absent) }
+            if removed { Ok(ApiResponse::new(200, json!({}))) } else { Err(ApiError::Absent) }
         }
-        ("GET", ["images"]) => Ok(paged(asked, &offers())),
+        ("GET", ["images"]) => Ok(paged(request, &offers())),
         ("GET", ["regions"] | ["linode", "types"]) => {
             let offers = offers();
-            Ok(Said::new(
+            Ok(ApiResponse::new(
                 200,
                 json!({"data": offers, "page": 1, "pages": 1, "results": offers.len()}),
             ))
         }
-        _ => Err(No::Absent),
+        _ => Err(ApiError::Absent),
     }
 }
 
@@ -87,14 +89,14 @@ fn offers() -> Vec<Value> {
     })
 }
 
-fn create(world: &mut World, body: &Value) -> Result<Said, No> {
+fn create(world: &mut World, body: &Value) -> Result<ApiResponse, ApiError> {
     let label = text(body, "label");
     if world.servers.iter().any(|server| server.name == label && !server.is_gone()) {
-        return Err(No::Taken);
+        return Err(ApiError::Taken);
     }
-    let user_data = decoded(body).unwrap_or_default();
+    let user_data = decode_user_data(body).unwrap_or_default();
     let number = world.make(label, texts(&body["tags"]), user_data, "");
-    Ok(Said::new(200, instance(world.server(number).unwrap())))
+    Ok(ApiResponse::new(200, instance(world.server(number).unwrap())))
 }
 
 fn instance(server: &Server) -> Value {
@@ -111,9 +113,12 @@ fn instance(server: &Server) -> Value {
     })
 }
 
-fn paged(asked: &Asked, all: &[Value]) -> Said {
-    let number = asked.number("page", 1);
-    let (cut, more) = page(all, number, asked.number("page_size", 100));
+fn paged(request: &ApiRequest, all: &[Value]) -> ApiResponse {
+    let number = request.number("page", 1);
+    let (entries, more) = page(all, number, request.number("page_size", 100));
     let pages = if more { number + 1 } else { number };
-    Said::new(200, json!({"data": cut, "page": number, "pages": pages, "results": all.len()}))
+    ApiResponse::new(
+        200,
+        json!({"data": entries, "page": number, "pages": pages, "results": all.len()}),
+    )
 }

@@ -1,59 +1,64 @@
-//! The API of Vultr.
+//! Simulates the API of Vultr.
 
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use super::world::{Server, World, page, text, texts};
-use super::{Asked, No, Said, several};
+use super::{ApiError, ApiRequest, ApiResponse, several};
 
 /// Checks rules that are in the documentation but not in the API description.
-pub fn faults(asked: &Asked) -> Vec<String> {
-    let body = &asked.body;
+pub fn faults(request: &ApiRequest) -> Vec<String> {
+    let body = &request.body;
     let mut faults = Vec::new();
-    if asked.method == "POST" && asked.path == "/instances" {
+    if request.method == "POST" && request.path == "/instances" {
         let sources = ["os_id", "image_id", "snapshot_id", "app_id"];
         if sources.iter().filter(|key| !body[**key].is_null()).count() != 1 {
             faults.push("exactly one of os_id, image_id, snapshot_id, app_id".to_owned());
         }
-        if decoded(body).is_none() {
+        if decode_user_data(body).is_none() {
             faults.push("user_data is not base64".to_owned());
         }
     }
     faults
 }
 
-fn decoded(body: &Value) -> Option<String> {
+fn decode_user_data(body: &Value) -> Option<String> {
     String::from_utf8(BASE64.decode(text(body, "user_data").as_bytes()).ok()?).ok()
 }
 
-pub fn no(no: No) -> Said {
-    let (status, error) = match no {
-        No::Unauthorized => (401, "Invalid API token.".to_owned()),
-        No::Limited => (429, "Rate limit hit".to_owned()),
-        No::Broken => (500, "Internal server error.".to_owned()),
-        No::Quota => (400, "You have reached the maximum number of active instances".to_owned()),
-        No::SoldOut => (400, "Server add failed: plan is sold out in this location".to_owned()),
-        No::Absent => (404, "Invalid instance-id.".to_owned()),
-        No::Taken => (400, "It already exists".to_owned()),
-        No::Invalid(why) => (400, why),
+pub fn error_response(error: ApiError) -> ApiResponse {
+    let (status, message) = match error {
+        ApiError::Unauthorized => (401, "Invalid API token.".to_owned()),
+        ApiError::Limited => (429, "Rate limit hit".to_owned()),
+        ApiError::Broken => (500, "Internal server error.".to_owned()),
+        ApiError::Quota => {
+            (400, "You have reached the maximum number of active instances".to_owned())
+        }
+        ApiError::SoldOut => {
+            (400, "Server add failed: plan is sold out in this location".to_owned())
+        }
+        ApiError::Absent => (404, "Invalid instance-id.".to_owned()),
+        ApiError::Taken => (400, "It already exists".to_owned()),
+        ApiError::Invalid(why) => (400, why),
     };
-    Said::new(status, json!({"error": error, "status": status}))
+    ApiResponse::new(status, json!({"error": message, "status": status}))
 }
 
-pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
-    let parts: Vec<&str> = asked.path.split('/').skip(1).collect();
+pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let parts: Vec<&str> = request.path.split('/').skip(1).collect();
     let number_of = |id: &str| id.strip_prefix("cb676a46-66fd-4dfb-b839-")?.parse().ok();
-    match (asked.method.as_str(), parts.as_slice()) {
-        ("GET", ["account"]) => Ok(Said::new(
+    match (request.method.as_str(), parts.as_slice()) {
+        ("GET", ["account"]) => Ok(ApiResponse::new(
             200,
             json!({"account": {"name": "me", "email": "me@example.com", "balance": -5.5}}),
         )),
         ("POST", ["ssh-keys"]) => {
             // The same key can be registered several times.
-            let (name, key) = (text(&asked.body, "name"), text(&asked.body, "ssh_key"));
+            let name = text(&request.body, "name");
+            let key = text(&request.body, "ssh_key");
             let number = world.number();
             world.keys.push((number, name.to_owned(), key.to_owned()));
-            Ok(Said::new(201, json!({"ssh_key": key_value(number, name, key)})))
+            Ok(ApiResponse::new(201, json!({"ssh_key": key_value(number, name, key)})))
         }
         ("GET", ["ssh-keys"]) => {
             let keys: Vec<Value> = world
@@ -61,32 +66,33 @@ pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
                 .iter()
                 .map(|(number, name, key)| key_value(*number, name, key))
                 .collect();
-            Ok(paged(asked, "ssh_keys", &keys))
+            Ok(paged(request, "ssh_keys", &keys))
         }
         ("POST", ["instances"]) => {
-            let body = &asked.body;
-            let user_data = decoded(body).unwrap_or_default();
+            let body = &request.body;
+            let user_data = decode_user_data(body).unwrap_or_default();
             let number = world.make(text(body, "label"), texts(&body["tags"]), user_data, "");
-            let mut made = instance(world.server(number).unwrap());
-            made["main_ip"] = json!("0.0.0.0");
-            made["default_password"] = json!("v5{Fkvb#2ycPGwHs");
-            Ok(Said::new(202, json!({"instance": made})))
+            let mut created = instance(world.server(number).unwrap());
+            created["main_ip"] = json!("0.0.0.0");
+            created["default_password"] = json!("v5{Fkvb#2ycPGwHs");
+            Ok(ApiResponse::new(202, json!({"instance": created})))
         }
         ("GET", ["instances"]) => {
-            let tag = asked.query.get("tag");
-            let meant =
+            let tag = request.query.get("tag");
+            let is_selected =
                 |server: &&Server| server.is_listed() && tag.is_none_or(|tag| server.has_tag(tag));
-            let instances: Vec<Value> = world.servers.iter().filter(meant).map(instance).collect();
-            Ok(paged(asked, "instances", &instances))
+            let instances: Vec<Value> =
+                world.servers.iter().filter(is_selected).map(instance).collect();
+            Ok(paged(request, "instances", &instances))
         }
         ("GET", ["instances", id]) => {
             let server = number_of(id).and_then(|number| world.server(number));
-            let server = server.filter(|server| server.is_found()).ok_or(No::Absent)?;
-            Ok(Said::new(200, json!({"instance": instance(server)})))
+            let server = server.filter(|server| server.is_found()).ok_or(ApiError::Absent)?;
+            Ok(ApiResponse::new(200, json!({"instance": instance(server)})))
         }
         ("DELETE", ["instances", id]) => {
             let removed = number_of(id).is_some_and(|number| world.remove(number));
-            if removed { Ok(Said::new(204, Value::Null)) } else { Err(No::Absent) }
+            if removed { Ok(ApiResponse::new(204, Value::Null)) } else { Err(ApiError::Absent) }
         }
         ("GET", [kind @ ("regions" | "plans" | "os")]) => {
             let offers = several(5, |number| {
@@ -95,9 +101,9 @@ pub fn answer(world: &mut World, asked: &Asked) -> Result<Said, No> {
                     "name": "Debian", "vcpu_count": 1, "ram": 1024, "disk": 25, "monthly_cost": 5,
                 })
             });
-            Ok(paged(asked, kind, &offers))
+            Ok(paged(request, kind, &offers))
         }
-        _ => Err(No::Absent),
+        _ => Err(ApiError::Absent),
     }
 }
 
@@ -119,11 +125,12 @@ fn key_value(number: u64, name: &str, key: &str) -> Value {
     json!({"id": format!("key-{number}"), "name": name, "ssh_key": key})
 }
 
-fn paged(asked: &Asked, items: &str, all: &[Value]) -> Said {
-    let cursor = asked.query.get("cursor").and_then(|it| it.strip_prefix("page-")?.parse().ok());
+fn paged(request: &ApiRequest, items: &str, all: &[Value]) -> ApiResponse {
+    let cursor =
+        request.query.get("cursor").and_then(|cursor| cursor.strip_prefix("page-")?.parse().ok());
     let number = cursor.unwrap_or(1);
-    let (cut, more) = page(all, number, asked.number("per_page", 100));
+    let (entries, more) = page(all, number, request.number("per_page", 100));
     let next = if more { format!("page-{}", number + 1) } else { String::new() };
     let meta = json!({"total": all.len(), "links": {"next": next, "prev": ""}});
-    Said::new(200, json!({items: cut, "meta": meta}))
+    ApiResponse::new(200, json!({items: entries, "meta": meta}))
 }

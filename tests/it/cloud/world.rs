@@ -1,4 +1,4 @@
-//! A provider's servers and keys, independent of its API.
+//! Holds a simulated provider's servers and keys, independent of its API.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,26 +13,26 @@ use super::faults::Weather;
 pub struct Server {
     pub number: u64,
     pub name: String,
-    /// Its tags, as `key=value` if the provider has labels.
+    /// The server's tags, as `key=value` if the provider has labels.
     pub tags: Vec<String>,
-    /// The decoded user data for its first boot.
+    /// The decoded user data for the first boot.
     pub user_data: String,
     /// The token of the create request.
     pub token: String,
-    /// When it appears in lists.
+    /// When the server appears in lists.
     pub listed_at: Instant,
-    /// When it can be queried by its id.
+    /// When the server can be queried by its id.
     pub found_at: Instant,
-    /// When it starts running.
+    /// When the server starts running.
     pub runs_at: Option<Instant>,
-    /// When it is gone after it was destroyed.
+    /// When the server disappears from the API. This is set once it has been destroyed.
     pub gone_at: Option<Instant>,
-    /// Its address, if it already has one.
+    /// The IP address, once the server has one.
     pub address: Option<IpAddr>,
 }
 
 impl Server {
-    /// Whether it costs money.
+    /// Returns whether the server still costs money, because it has not been destroyed.
     pub fn is_rented(&self) -> bool {
         self.gone_at.is_none()
     }
@@ -53,12 +53,12 @@ impl Server {
         self.runs_at.is_some_and(|at| at <= Instant::now()) && self.address.is_some()
     }
 
-    /// The address in the API: None until the server is running.
+    /// Returns the address that the API shows, which is `None` until the server is running.
     pub fn shown_address(&self) -> Option<String> {
         self.address.filter(|_| self.runs()).map(|address| address.to_string())
     }
 
-    /// `created_at`, which sorts by time.
+    /// Returns a made-up creation time. Later servers have later times.
     pub fn created(&self) -> String {
         format!(
             "2026-01-01T{:02}:{:02}:{:02}Z",
@@ -77,12 +77,12 @@ impl Server {
 #[derive(Debug)]
 pub struct World {
     pub servers: Vec<Server>,
-    /// Registered keys: id, name, key.
+    /// The id, name and text of each registered key.
     pub keys: Vec<(u64, String, String)>,
     pub weather: Weather,
     /// Requests that violate the provider's API description.
     pub violations: Vec<String>,
-    /// Number of requests for each operation.
+    /// The number of requests for each method and path.
     pub asked: BTreeMap<String, u32>,
     /// Whether the token is revoked.
     pub is_revoked: bool,
@@ -107,11 +107,14 @@ impl World {
         self.next_number
     }
 
-    /// Creates a server and returns its number. Without a real machine it starts running after its delay.
+    /// Creates a server and returns its number. Without a real machine it starts running after its
+    /// delay.
     pub fn make(&mut self, name: &str, tags: Vec<String>, user_data: String, token: &str) -> u64 {
         let number = self.number();
         let now = Instant::now();
-        let (listed, found, runs) = (self.weather.lag(), self.weather.lag(), self.weather.lag());
+        let listed = self.weather.lag();
+        let found = self.weather.lag();
+        let runs = self.weather.lag();
         self.servers.push(Server {
             number,
             name: name.to_owned(),
@@ -143,7 +146,7 @@ impl World {
         }
     }
 
-    /// Registers a key and returns its number; None if it is already registered.
+    /// Registers a key and returns its number, or `None` if the key is already registered.
     pub fn add_key(&mut self, name: &str, key: &str) -> Option<u64> {
         let body = |text: &str| text.split(' ').take(2).map(str::to_owned).collect::<Vec<_>>();
         if self.keys.iter().any(|(_, _, known)| body(known) == body(key)) {
@@ -155,24 +158,25 @@ impl World {
     }
 }
 
-/// One page of a list, and whether more follow. Pages are short, so that most lists need several.
-pub fn page<T: Clone>(items: &[T], page: usize, asked: usize) -> (Vec<T>, bool) {
-    const SHORT: usize = 2;
-    let size = asked.clamp(1, SHORT);
+/// Returns one page of a list, and whether more pages follow. Pages are short, so that most lists
+/// need several.
+pub fn page<T: Clone>(items: &[T], page: usize, requested_size: usize) -> (Vec<T>, bool) {
+    const MAX_PAGE_SIZE: usize = 2;
+    let size = requested_size.clamp(1, MAX_PAGE_SIZE);
     let start = (page.max(1) - 1) * size;
-    let cut = items.iter().skip(start).take(size).cloned().collect();
-    (cut, start + size < items.len())
+    let entries = items.iter().skip(start).take(size).cloned().collect();
+    (entries, start + size < items.len())
 }
 
-/// A string in a JSON object; empty if it is missing.
+/// Returns a string field of a JSON object, or an empty string if the field is missing.
 pub fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
-/// The strings in a JSON list.
+/// Returns the strings in a JSON array.
 pub fn texts(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Longest delay in the tests.
+/// The longest delay that the tests use.
 pub const LAG_MAX: Duration = Duration::from_millis(80);

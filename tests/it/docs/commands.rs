@@ -8,7 +8,8 @@ use raptor_compose::split_words;
 use crate::style::assert_none;
 use crate::support::markdown::{CodeBlock, Page};
 
-/// Returns the words of each `raptor` command in a line of shell, including those in pipes and substitutions.
+/// Returns the words of each `raptor` command in a line of shell, including those in pipes and
+/// substitutions.
 fn raptor_commands(line: &str) -> Vec<Vec<String>> {
     let code = line.split(" #").next().unwrap();
     let mut commands = Vec::new();
@@ -47,8 +48,8 @@ fn commands_in_code_blocks_are_accepted() {
     assert!(count > 300, "only {count} commands were found");
 }
 
-/// Checks a command that a sentence mentions. Such a command may be incomplete or have placeholders, so only
-/// its subcommands and long options are looked up.
+/// Checks a command that a sentence mentions. Such a command may be incomplete or have
+/// placeholders, so only its subcommands and long options are looked up.
 fn check_mention(root: &Command, mention: &str) -> Result<(), String> {
     let mut command = root;
     let mut expects_subcommand = true;

@@ -1,6 +1,8 @@
-//! Generates the reference of commands from clap, and the reference of settings from the JSON Schema.
+//! Generates the reference of commands from clap, and the reference of settings from the JSON
+//! Schema.
 //!
-//! The pages are committed, so that they can be read without building anything. `just reference` updates them.
+//! The pages are committed, so that they can be read without building anything. `just reference`
+//! updates them.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -30,7 +32,8 @@ raptor config set fleet.replace_after_ms 5m
 `raptor config set` accepts a duration such as `5m` for a setting whose name ends in `_ms`. A few internal timers \
     are left out here. `raptor config schema` includes them.";
 
-/// Compares the committed page with `expected`, or rewrites the page if `INSTA_UPDATE=always` is set.
+/// Compares the committed page with `expected`, or rewrites the page if `INSTA_UPDATE=always` is
+/// set.
 fn assert_up_to_date(page: &str, expected: &str) {
     let path = source::root().join(page);
     if std::env::var("INSTA_UPDATE").is_ok_and(|value| value == "always") {

@@ -1,4 +1,4 @@
-//! Files that all members store.
+//! Tests `raptor artefact`, which stores a file on every member.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,27 +6,30 @@ use std::path::PathBuf;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// The artefact folder of each local machine.
-fn directories(sandbox: &Sandbox) -> Vec<PathBuf> {
+/// Returns the artefact directory of each local machine.
+fn artefact_directories(sandbox: &Sandbox) -> Vec<PathBuf> {
     let clusters = fs::read_dir(sandbox.home().join("machines")).unwrap();
-    let visible = |path: &PathBuf| !path.file_name().unwrap().to_string_lossy().starts_with('.');
+    let is_visible = |path: &PathBuf| !path.file_name().unwrap().to_string_lossy().starts_with('.');
     let paths = |directory: PathBuf| {
         fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path())
     };
     let machines = clusters.flat_map(|cluster| paths(cluster.unwrap().path()));
-    let machines = machines.filter(|path| path.is_dir()).filter(visible);
+    let machines = machines.filter(|path| path.is_dir()).filter(is_visible);
     machines.map(|machine| machine.join("artefacts")).collect()
 }
 
-/// Waits until `count` machines have the file `digest`. Returns their contents.
-fn wait_for(sandbox: &Sandbox, count: usize, digest: &str) -> Vec<Vec<u8>> {
-    wait_until(CONVERGENCE_LIMIT, &format!("{count} that keep {digest}"), || {
-        let files = directories(sandbox).into_iter().map(|directory| directory.join(digest));
+/// Waits until exactly `count` machines store the artefact with this digest. Returns the content of
+/// each copy.
+fn wait_for_copies(sandbox: &Sandbox, count: usize, digest: &str) -> Vec<Vec<u8>> {
+    wait_until(CONVERGENCE_LIMIT, &format!("{count} copies of {digest}"), || {
+        let files =
+            artefact_directories(sandbox).into_iter().map(|directory| directory.join(digest));
         let kept: Vec<Vec<u8>> = files.filter_map(|file| fs::read(file).ok()).collect();
         if kept.len() == count { Ok(kept) } else { Err(kept.len()) }
     })
 }
 
+/// Returns the SHA-256 digest that `artefact ls` shows for the artefact `name`.
 fn digest_of(sandbox: &Sandbox, name: &str) -> String {
     let rows = sandbox.raptor(["artefact", "ls", "-o", "json"]).success().stdout_json();
     let row = rows.as_array().unwrap().iter().find(|row| row["name"] == name).cloned();
@@ -49,31 +52,31 @@ fn artefact_reaches_all_members_and_those_that_join_later() {
     fs::write(&file, &content).unwrap();
     sandbox.raptor(["artefact", "add"]).arg(&file).success();
     let digest = digest_of(&sandbox, "data");
-    assert!(wait_for(&sandbox, 2, &digest).iter().all(|kept| *kept == content));
+    assert!(wait_for_copies(&sandbox, 2, &digest).iter().all(|kept| *kept == content));
 
-    // The members that got the file first are gone. A new member gets it nevertheless.
+    // A new member gets the file even after one of the original members is destroyed.
     sandbox.raptor(["spawn"]).success();
-    wait_for(&sandbox, 3, &digest);
+    wait_for_copies(&sandbox, 3, &digest);
     sandbox.raptor(["destroy", "local-1", "--yes"]).success();
     sandbox.raptor(["spawn"]).success();
     sandbox.wait_for_alive(3);
-    assert!(wait_for(&sandbox, 3, &digest).iter().all(|kept| *kept == content));
+    assert!(wait_for_copies(&sandbox, 3, &digest).iter().all(|kept| *kept == content));
     let copy = sandbox.path().join("copy");
     sandbox.raptor(["artefact", "get", "data"]).arg(&copy).success();
     assert_eq!(fs::read(&copy).unwrap(), content);
 
-    // An encrypted file can be read by every member but not from its disk.
+    // A sealed artefact is encrypted on the disk of each member, and `artefact get` decrypts it.
     fs::write(&file, "the combination is 7-9-1").unwrap();
     let sealed = ["artefact", "add", "--name", "safe", "--seal", "vault"];
     sandbox.raptor(sealed).arg(&file).success();
     let digest = digest_of(&sandbox, "safe");
-    for kept in wait_for(&sandbox, 3, &digest) {
+    for kept in wait_for_copies(&sandbox, 3, &digest) {
         assert!(!String::from_utf8_lossy(&kept).contains("combination"));
     }
     sandbox.raptor(["artefact", "get", "safe"]).arg(&copy).success();
     assert_eq!(fs::read_to_string(&copy).unwrap(), "the combination is 7-9-1");
-    let own = sandbox.raptor(["secret", "ls"]).success();
-    own.stdout_contains("vault");
+    let secrets = sandbox.raptor(["secret", "ls"]).success();
+    secrets.stdout_contains("vault");
 
     sandbox.raptor(["artefact", "rm", "data"]).success();
     let gone = sandbox.raptor(["artefact", "get", "data"]).arg(&copy).run().status(1);

@@ -1,6 +1,5 @@
-//! The page of `raptor ui` in a real browser. A cluster and a browser take seconds to start, so each test has
-//! several steps that share them. Twenty steps have the number of their requirement; 3 and 5 need no
-//! browser, and are tested with the server.
+//! Tests `raptor ui` in a real browser. A cluster and a browser take seconds to start, so each test
+//! has several steps that share them. `e2e/ui.rs` tests the server without a browser.
 
 mod accessibility;
 mod activity;
@@ -20,16 +19,17 @@ use crate::support::browser::Browser;
 use crate::support::run::{Run, Running};
 use crate::support::sandbox::Sandbox;
 
-/// It would open a dialog if a page took it for HTML. Every later command to the browser would fail then.
+/// Text that opens an alert if the page interprets it as HTML. The alert would make every later
+/// browser command fail.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 /// A running `raptor ui`.
 struct Ui {
     running: Running,
     input: ChildStdin,
-    /// Those that it has printed.
+    /// The login links that the command has printed so far.
     links: Vec<String>,
-    /// `http://127.0.0.1:PORT`
+    /// The origin of the server, in the form `http://127.0.0.1:PORT`.
     origin: String,
 }
 
@@ -42,7 +42,7 @@ impl Ui {
         Self { running, input, links, origin }
     }
 
-    /// Starts it, and logs the browser in.
+    /// Starts `raptor ui`, and logs the browser in.
     fn open(sandbox: &Sandbox, browser: &Browser, arguments: &[&str]) -> Self {
         let ui = Self::start(sandbox, arguments);
         browser.open(&ui.links[0]);
@@ -50,14 +50,14 @@ impl Ui {
         ui
     }
 
-    /// Presses Enter.
+    /// Presses Enter in the terminal of `raptor ui`, and returns the new login link that it prints.
     fn new_link(&mut self) -> String {
         self.input.write_all(b"\n").unwrap();
         self.links = self.running.lines(self.links.len() + 1);
         self.links.last().unwrap().clone()
     }
 
-    /// The address of a page, such as `members/local-2`.
+    /// Returns the URL of a page, such as `members/local-2`.
     fn page(&self, page: &str) -> String {
         format!("{}/#/{page}", self.origin)
     }
@@ -68,42 +68,44 @@ fn member_names(count: usize) -> Vec<String> {
 }
 
 /// Starts the agent of a local machine that was killed.
-fn boot(sandbox: &Sandbox, member: &str) {
+fn start_agent(sandbox: &Sandbox, member: &str) {
     sandbox.raptor(["agent", "start", "--home"]).arg(sandbox.machine(member)).success();
 }
 
-/// Gives a shell a command line of the page, with `options` after the word `raptor`.
-fn paste(sandbox: &Sandbox, line: &str, options: &str) -> Run {
+/// Runs a command line that the page shows, as if the user had pasted it into a shell. Inserts
+/// `options` after the word `raptor`.
+fn run_in_shell(sandbox: &Sandbox, line: &str, options: &str) -> Run {
     let script = format!("raptor() {{ \"$0\" {options} \"$@\"; }}; {line}");
     sandbox.program("sh").args(["-c", &script, env!("CARGO_BIN_EXE_raptor")]).success()
 }
 
-/// Returns what the command in the open dialog would do, after checking that the dialog shows the same plan.
+/// Returns what the command in the open dialog would do, after checking that the dialog shows the
+/// same plan.
 fn plan_of_dialog(sandbox: &Sandbox, browser: &Browser) -> String {
     let line = browser.wait_for("dialog[open] .command code", "raptor ");
-    let plan = paste(sandbox, &line, "--dry-run").stdout.trim_end().to_owned();
+    let plan = run_in_shell(sandbox, &line, "--dry-run").stdout.trim_end().to_owned();
     for step in plan.lines() {
         browser.wait_for("dialog .plan", step);
     }
     plan
 }
 
-/// Agrees to the open dialog, and closes it when the action is done.
-fn agree(browser: &Browser, button: &str) {
+/// Confirms the open dialog with `button`, and closes the dialog when the action has finished.
+fn confirm_dialog(browser: &Browser, button: &str) {
     browser.click(button);
     browser.wait_for_count("dialog .result p:not(.muted)", 1);
     browser.click("Close");
     browser.wait_for_count("dialog", 0);
 }
 
-/// The texts of the journal's events, by the word of the command line.
+/// Returns the text of each event that `raptor events` lists with these arguments.
 fn journal(sandbox: &Sandbox, arguments: &[&str]) -> Vec<String> {
     let events = sandbox.raptor(["events", "-o", "json"]).args(arguments).success().stdout_json();
     events.as_array().unwrap().iter().map(|event| super::text(&event["text"])).collect()
 }
 
-/// Marks the document, so that [`assert_not_reloaded`] can tell it from a new one.
-fn mark(browser: &Browser) {
+/// Marks the loaded page, so that [`assert_not_reloaded`] can detect a reload.
+fn mark_page(browser: &Browser) {
     browser.script("window.isMarked = true;", &[]);
 }
 
@@ -113,10 +115,11 @@ fn assert_not_reloaded(browser: &Browser) {
 }
 
 #[track_caller]
-fn assert_silent_console(browser: &Browser) {
+fn assert_console_is_empty(browser: &Browser) {
     assert_eq!(browser.console(), [""; 0]);
 }
 
+/// Returns the login token that the page has stored.
 fn token(browser: &Browser) -> Value {
     let token = browser.script("return localStorage.getItem('raptor.token');", &[]);
     assert!(token.is_string(), "not logged in");

@@ -1,4 +1,4 @@
-//! `raptor chat` and `raptor events`, and the events that commands write.
+//! Tests `raptor chat` and `raptor events`, and the events that commands write.
 
 use std::io::Write as _;
 
@@ -10,7 +10,7 @@ use crate::support::run::{Invocation, Running};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Runs a shell line in a terminal (created by script(1)).
+/// Runs a shell command line in a terminal that script(1) creates.
 fn on_a_terminal(sandbox: &Sandbox, line: &str) -> Invocation {
     let line = line.replace("raptor", env!("CARGO_BIN_EXE_raptor"));
     sandbox.program("script").args(["-qec", &line, "/dev/null"])
@@ -20,8 +20,8 @@ fn wait_for_output(running: &mut Running, part: &str) {
     wait_until(CONVERGENCE_LIMIT, part, || running.printed(part).then_some(()).ok_or("not yet"));
 }
 
-/// The events that `member` has, once one of them has the text `last`.
-fn events_with(sandbox: &Sandbox, member: &str, last: &str) -> Vec<Value> {
+/// Waits until `member` has an event with the text `last`, and returns all its events.
+fn wait_for_event(sandbox: &Sandbox, member: &str, last: &str) -> Vec<Value> {
     wait_until(CONVERGENCE_LIMIT, &format!("{last} on {member}"), || {
         let run = sandbox.raptor_at(member, ["events", "-o", "json"]).run();
         let events: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
@@ -33,13 +33,13 @@ fn events_with(sandbox: &Sandbox, member: &str, last: &str) -> Vec<Value> {
     })
 }
 
-fn start(sandbox: &Sandbox, member: &str) {
+fn start_agent(sandbox: &Sandbox, member: &str) {
     sandbox.raptor(["agent", "start", "--home"]).arg(sandbox.machine(member)).success();
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
+fn chat_continues_when_its_member_dies_and_notes_merge_after_a_partition() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     // The commands without `--connect` use the member that is killed.
@@ -60,7 +60,7 @@ fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
     wait_for_output(&mut ann, ": one\r\n\r\x1b[K> half");
     wait_for_output(&mut follower, "\"text\":\"one\"");
 
-    // These two are on their way when the member dies.
+    // The next two notes are in flight when the member dies.
     sandbox.agent(&first, "supervise").unwrap().stop();
     sandbox.agent(&first, "run").unwrap().stop();
     keys.write_all(b" and wholx\x7fe\r").unwrap();
@@ -91,27 +91,29 @@ fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
     );
     assert_eq!(lines.iter().filter(|line| line["text"] == "one").count(), 1, "{lines:?}");
 
-    // Each member runs alone for a while. Dee sees the later note first.
+    // Simulate a network partition by running each member alone for a while. The user `dee` sees
+    // the later note first.
     sandbox.raptor_at(second, ["chat", "early"]).success();
     sandbox.kill_machine(second);
-    start(&sandbox, &first);
+    start_agent(&sandbox, &first);
     sandbox.raptor_at(&first, ["chat", "late"]).success();
     let notes_for = |user: &str| {
         let run = sandbox.raptor_at(&first, ["status"]).env("USER", user).run();
         let notes = run.stderr.lines().filter(|line| line.starts_with("note: "));
         notes.map(|line| line.rsplit(": ").next().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    // A command does not wait long for the notes. Then it leaves them to the next one.
+    // A command waits only briefly for new notes. If they arrive too late, the next command shows
+    // them.
     let new_notes_for = |user: &str| {
         wait_until(CONVERGENCE_LIMIT, "notes", || {
             Some(notes_for(user)).filter(|notes| !notes.is_empty()).ok_or("none")
         })
     };
     assert_eq!(new_notes_for("dee"), ["from before\u{fffd}[2J", "one", "late"]);
-    start(&sandbox, second);
-    events_with(&sandbox, second, "late");
+    start_agent(&sandbox, second);
+    wait_for_event(&sandbox, second, "late");
     for note in ["two", "half and whole", "early"] {
-        events_with(&sandbox, &first, note);
+        wait_for_event(&sandbox, &first, note);
     }
     assert_eq!(new_notes_for("dee").len(), 3);
     assert!(notes_for("dee").is_empty());
@@ -120,7 +122,7 @@ fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn commands_record_what_people_do_without_arguments_or_values() {
+fn commands_record_what_operators_do_without_arguments_or_values() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     let raptor = |words: &[&str]| sandbox.raptor_at("local-1", words);
@@ -134,23 +136,26 @@ fn commands_record_what_people_do_without_arguments_or_values() {
     raptor(&["ssh", "local-2", "--", "cat; exit 4"]).stdin("hidden-5").run().status(4);
     raptor(&["events", "send", "flush", "shop"]).success();
 
-    // A session is present while it lasts, and has left a trace when it is killed.
+    // The chat shows an SSH session while it is open. The journal records the session even if it is
+    // killed.
     let (mut chat, _keys) =
         on_a_terminal(&sandbox, "raptor chat").env("USER", "ann").start_for_typing();
     let (session, _input) = sandbox.raptor_at("local-2", ["ssh", "local-1"]).start_for_typing();
     wait_for_output(&mut chat, "(ssh local-1)");
     session.signal(Signal::KILL);
     wait_for_output(&mut chat, " has left");
-    events_with(&sandbox, "local-1", "started a shell on local-1");
+    wait_for_event(&sandbox, "local-1", "started a shell on local-1");
     raptor(&["destroy", "local-2", "--yes"]).success();
 
-    let events = events_with(&sandbox, "local-1", "destroyed local-2");
+    let events = wait_for_event(&sandbox, "local-1", "destroyed local-2");
     assert!(!format!("{events:?}").contains("hidden"), "{events:?}");
-    let own = events
+    let own_events = events
         .iter()
-        .filter(|it| it["operator"].as_str().is_some_and(|it| it.starts_with("tester@")));
-    let line = |it: &Value| format!("{}: {} {}", text(&it["kind"]), text(&it["text"]), it["error"]);
-    let mut lines: Vec<String> = own.map(line).collect();
+        .filter(|event| event["operator"].as_str().is_some_and(|name| name.starts_with("tester@")));
+    let line = |event: &Value| {
+        format!("{}: {} {}", text(&event["kind"]), text(&event["text"]), event["error"])
+    };
+    let mut lines: Vec<String> = own_events.map(line).collect();
     lines[..2].sort();
     let expected = [
         "machine: created local-1 null",

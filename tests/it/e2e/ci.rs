@@ -1,4 +1,4 @@
-//! Clusters of CI jobs: they never meet, and leave nothing behind.
+//! Tests clusters in CI jobs: the jobs are isolated from each other, and leave nothing behind.
 
 use std::fs;
 
@@ -10,13 +10,13 @@ use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 use crate::support::walkthrough::Walkthrough;
 
-fn keys(sandbox: &Sandbox) -> usize {
+fn count_recovery_keys(sandbox: &Sandbox) -> usize {
     fs::read_dir(sandbox.home().join("recovery")).map_or(0, Iterator::count)
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn two_jobs_in_one_home_never_meet_and_only_a_backup_keeps_a_key() {
+fn two_jobs_in_one_home_are_isolated_and_only_a_backup_keeps_the_recovery_key() {
     let sandbox = Sandbox::new();
     let job = |id: &str, words: &str| sandbox.raptor(words.split(' ')).env("CI_JOB_ID", id);
     job("1", "config get default_compute_type").success();
@@ -30,19 +30,20 @@ fn two_jobs_in_one_home_never_meet_and_only_a_backup_keeps_a_key() {
         job("1", "destroy --all --yes").success();
     }
     job("2", "exec -- true").success().stdout_contains("1 / 1");
-    assert_eq!(keys(&sandbox), 1);
+    assert_eq!(count_recovery_keys(&sandbox), 1);
 
     let backup = job("2", "backup").arg(sandbox.path().join("backups"));
     backup.success().stderr_contains("the recovery key is");
     job("2", "destroy --all --yes").success();
-    assert_eq!(keys(&sandbox), 1);
+    assert_eq!(count_recovery_keys(&sandbox), 1);
     sandbox.wait_for_silence();
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn machine_that_never_joined_expires_and_an_agent_ends_without_its_home() {
-    let (unjoined, homeless) = (Sandbox::new(), Sandbox::new());
+fn machine_that_never_joined_expires_and_an_agent_exits_without_its_home() {
+    let unjoined = Sandbox::new();
+    let homeless = Sandbox::new();
     unjoined.raptor(["spawn", "--ttl", "1s", "--no-join"]).success();
     homeless.raptor(["spawn", "--ttl", "1h"]).success();
     fs::rename(homeless.home(), homeless.path().join("deleted")).unwrap();
@@ -51,7 +52,7 @@ fn machine_that_never_joined_expires_and_an_agent_ends_without_its_home() {
         let left: Vec<String> = left.iter().flatten().map(ToString::to_string).collect();
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
     });
-    assert_eq!((unjoined.directories().len(), keys(&unjoined)), (0, 0));
+    assert_eq!((unjoined.directories().len(), count_recovery_keys(&unjoined)), (0, 0));
 }
 
 #[test]

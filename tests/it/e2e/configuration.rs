@@ -1,4 +1,5 @@
-//! `raptor config` on a cluster: a value set on one member reaches all, and invalid values are refused.
+//! Tests `raptor config` on a cluster: a value set on one member reaches all members, and invalid
+//! values are rejected.
 
 use std::fs;
 
@@ -15,7 +16,7 @@ fn setting_changed_on_one_member_reaches_all_members() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     let path = "server_types.test.modules";
-    let everywhere = |value: &Value| {
+    let wait_for_all_members = |value: &Value| {
         for member in MEMBERS {
             sandbox.wait_for_value(member, path, value);
         }
@@ -24,14 +25,14 @@ fn setting_changed_on_one_member_reaches_all_members() {
     {
         let set = ["config", "set", path, &value.to_string(), "--note", &format!("by {writer}")];
         sandbox.raptor_at(writer, set).success();
-        everywhere(&value);
+        wait_for_all_members(&value);
     }
     // Setting the same value again changes nothing and says so.
     let again = sandbox.raptor(["config", "set", path, "[\"headless\"]"]).success();
     assert_eq!(again.stderr, "no changes\n");
 
     sandbox.raptor_at("local-2", ["config", "unset", path]).success();
-    everywhere(&Value::Null);
+    wait_for_all_members(&Value::Null);
     let again = sandbox.raptor(["config", "unset", path]).success();
     assert_eq!(again.stderr, "no changes\n");
 
@@ -73,8 +74,8 @@ fn config_file_can_be_checked_applied_edited_and_exported() {
     fs::write(&file, "{\"mesh\": {\"rings\": 5}, \"membership\": {\"probe_period_ms\": 900}}")
         .unwrap();
     sandbox.raptor(["config", "check", site]).success();
-    let dry = sandbox.raptor(["config", "apply", site, "--dry-run"]).success();
-    dry.stdout_is("set membership.probe_period_ms to 900\nset mesh.rings to 5\n");
+    let dry_run = sandbox.raptor(["config", "apply", site, "--dry-run"]).success();
+    dry_run.stdout_is("set membership.probe_period_ms to 900\nset mesh.rings to 5\n");
     assert_eq!(sandbox.raptor(["config", "get", "mesh.rings"]).success().stdout, "4\n");
     let content = fs::read_to_string(&file).unwrap();
     sandbox.raptor(["config", "apply", "-"]).stdin(content).success();
@@ -135,10 +136,10 @@ fn change_of_the_configuration_can_be_shown_and_reverted_by_its_id() {
     diff.stdout_contains(": more links\n- config.mesh.rings: 3\n+ config.mesh.rings: 5\n");
     let change = sandbox.raptor(["config", "diff", &id, "-o", "json"]).success().stdout_json();
     assert_eq!(change["changes"][0]["after"], 5, "{change}");
-    // Without an id, the last change; the cluster itself may have made it.
+    // Without an ID, `diff` shows the last change, which the cluster itself may have made.
     sandbox.raptor(["config", "diff"]).success();
-    let dry = sandbox.raptor(["config", "revert", &id, "--dry-run"]).success();
-    dry.stdout_is("set mesh.rings to 3\n");
+    let dry_run = sandbox.raptor(["config", "revert", &id, "--dry-run"]).success();
+    dry_run.stdout_is("set mesh.rings to 3\n");
     let value = || sandbox.raptor(["config", "get", "mesh.rings"]).success().stdout;
     assert_eq!(value(), "5\n");
     sandbox.raptor(["config", "revert", &id]).success();

@@ -1,29 +1,31 @@
-//! A document with valid writes that contradict each other, and with invalid values from an older version. It
-//! must not stop commands or repairs, and every error must name the command that fixes it.
+//! Tests a document with valid writes that contradict each other, and with invalid values from an
+//! older version. Such a document must not block commands or repairs, and every error must name the
+//! command that fixes it.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::e2e::fleet::{MENDED, wait_for_rule};
-use crate::e2e::removal::ask;
+use crate::e2e::fleet::{REPAIR_LIMIT, wait_for_rule};
+use crate::e2e::removal::request_document;
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Writes values below `config` that no command would accept, such as the merged writes of a split network.
-fn write(sandbox: &Sandbox, member: &str, values: &[(&str, Value)]) {
+/// Writes values below `config` that no command would accept, but that can result from merging the
+/// two sides of a network partition.
+fn write_unchecked(sandbox: &Sandbox, member: &str, values: &[(&str, Value)]) {
     let set = |(path, value): &(&str, Value)| {
         let path = format!("config.{path}");
         json!({ "change": "set", "path": path, "value": value })
     };
     let changes: Vec<Value> = values.iter().map(set).collect();
     let body = json!({ "note": "from elsewhere", "changes": changes }).to_string();
-    ask(sandbox, member, "POST", &body).unwrap();
+    request_document(sandbox, member, "POST", &body).unwrap();
 }
 
-/// The configuration errors in `status`.
-fn faults(sandbox: &Sandbox) -> Vec<String> {
+/// Returns the configuration errors that `status` reports.
+fn config_errors(sandbox: &Sandbox) -> Vec<String> {
     let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     let problems = status["problems"].as_array().unwrap().iter().map(text);
     problems.filter(|problem| problem.starts_with("configuration: ")).collect()
@@ -38,7 +40,7 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
     sandbox.raptor(["config", "set", "fleet", limits]).success();
     sandbox.raptor(["scale", "2"]).success();
     wait_for_rule(&sandbox, "local-1", 2);
-    write(
+    write_unchecked(
         &sandbox,
         "local-1",
         &[
@@ -49,21 +51,21 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
             ("mesh", json!([])),
         ],
     );
-    let problems = wait_until(MENDED, "all faults are told", || {
-        let problems = faults(&sandbox);
+    let problems = wait_until(REPAIR_LIMIT, "five configuration errors", || {
+        let problems = config_errors(&sandbox);
         if problems.len() == 5 { Ok(problems) } else { Err(format!("{problems:?}")) }
     });
 
-    // A dead member is replaced, by the rules that are valid.
+    // The valid parts of the configuration still apply, so a dead member is replaced.
     sandbox.kill_machine("local-2");
-    wait_until(MENDED, "another machine in the place of the dead one", || {
+    wait_until(REPAIR_LIMIT, "another machine in the place of the dead one", || {
         let members = sandbox.members();
         let alive = members.iter().filter(|member| member["status"] == "alive").count();
         let is_gone = members.iter().all(|member| member["name"] != "local-2");
         if alive == 2 && is_gone { Ok(()) } else { Err(format!("{members:?}")) }
     });
 
-    // Unrelated commands work, and writes that would add an error are refused.
+    // Unrelated commands work, and writes that would add an error are rejected.
     let set = sandbox.raptor(["config", "set", "user.x", "1"]).success();
     assert!(set.stderr.contains("rules.default.max: 1 is less than min"), "{set:?}");
     sandbox.raptor(["config", "set", "rules.default.ttl_ms", "5"]).run().status(1);
@@ -79,12 +81,12 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
     sandbox.raptor(["config", "apply", site.to_str().unwrap(), "--dry-run"]).success();
 
     // The suggested commands fix the errors.
-    for fault in problems.iter().filter(|fault| !fault.contains("rules.big")) {
-        let command = fault.split('`').nth(1).unwrap().strip_prefix("raptor ").unwrap();
+    for problem in problems.iter().filter(|problem| !problem.contains("rules.big")) {
+        let command = problem.split('`').nth(1).unwrap().strip_prefix("raptor ").unwrap();
         sandbox.raptor(command.split(' ')).success();
     }
-    wait_until(MENDED, "nothing is wrong", || {
-        let problems = faults(&sandbox);
+    wait_until(REPAIR_LIMIT, "no configuration errors", || {
+        let problems = config_errors(&sandbox);
         if problems.is_empty() { Ok(()) } else { Err(format!("{problems:?}")) }
     });
 }

@@ -1,4 +1,5 @@
-//! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
+//! Tests snapshots of volumes, their history and their recovery, with tasks that are plain
+//! processes. The real restic verifies the repositories.
 
 mod eviction;
 mod failover;
@@ -29,9 +30,13 @@ use crate::support::wait::{stays, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at
-/// most. It rests while its volume has a file `rest`. Outside the cluster, it adds each count to the file
-/// `ledger`, and its stop lasts while there is a file `hold`.
+/// A Perl script that writes an increasing count to two large files, first to `a` and then to `z`.
+/// In a consistent snapshot, the two counts differ by at most one. The script idles while its
+/// volume contains a file named `rest`.
+///
+/// The script also appends each count to the file `ledger` in the directory `$OUTSIDE`, which is
+/// not part of the volume. If that directory contains a file named `catch`, SIGTERM makes the
+/// script rename it to `hold`, and wait until `hold` is deleted before it exits.
 const COUNTER: &str = r"chdir 'data' or die;
 open my $ledger, '>>', $ENV{OUTSIDE} . '/ledger' or die;
 $SIG{TERM} = sub {
@@ -52,6 +57,8 @@ while (1) {
 
 const VOLUME: &str = "shop_data";
 
+/// A cluster that runs [`COUNTER`] as the service `shop/db`. `owner` and `standby` are the members
+/// that had these roles after the first deploy.
 pub(super) struct Counter {
     pub(super) shop: Shop,
     pub(super) owner: String,
@@ -59,6 +66,8 @@ pub(super) struct Counter {
 }
 
 impl Counter {
+    /// Creates a cluster, deploys the counter, and waits for the first copy of its volume.
+    /// `settings` are the volume's `x-raptor` options.
     pub(super) fn deploy(members: usize, settings: &str) -> Self {
         let shop = Shop::new(members);
         shop.write("counter.pl", COUNTER);
@@ -81,16 +90,18 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
             let copy = row(&shop.sandbox)["copy"].clone();
             if copy["copied_at"].is_string() { Ok(copy) } else { Err(copy) }
         });
-        let (owner, standby) = (text(&copy["owner"]), text(&copy["standbys"][0]));
+        let owner = text(&copy["owner"]);
+        let standby = text(&copy["standbys"][0]);
         deployed.stderr_contains(&format!("no standby on another host for {VOLUME}"));
         Self { shop, owner, standby }
     }
 
-    /// `raptor volume VERB shop_data WORDS`.
+    /// Prepares the command `raptor volume VERB shop_data --yes WORDS`.
     fn volume(&self, verb: &str, words: &[&str]) -> Invocation {
         self.shop.sandbox.raptor(["volume", verb, VOLUME, "--yes"]).args(words)
     }
 
+    /// Returns the directory of the volume on the member `node`.
     fn directory(&self, node: &str) -> PathBuf {
         self.shop.sandbox.machine(node).join("volumes").join(VOLUME)
     }
@@ -99,11 +110,12 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
         self.volume("history", &["-o", "json"]).success().stdout_json().as_array().unwrap().clone()
     }
 
+    /// Returns the running counter process.
     fn program(&self) -> Process {
         self.shop.sandbox.processes_with(&["perl counter.pl"]).remove(0)
     }
 
-    /// Returns the count at which it rests.
+    /// Makes the counter on `node` idle, and returns its last count.
     fn rest(&self, node: &str) -> u64 {
         fs::write(self.directory(node).join("rest"), "").unwrap();
         let mut last = None;
@@ -113,7 +125,8 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
         })
     }
 
-    /// Ends the owner's agent and all of its task.
+    /// Kills the owner's agent and all processes of its task, and waits until the standby reports
+    /// the owner as failed.
     pub(super) fn cut_power(&self) {
         let sandbox = &self.shop.sandbox;
         sandbox.kill_machine(&self.owner);
@@ -123,6 +136,7 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
         sandbox.wait_for_status(&self.standby, &self.owner, "failed");
     }
 
+    /// Waits until a line of `status` contains `part`, and returns that line.
     fn wait_for_problem(&self, part: &str) -> String {
         wait_until(LIMIT, part, || {
             let status = self.shop.sandbox.raptor(["status"]).run().stdout;
@@ -131,29 +145,31 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
     }
 }
 
+/// Returns the row of the counter's volume in `volume ls`, or null if there is none.
 fn row(sandbox: &Sandbox) -> Value {
     let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
-    let is_it = |row: &&Value| row["name"] == VOLUME && row["apps"][0] == "shop";
-    rows.as_array().unwrap().iter().find(is_it).cloned().unwrap_or_default()
+    let is_counter_volume = |row: &&Value| row["name"] == VOLUME && row["apps"][0] == "shop";
+    rows.as_array().unwrap().iter().find(is_counter_volume).cloned().unwrap_or_default()
 }
 
+/// Reads the count from one of the counter's files.
 fn count(directory: &Path, file: &str) -> u64 {
     let mut digits = [0; 12];
     fs::File::open(directory.join(file)).unwrap().read_exact_at(&mut digits, 0).unwrap();
     String::from_utf8_lossy(&digits).parse().unwrap()
 }
 
-/// The real restic, on the first store that has `volume`.
+/// Returns a function that runs the real restic on the first repository that contains `volume`.
 pub(super) fn restic(sandbox: &Sandbox, volume: &str) -> impl Fn(&[&str]) -> String {
     let stores = sandbox.raptor(["volume", "check", volume, "--restic", "-o", "json"]).success();
     let store = stores.stdout_json()["repositories"][0].clone();
     move |words| {
-        let place =
+        let repository_options =
             ["-r", &text(&store["repository"]), "--password-file", &text(&store["password_file"])];
         sandbox
             .program("restic")
             .args(["--no-lock", "--no-cache"])
-            .args(place)
+            .args(repository_options)
             .args(words)
             .success()
             .stdout
@@ -164,7 +180,8 @@ pub(super) fn restic(sandbox: &Sandbox, volume: &str) -> impl Fn(&[&str]) -> Str
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, live) = (&app.shop.sandbox, app.directory(&app.owner));
+    let sandbox = &app.shop.sandbox;
+    let live = app.directory(&app.owner);
     let restic = restic(sandbox, VOLUME);
     let mut counts = Vec::new();
     for name in ["one", "two"] {
@@ -203,7 +220,7 @@ fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
     app.volume("check", &[]).success().stdout_contains("intact");
     restic(&["check", "--read-data"]);
 
-    // Its folder is deleted under the running task.
+    // The volume's directory is deleted while the task is running.
     app.volume("snapshot", &["last"]).success();
     fs::remove_dir_all(&live).unwrap();
     app.volume("recover", &[]).success();
@@ -214,7 +231,9 @@ fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, owner, standby) = (&app.shop.sandbox, &app.owner, &app.standby);
+    let sandbox = &app.shop.sandbox;
+    let owner = &app.owner;
+    let standby = &app.standby;
     app.volume("recover", &[]).run().status(1).stderr_contains("which is reachable");
     let copied = app.rest(owner);
     app.volume("snapshot", &[]).success();
@@ -245,7 +264,8 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
         if is_copied && copy["forks"][0].is_null() { Ok(()) } else { Err(copy) }
     });
 
-    // A named snapshot stops `destroy`. With --force the volume still moves, and the old files are saved first.
+    // A named snapshot blocks `destroy`. With `--force` the volume still moves, and the old files
+    // are saved first.
     fs::write(new.join("second"), "write").unwrap();
     let destroy = || sandbox.raptor(["destroy", standby, "--yes"]).limit(2 * LIMIT);
     destroy().run().status(1).stderr_contains("the snapshot manual-");
@@ -260,17 +280,20 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
+fn tasks_resume_even_if_the_copier_hangs_or_the_agent_dies() {
     let app = Counter::deploy(1, "pause: 5s");
-    let (sandbox, program) = (&app.shop.sandbox, app.program());
-    // The agent takes the sandbox's mark out of the environment of its helpers.
+    let sandbox = &app.shop.sandbox;
+    let program = app.program();
+    // The agent removes the sandbox's marker variable from the environment of its helper processes,
+    // so look for them among its descendants.
     let agent = sandbox.agent(&app.owner, "run").unwrap();
     let helper = |words: &str| {
         descendants(agent.pid).into_iter().find(|process| process.command_line.ends_with(words))
     };
-    // Returns a copier that hangs in the middle of a pause.
-    let caught = || {
-        wait_until(2 * LIMIT, "a pause that lasts", || {
+    // Starts a snapshot, and stops the copier with SIGSTOP while the task is paused. Returns the
+    // copier and the `snapshot` command.
+    let hang_copier = || {
+        wait_until(2 * LIMIT, "a copier that hangs during a pause", || {
             let mut command = app.volume("snapshot", &[]).start();
             let find = || helper("agent task copy");
             let mut copier = None;
@@ -278,8 +301,8 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
                 copier = copier.filter(Process::is_running).or_else(find);
             }
             copier.iter().for_each(Process::stop);
-            let lasts = Instant::now() + Duration::from_millis(300);
-            while Instant::now() < lasts && is_stopped(program.pid) {}
+            let deadline = Instant::now() + Duration::from_millis(300);
+            while Instant::now() < deadline && is_stopped(program.pid) {}
             match copier {
                 Some(copier) if is_stopped(program.pid) => return Ok((copier, command)),
                 Some(copier) => copier.signal(rustix::process::Signal::CONT),
@@ -288,24 +311,25 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
             Err(command.finish(LIMIT).stderr)
         })
     };
-    let goes_on = |limit, what| {
+    let wait_until_resumed = |limit, what| {
         wait_until(limit, what, || (!is_stopped(program.pid)).then_some(()).ok_or("paused"));
     };
 
-    let (copier, command) = caught();
-    goes_on(Duration::from_secs(15), "the end of the pause's limit");
+    let (copier, command) = hang_copier();
+    wait_until_resumed(Duration::from_secs(15), "the pause to time out");
     copier.kill();
     drop(command.finish(LIMIT));
 
-    // Also the guard dies. Then the next agent mends it.
-    let (copier, _command) = caught();
+    // If the process that guards the pause dies too, the next agent resumes the task.
+    let (copier, _command) = hang_copier();
     helper("agent task pause").unwrap().kill();
     agent.kill();
     copier.kill();
-    goes_on(LIMIT, "the next agent");
+    wait_until_resumed(LIMIT, "the next agent");
 
-    // An agent dies in a restore, whose copier waits for this lock.
-    let (home, agent) = (sandbox.machine(&app.owner), sandbox.agent(&app.owner, "run").unwrap());
+    // The agent dies during a restore, while the copier waits for this lock.
+    let home = sandbox.machine(&app.owner);
+    let agent = sandbox.agent(&app.owner, "run").unwrap();
     let staged = app.directory(&app.owner).with_added_extension("raptor-unpacking");
     app.volume("snapshot", &[]).success();
     let lock = wait_for_directory(&home.join("services/copies/shop")).unwrap();
@@ -325,7 +349,8 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
     let noise: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
     fs::write(app.directory(&app.owner).join("noise"), &noise).unwrap();
     app.volume("snapshot", &["kept"]).success();
-    let (before, copied_at) = (app.history(), || row(sandbox)["copy"]["copied_at"].clone());
+    let before = app.history();
+    let copied_at = || row(sandbox)["copy"]["copied_at"].clone();
     let first = copied_at();
     wait_until(
         LIMIT,
@@ -338,7 +363,8 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
     });
 
     let stores = walkdir::WalkDir::new(sandbox.machine(&app.standby).join("snapshots"));
-    let pack = stores.into_iter().flatten().max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    let pack =
+        stores.into_iter().flatten().max_by_key(|entry| entry.metadata().unwrap().len()).unwrap();
     fs::File::options()
         .write(true)
         .open(pack.path())

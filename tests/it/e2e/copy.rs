@@ -1,4 +1,5 @@
-//! `raptor cp`, and `exec` and `ssh` as people type them who know ssh.
+//! Tests `raptor cp`, and that `cp`, `exec` and `ssh` accept the syntax that users know from scp
+//! and ssh.
 
 use std::fs;
 use std::path::Path;
@@ -44,7 +45,7 @@ fn cp_exec_and_ssh_take_members_as_scp_and_ssh_do() {
     raptor("cp across local-1").run().status(2);
     raptor("events").success().stdout_contains("started cp on local-2");
 
-    // The file is sparse, and so large that no copy ends.
+    // The file is sparse, and so large that no copy finishes before it is interrupted.
     fs::File::create(root.join("huge")).unwrap().set_len(1 << 40).unwrap();
     for line in ["cp huge local-2:ROOT/site/empty/across", "cp local-2:ROOT/huge site/empty/across"]
     {

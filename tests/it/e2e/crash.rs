@@ -1,4 +1,4 @@
-//! Agents that crash, hang, or find damaged files.
+//! Tests agents that crash, restart, or find damaged files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,6 +13,7 @@ use crate::support::run::Running;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::{pass, stays, wait_until};
 
+/// Returns the name, the ID and the first endpoint of each member.
 fn identities(members: &[Value]) -> BTreeSet<(String, String, String)> {
     let identity = |member: &Value| {
         (text(&member["name"]), text(&member["id"]), text(&member["endpoints"][0]))
@@ -20,18 +21,19 @@ fn identities(members: &[Value]) -> BTreeSet<(String, String, String)> {
     members.iter().map(identity).collect()
 }
 
-/// Stops a machine's supervisor and agent, so that the test decides when the agent runs.
+/// Kills a machine's supervisor and agent, so that the test decides when the agent runs. Returns
+/// the machine's home directory.
 fn take_down(sandbox: &Sandbox, name: &str) -> PathBuf {
     sandbox.kill_machine(name);
     sandbox.machine(name)
 }
 
-/// Runs the machine's agent without a supervisor, and waits until it answers.
+/// Runs the machine's agent without a supervisor, and waits until it responds.
 fn run_agent(sandbox: &Sandbox, home: &Path) -> Running {
     let home = home.to_str().unwrap();
     let mut agent = sandbox.raptor(["--home", home, "agent", "run"]).start();
-    wait_until(CONVERGENCE_LIMIT, "an agent that answers", || {
-        assert!(agent.is_running(), "the agent of {home} ended");
+    wait_until(CONVERGENCE_LIMIT, "the agent to respond", || {
+        assert!(agent.is_running(), "the agent of {home} exited");
         let run = sandbox.raptor(["--home", home, "agent", "status"]).run();
         if run.code() == 0 { Ok(()) } else { Err(format!("{run:?}")) }
     });
@@ -44,10 +46,15 @@ fn problems(sandbox: &Sandbox, home: &Path) -> String {
     status["problems"].to_string()
 }
 
-fn only_file(directory: &Path, prefix: &str) -> PathBuf {
+/// Returns the file in `directory` that sorts last among those whose name starts with `prefix`.
+fn last_file(directory: &Path, prefix: &str) -> PathBuf {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let starts = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with(prefix);
-    entries.filter(starts).max().unwrap_or_else(|| panic!("no {prefix} in {}", directory.display()))
+    let has_prefix =
+        |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with(prefix);
+    entries
+        .filter(has_prefix)
+        .max()
+        .unwrap_or_else(|| panic!("no {prefix} in {}", directory.display()))
 }
 
 #[test]
@@ -66,16 +73,17 @@ fn killed_agents_restart_with_the_same_identity() {
         if fresh == 3 { Ok(()) } else { Err(format!("{running:?}")) }
     });
     let back = sandbox.wait_for_alive(3);
-    assert_eq!(identities(&back), before, "an agent came back as somebody or somewhere else");
+    assert_eq!(identities(&back), before, "an agent changed its identity or endpoint");
     for name in ["local-1", "local-2", "local-3"] {
         sandbox.wait_for_value(name, path, &json!(["headless"]));
     }
 }
 
-/// Least number of rounds of the next test.
+/// The minimum number of times that the next test kills the agent.
 const ROUNDS: u64 = 20;
 
-/// Longest run of an agent in one round, in milliseconds. A debug build answers after about 50.
+/// The longest time for which the agent runs in one round, in milliseconds. A debug build responds
+/// after about 50 ms.
 const LIFE_MS_MAX: u64 = 400;
 
 #[test]
@@ -86,19 +94,20 @@ fn acknowledged_writes_survive_sigkill_at_any_time() {
     let home = take_down(&sandbox, "local-1");
     let at_home = ["--home", home.to_str().unwrap()];
     let mut acknowledged: BTreeSet<String> = BTreeSet::new();
-    // The random generator of Numerical Recipes, with the same values in every run.
-    let mut draw = 1u64;
-    // A busy computer writes less in each round, and needs more of them.
+    // The linear congruential generator from Numerical Recipes gives the same values in every run.
+    let mut random = 1u64;
+    // A busy host completes fewer writes in each round, so it needs more rounds.
     for round in 0..ROUNDS * 20 {
         if round >= ROUNDS && acknowledged.len() > 20 {
             break;
         }
-        draw = draw.wrapping_mul(1_664_525).wrapping_add(1_013_904_223) % (1 << 32);
+        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223) % (1 << 32);
         let agent = run_agent(&sandbox, &home);
         std::thread::scope(|scope| {
             let writers: Vec<_> = (0..2)
                 .map(|writer| {
-                    let (sandbox, at_home) = (&sandbox, &at_home);
+                    let sandbox = &sandbox;
+                    let at_home = &at_home;
                     scope.spawn(move || {
                         let mut done = Vec::new();
                         for number in 0.. {
@@ -114,7 +123,7 @@ fn acknowledged_writes_survive_sigkill_at_any_time() {
                     })
                 })
                 .collect();
-            pass(Duration::from_millis(draw % LIFE_MS_MAX));
+            pass(Duration::from_millis(random % LIFE_MS_MAX));
             agent.signal(Signal::KILL);
             for writer in writers {
                 acknowledged.extend(writer.join().unwrap());
@@ -155,7 +164,7 @@ fn start_command_restarts_all_agents_after_a_reboot() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn second_agent_on_the_same_state_folder_is_refused() {
+fn second_agent_in_the_same_state_directory_is_refused() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let home = sandbox.machine("local-1");
@@ -184,11 +193,11 @@ fn second_agent_on_the_same_state_folder_is_refused() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn agent_start_waits_until_the_state_folder_is_unlocked() {
+fn agent_start_waits_until_the_state_directory_is_unlocked() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let home = take_down(&sandbox, "local-1");
-    // Hold the lock, as a process that writes to the home does, or a child that has just been forked.
+    // Hold the lock, as a process that writes to the home directory or a newly forked child would.
     let lock = fs::File::open(home.join("agent/agent.lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let supervise = ["--home", home.to_str().unwrap(), "agent", "supervise"];
@@ -197,12 +206,12 @@ fn agent_start_waits_until_the_state_folder_is_unlocked() {
         sandbox.agent("local-1", "run").ok_or("none")
     });
     let mut second = sandbox.raptor(supervise).start();
-    stays(Duration::from_secs(1), "all wait", || {
+    stays(Duration::from_secs(1), "all processes wait for the lock", || {
         let all = first.is_running() && second.is_running() && agent.is_running();
-        if all { Ok(()) } else { Err("one has ended") }
+        if all { Ok(()) } else { Err("a process has exited") }
     });
     drop(lock);
-    // The second command ends when the first one's agent is ready.
+    // The second supervisor exits when the agent of the first supervisor is ready.
     let second = second.finish(CONVERGENCE_LIMIT).status(78);
     second.stderr_contains(&format!(
         "error: an agent (process {}) is already running in",
@@ -220,30 +229,30 @@ fn agent_starts_as_soon_as_its_disk_is_writable_again() {
     let home = take_down(&sandbox, "local-1");
     let agent = ["--home", home.to_str().unwrap(), "agent"];
     let verb = |verb: &str| sandbox.raptor([&agent[..], &[verb]].concat());
-    for refused in ["agent/agent.lock", "agent/supervisor.lock"] {
-        let path = home.join(refused);
+    for lock_file in ["agent/agent.lock", "agent/supervisor.lock"] {
+        let path = home.join(lock_file);
         fs::remove_file(&path).unwrap();
-        // Nobody can write there, not even root.
+        // Not even root can open a directory for writing.
         fs::create_dir(&path).unwrap();
         let mut supervisor = verb("supervise").start();
-        stays(Duration::from_secs(2), "it tries again", || {
-            if supervisor.is_running() { Ok(()) } else { Err("it ended") }
+        stays(Duration::from_secs(2), "the supervisor keeps retrying", || {
+            if supervisor.is_running() { Ok(()) } else { Err("the supervisor exited") }
         });
-        if refused == "agent/agent.lock" {
+        if lock_file == "agent/agent.lock" {
             let log = home.join("agent/agent.log");
             let hint = format!("the agent hangs or keeps failing; see {}", log.display());
             wait_until(CONVERGENCE_LIMIT, "the report of a failed start", || {
                 let run = verb("status").run();
-                let is_told = run.stderr.contains(&hint);
-                if is_told { Ok(()) } else { Err(format!("{run:?}")) }
+                let has_hint = run.stderr.contains(&hint);
+                if has_hint { Ok(()) } else { Err(format!("{run:?}")) }
             });
         }
         fs::remove_dir(&path).unwrap();
-        let answer = wait_until(CONVERGENCE_LIMIT, "an agent that answers", || {
+        let status = wait_until(CONVERGENCE_LIMIT, "the agent to respond", || {
             let run = verb("status").run();
             if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
         });
-        answer.stdout_contains("(the previous one was killed or crashed)");
+        status.stdout_contains("(the previous one was killed or crashed)");
         take_down(&sandbox, "local-1");
     }
 }
@@ -274,7 +283,7 @@ fn incomplete_log_entry_is_removed_and_reported() {
     sandbox.raptor_at("local-1", ["config", "set", path, "[]"]).success();
     sandbox.wait_for_value("local-2", path, &json!([]));
     let home = take_down(&sandbox, "local-2");
-    let log = only_file(&home.join("agent/document"), "document-");
+    let log = last_file(&home.join("agent/document"), "document-");
     let length = fs::metadata(&log).unwrap().len();
     fs::File::options().write(true).open(&log).unwrap().set_len(length - 3).unwrap();
     let agent = run_agent(&sandbox, &home);
@@ -286,7 +295,10 @@ fn incomplete_log_entry_is_removed_and_reported() {
     agent.signal(Signal::TERM);
     agent.finish(Duration::from_secs(10)).success();
     let _agent = run_agent(&sandbox, &home);
-    assert!(!problems(&sandbox, &home).contains("interrupted write"), "said once");
+    assert!(
+        !problems(&sandbox, &home).contains("interrupted write"),
+        "the problem was reported twice"
+    );
 }
 
 #[test]
@@ -297,7 +309,7 @@ fn agent_uses_the_previous_snapshot_when_the_latest_is_damaged() {
     let path = "server_types.kept.modules";
     sandbox.raptor(["config", "set", path, "[]"]).success();
     let home = take_down(&sandbox, "local-1");
-    let snapshot = only_file(&home.join("agent/document"), "document-");
+    let snapshot = last_file(&home.join("agent/document"), "document-");
     let mut bytes = fs::read(&snapshot).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;

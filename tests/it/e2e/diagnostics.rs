@@ -1,4 +1,4 @@
-//! Diagnostics of a cluster on this computer: `mesh`, `ping`, `trace`, metrics.
+//! Tests `mesh`, `ping`, `trace` and the metrics on a cluster of local members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,9 @@ fn keys(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
 }
 
-/// The view of `local-1`. A member is alive as soon as it is reached through another, so a link may follow.
+/// Waits until `local-1` has links to both other members, and returns its output of `mesh`. A
+/// member counts as alive as soon as it is reachable through another member, so the direct link may
+/// come later.
 fn mesh_with_two_links(sandbox: &Sandbox) -> Value {
     wait_until(CONVERGENCE_LIMIT, "links to both others", || {
         let mesh = sandbox.raptor_at("local-1", ["mesh", "-o", "json"]).success().stdout_json();
@@ -58,7 +60,7 @@ fn mesh_command_shows_links_and_routes() {
     let shown = sandbox.raptor(["mesh", "--node", "local-2"]).success();
     let heads: Vec<&str> =
         shown.stdout.lines().filter(|line| !line.starts_with("local-")).collect();
-    // A link takes the address that answers first. One over loopback says nothing about translation.
+    // A link uses the address that responds first. A link over loopback reveals nothing about NAT.
     let nat = heads[0].strip_prefix("address translation: ");
     assert!(matches!(nat, Some("unknown" | "none")), "{shown:?}");
     assert_eq!(heads[2].split_whitespace().next(), Some("Link"), "{shown:?}");
@@ -74,7 +76,7 @@ fn mesh_command_shows_links_and_routes() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn ping_prints_a_summary_and_fails_without_answers() {
+fn ping_prints_a_summary_and_fails_without_responses() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     let run = sandbox.raptor(["ping", "local-1", "-n", "2", "-i", "20ms", "-t", "20s"]).success();
@@ -90,26 +92,26 @@ fn ping_prints_a_summary_and_fails_without_answers() {
     let run = endless.finish(std::time::Duration::from_secs(10)).status(130);
     assert!(run.stdout.lines().last().unwrap().contains(" answered, 0 % lost; "), "{run:?}");
 
-    let refused = |words: &[&str], status: i32, expected: &str| {
+    let assert_rejected = |words: &[&str], status: i32, expected: &str| {
         let run = sandbox.raptor(words).run().status(status);
         assert!(run.stderr.contains(expected), "{words:?}: {run:?}");
         assert_eq!(run.stdout, "", "{words:?}");
     };
     let unknown = "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
                    hint: run `raptor members` to list the members\n";
-    refused(&["ping", "lokal-2"], 1, unknown);
-    refused(&["trace", "lokal-2"], 1, unknown);
-    refused(
+    assert_rejected(&["ping", "lokal-2"], 1, unknown);
+    assert_rejected(&["trace", "lokal-2"], 1, unknown);
+    assert_rejected(
         &["ping", "local-2", "-i", "1ms"],
         2,
         "invalid value '1ms' for '--interval <TIME>': expected at least 20ms",
     );
-    refused(
+    assert_rejected(
         &["ping", "local-2", "-t", "2m"],
         2,
         "invalid value '2m' for '--timeout <TIME>': expected at most 1m",
     );
-    refused(
+    assert_rejected(
         &["trace", "local-2", "-m", "33"],
         2,
         "invalid value '33' for '--max-hops <N>': 33 is not in 1..=32",
@@ -179,6 +181,6 @@ fn metrics_have_the_prometheus_format() {
     assert!(samples["process_resident_memory_bytes"] > 1e6, "{output}");
     let json = sandbox.raptor(["--home", sandbox.machine("local-1").to_str().unwrap()]);
     let families = json.args(["agent", "metrics", "-o", "json"]).success().stdout_json();
-    let links = families.as_array().unwrap().iter().find(|one| one["name"] == "raptor_links");
+    let links = families.as_array().unwrap().iter().find(|family| family["name"] == "raptor_links");
     assert_eq!(links.unwrap()["samples"], json!([{"labels": [], "value": 2.0}]), "{families}");
 }

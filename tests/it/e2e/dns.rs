@@ -1,4 +1,4 @@
-//! DNS queries for names, sent directly to the agent.
+//! Tests the agent's DNS server by sending queries directly to it.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -14,7 +14,7 @@ use crate::support::load::free_port;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
-/// Sends one query. `Err` means that there was no answer.
+/// Sends one query, and returns the response. Returns `Err` if there is no response.
 pub(super) fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Message, String> {
     let mut message = Message::query();
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -27,7 +27,7 @@ pub(super) fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Me
     Ok(Message::from_vec(&buffer[..length]).unwrap())
 }
 
-/// The records in the answer as text.
+/// Returns the data of each record in the answer section as text.
 pub(super) fn data(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
@@ -36,32 +36,33 @@ pub(super) fn data(message: &Message) -> Vec<String> {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn agent_dns_resolves_the_names_of_current_members() {
     let shop = Shop::new(2);
-    let (sandbox, members) = (&shop.sandbox, shop.sandbox.members());
-    let free = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
-    let config = format!("{{\"dns\": {{\"enabled\": \"on\", \"listen\": \"{free}\"}}}}");
+    let sandbox = &shop.sandbox;
+    let members = shop.sandbox.members();
+    let server = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+    let config = format!("{{\"dns\": {{\"enabled\": \"on\", \"listen\": \"{server}\"}}}}");
     let home = sandbox.machine("local-1");
     fs::write(home.join("mutable_config.json"), config).unwrap();
     sandbox.agent("local-1", "run").unwrap().signal(Signal::KILL);
     let aaaa = RecordType::AAAA;
     wait_until(CONVERGENCE_LIMIT, "an answer to local-2's name", || {
-        let answer = ask(free, "local-2.raptor.", aaaa)?;
-        if data(&answer) == [text(&members[1]["address"])] {
+        let response = ask(server, "local-2.raptor.", aaaa)?;
+        if data(&response) == [text(&members[1]["address"])] {
             Ok(())
         } else {
-            Err(format!("{answer:?}"))
+            Err(format!("{response:?}"))
         }
     });
-    let own = ask(free, "Local-1.DEFAULT.raptor.", aaaa).unwrap();
+    let own = ask(server, "Local-1.DEFAULT.raptor.", aaaa).unwrap();
     assert_eq!(data(&own), [text(&members[0]["address"])]);
     let address: std::net::Ipv6Addr = text(&members[1]["address"]).parse().unwrap();
     let reverse = Name::from(std::net::IpAddr::from(address)).to_string();
-    let pointer = ask(free, &reverse, RecordType::PTR).unwrap();
+    let pointer = ask(server, &reverse, RecordType::PTR).unwrap();
     assert_eq!(data(&pointer), ["local-2.raptor."]);
     shop.write_web("one", 1, "");
     shop.deploy(&[]).success();
     wait_until(CONVERGENCE_LIMIT, "the name of the service", || {
-        let answer = ask(free, "web.shop.svc.raptor.", RecordType::A)?;
-        if data(&answer) == ["127.0.0.1"] { Ok(()) } else { Err(format!("{answer:?}")) }
+        let response = ask(server, "web.shop.svc.raptor.", RecordType::A)?;
+        if data(&response) == ["127.0.0.1"] { Ok(()) } else { Err(format!("{response:?}")) }
     });
     for (name, code) in [
         ("db.shop.svc.raptor.", ResponseCode::NXDomain),
@@ -69,19 +70,19 @@ fn agent_dns_resolves_the_names_of_current_members() {
         ("local-1.other.raptor.", ResponseCode::NXDomain),
         ("example.org.", ResponseCode::Refused),
     ] {
-        let answer = ask(free, name, aaaa).unwrap();
-        assert_eq!(answer.metadata.response_code, code, "{name}");
+        let response = ask(server, name, aaaa).unwrap();
+        assert_eq!(response.metadata.response_code, code, "{name}");
     }
     let status = sandbox.raptor_at("local-1", ["status", "-o", "json"]).run().stdout_json();
-    assert!(text(&status["names"]).starts_with(&free.to_string()), "{status}");
+    assert!(text(&status["names"]).starts_with(&server.to_string()), "{status}");
     let other = sandbox.raptor_at("local-2", ["status"]).run();
     let line = "names     off: local members need no DNS names (setting dns.enabled)\n";
     assert!(other.stdout.contains(line), "{other:?}");
 
     sandbox.raptor(["evict", "local-2", "--yes"]).success();
     wait_until(CONVERGENCE_LIMIT, "no such name", || {
-        let answer = ask(free, "local-2.raptor.", aaaa)?;
-        let code = answer.metadata.response_code;
-        if code == ResponseCode::NXDomain { Ok(()) } else { Err(format!("{answer:?}")) }
+        let response = ask(server, "local-2.raptor.", aaaa)?;
+        let code = response.metadata.response_code;
+        if code == ResponseCode::NXDomain { Ok(()) } else { Err(format!("{response:?}")) }
     });
 }

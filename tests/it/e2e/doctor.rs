@@ -1,4 +1,5 @@
-//! `raptor doctor` and `raptor agent logs` with `local` members. Tests with hosts have the other checks.
+//! Tests `raptor doctor` and `raptor agent logs` with `local` members. The tests in `hosts/` cover
+//! the other checks of `doctor`.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -17,7 +18,7 @@ fn add_to_log(sandbox: &Sandbox, text: &str) {
     log.write_all(format!("{text}\n").as_bytes()).unwrap();
 }
 
-/// The names and contents of all files in a new bundle.
+/// Creates a support bundle, and returns the names and contents of all its files.
 fn bundle(sandbox: &Sandbox, name: &str) -> String {
     let path = sandbox.path().join(name);
     let doctor = sandbox.raptor(["doctor", &format!("--bundle={}", path.display())]);
@@ -27,8 +28,9 @@ fn bundle(sandbox: &Sandbox, name: &str) -> String {
     format!("{}{}", run.stderr, run.stdout)
 }
 
-/// Stores values that begin with `planted` wherever raptor takes secrets. Returns the keys and the ticket.
-fn plant(shop: &Shop) -> Vec<String> {
+/// Stores values that begin with `planted` wherever raptor accepts secrets. Returns the recovery
+/// key, a ticket and the identity key of the member.
+fn plant_secrets(shop: &Shop) -> Vec<String> {
     let sandbox = &shop.sandbox;
     sandbox.raptor(["secret", "set", "db"]).stdin("planted-secret").success();
     shop.write("key", "planted-file");
@@ -64,7 +66,8 @@ fn plant(shop: &Shop) -> Vec<String> {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn bundle_has_logs_and_state_but_no_secret() {
     let shop = Shop::new(1);
-    let (sandbox, keys) = (&shop.sandbox, plant(&shop));
+    let sandbox = &shop.sandbox;
+    let keys = plant_secrets(&shop);
     let assert_clean = |text: &str| {
         for part in ["machines/local-1/agent.log", "the agent is running", "=== system"] {
             assert!(text.contains(part), "{part} in {text}");

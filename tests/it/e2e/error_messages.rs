@@ -1,6 +1,6 @@
-//! Errors: each message says what failed, where, why, and what to do next.
+//! Tests that each error message says what failed, where, why, and what to do next.
 //!
-//! The tests assert exit statuses, kinds and state. The wording is in `snapshots/`, which
+//! The tests assert exit statuses, error kinds and state. The wording is in `snapshots/`, which
 //! `INSTA_UPDATE=always` rewrites.
 
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::support::sandbox::Sandbox;
 
-/// Commands that raptor has refused, with what it printed.
+/// Collects the commands that raptor has rejected, together with their error output.
 struct Transcript<'a> {
     sandbox: &'a Sandbox,
     text: String,
@@ -26,7 +26,7 @@ impl<'a> Transcript<'a> {
 
     /// Runs `raptor WORDS`, and expects this exit status and this kind of error.
     #[track_caller]
-    fn refused(&mut self, words: &[&str], status: i32, kind: &str) {
+    fn expect_error(&mut self, words: &[&str], status: i32, kind: &str) {
         let json = self.sandbox.raptor(["-o", "json"]).args(words).run().status(status);
         let error: Value = serde_json::from_str(&json.stderr).unwrap();
         assert_eq!(error["error"]["kind"], kind, "{words:?}: {error}");
@@ -56,9 +56,9 @@ fn commands_without_a_cluster_explain_how_to_create_one() {
         &["-c", "lab", "members"],
         &["context", "use", "lab"],
     ] {
-        transcript.refused(words, 1, "user");
+        transcript.expect_error(words, 1, "user");
     }
-    transcript.refused(&["--connect", "unix:/nowhere/agent.sock", "members"], 1, "remote");
+    transcript.expect_error(&["--connect", "unix:/nowhere/agent.sock", "members"], 1, "remote");
     sandbox.raptor(["destroy", "--all"]).success().stderr_contains("nothing to destroy");
     let nothing = sandbox.raptor(["-c", "lab", "destroy", "--all", "--yes", "--json"]).success();
     assert_eq!(nothing.stdout_json(), Value::Array(Vec::new()));
@@ -68,8 +68,8 @@ fn commands_without_a_cluster_explain_how_to_create_one() {
         let run = spawn.run().status(status);
         assert_eq!(run.stderr.contains("--ttl would have no effect"), status == 1, "{run:?}");
     }
-    let dry = sandbox.raptor(["config", "set", "mesh.rings", "4", "--dry-run"]).success();
-    dry.stdout_is("set mesh.rings to 4\n");
+    let dry_run = sandbox.raptor(["config", "set", "mesh.rings", "4", "--dry-run"]).success();
+    dry_run.stdout_is("set mesh.rings to 4\n");
     assert!(sandbox.files().is_empty(), "{:?}", sandbox.files());
     assert_snapshot!("no_cluster", transcript.text);
 }
@@ -87,7 +87,7 @@ fn error_in_a_config_file_is_reported_with_line_and_key() {
     ] {
         fs::write(sandbox.home().join("mutable_config.json"), content).unwrap();
         for words in [&["spawn"][..], &["members"], &["config", "check"], &["exec", "--", "true"]] {
-            transcript.refused(words, 1, "config");
+            transcript.expect_error(words, 1, "config");
         }
     }
     assert_eq!(sandbox.files().len(), 1, "{:?}", sandbox.files());
@@ -97,13 +97,13 @@ fn error_in_a_config_file_is_reported_with_line_and_key() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn invalid_spawn_options_are_refused_before_any_change() {
+fn invalid_spawn_options_are_rejected_before_any_change() {
     let sandbox = Sandbox::new();
     let mut transcript = Transcript::new(&sandbox);
-    transcript.refused(&["spawn", "--compute-type", "cloud"], 1, "user");
-    transcript.refused(&["spawn", "--server-type", "tail"], 1, "user");
-    transcript.refused(&["spawn", "--count", "0"], 2, "user");
-    transcript.refused(&["spawn", "--label", "zone"], 2, "user");
+    transcript.expect_error(&["spawn", "--compute-type", "cloud"], 1, "user");
+    transcript.expect_error(&["spawn", "--server-type", "tail"], 1, "user");
+    transcript.expect_error(&["spawn", "--count", "0"], 2, "user");
+    transcript.expect_error(&["spawn", "--label", "zone"], 2, "user");
     assert!(sandbox.files().is_empty(), "{:?}", sandbox.files());
     assert_snapshot!("spawn_options", transcript.text);
 }
@@ -114,30 +114,33 @@ fn unknown_members_and_selectors_are_reported() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let mut transcript = Transcript::new(&sandbox);
-    transcript.refused(&["exec", "--on", "zone=home", "--", "true"], 1, "user");
-    transcript.refused(&["exec", "--on", "=a", "--", "true"], 2, "user");
-    transcript.refused(&["exec", "--timeout", "soon", "--", "true"], 2, "user");
-    transcript.refused(&["evict", "web", "--yes"], 1, "user");
-    transcript.refused(&["ssh", "web"], 1, "user");
-    transcript.refused(&["destroy", "web", "--yes"], 1, "user");
-    transcript.refused(&["destroy", "local-2", "--yes"], 1, "user");
+    transcript.expect_error(&["exec", "--on", "zone=home", "--", "true"], 1, "user");
+    transcript.expect_error(&["exec", "--on", "=a", "--", "true"], 2, "user");
+    transcript.expect_error(&["exec", "--timeout", "soon", "--", "true"], 2, "user");
+    transcript.expect_error(&["evict", "web", "--yes"], 1, "user");
+    transcript.expect_error(&["ssh", "web"], 1, "user");
+    transcript.expect_error(&["destroy", "web", "--yes"], 1, "user");
+    transcript.expect_error(&["destroy", "local-2", "--yes"], 1, "user");
     assert_snapshot!("unknown_members", transcript.text);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn invalid_settings_and_host_names_are_refused() {
+fn invalid_settings_and_host_names_are_rejected() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let mut transcript = Transcript::new(&sandbox);
-    transcript.refused(&["config", "get", "mesh.moon"], 1, "user");
-    transcript.refused(&["config", "set", "mesh.rings", "many"], 2, "user");
-    transcript.refused(&["config", "set", "mesh.ring", "4"], 1, "config");
-    transcript.refused(&["config", "set", "mesh.rings", "900"], 1, "config");
-    transcript.refused(&["join", "a b"], 2, "user");
+    transcript.expect_error(&["config", "get", "mesh.moon"], 1, "user");
+    transcript.expect_error(&["config", "set", "mesh.rings", "many"], 2, "user");
+    transcript.expect_error(&["config", "set", "mesh.ring", "4"], 1, "config");
+    transcript.expect_error(&["config", "set", "mesh.rings", "900"], 1, "config");
+    transcript.expect_error(&["config", "set", "default_compute_type", "moon"], 1, "config");
+    transcript.expect_error(&["config", "set", "my_colour", "red"], 1, "config");
+    transcript.expect_error(&["join", "a b"], 2, "user");
+    transcript.expect_error(&["join", "--dry-run", "raptor1-x"], 1, "user");
     let missing = sandbox.path().join("missing.json");
-    transcript.refused(&["config", "check", missing.to_str().unwrap()], 1, "config");
-    transcript.refused(&["config", "apply", missing.to_str().unwrap()], 1, "config");
+    transcript.expect_error(&["config", "check", missing.to_str().unwrap()], 1, "config");
+    transcript.expect_error(&["config", "apply", missing.to_str().unwrap()], 1, "config");
     assert_eq!(sandbox.members().len(), 1);
     assert_snapshot!("invalid_settings", transcript.text);
 }
@@ -171,21 +174,21 @@ fn join_with_a_busy_port_fails_without_using_the_ticket() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn home_folder_without_write_permission_is_reported() {
+fn home_directory_without_write_permission_is_reported() {
     let sandbox = Sandbox::new();
     let home = sandbox.path().join("closed");
     fs::create_dir(&home).unwrap();
     fs::set_permissions(&home, fs::Permissions::from_mode(0o555)).unwrap();
-    // Root can read everything, so run it as another user.
+    // File permissions do not restrict root, so run raptor as another user.
     let raptor = env!("CARGO_BIN_EXE_raptor");
     let is_root = rustix::process::geteuid().is_root();
     let run = |words: &[&str]| {
         let base = if is_root {
             fs::set_permissions(sandbox.path(), fs::Permissions::from_mode(0o711)).unwrap();
-            // A copy of the program that other users can run, wherever the tests were built.
+            // Make a copy of the binary that other users can run, wherever the tests were built.
             let copy = sandbox.path().join("raptor");
             if !copy.exists() {
-                // A child process copies it, for the reason that `write_script` gives.
+                // A child process makes the copy, for the reason that `write_script` gives.
                 sandbox.program("cp").arg(raptor).arg(&copy).success();
             }
             let nobody = ["--reuid=65534", "--regid=65534", "--clear-groups"];

@@ -1,4 +1,5 @@
-//! Services on several members: where they run, and what happens when a member dies or is drained.
+//! Tests services on several members: where their tasks run, and what happens when a member dies or
+//! is drained.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,14 +17,16 @@ use crate::support::wait::{check_duration, stays, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Longest time until a service without data answers again after its member died.
+/// The longest time until a stateless service responds again after its member has died.
 const FAILOVER_MAX: Duration = Duration::from_secs(12);
 
-/// Longest time until a new member runs the global services. In a cluster as young as a test's it may become
-/// the coordinator itself, which first listens for 3 seconds.
+/// The longest time until a new member runs the global services. In a cluster that was just
+/// created, the new member may become the coordinator itself, and a new coordinator first listens
+/// for 3 seconds.
 const NEWCOMER_MAX: Duration = Duration::from_secs(5);
 
-/// Kills the agent of a member and all its tasks, as a power cut does. The gateway belongs to the computer.
+/// Kills the agent of a member and all its tasks, as a power cut does. The gateway keeps running,
+/// because all members on the host share it.
 fn power_off(sandbox: &Sandbox, name: &str) {
     let home = sandbox.machine(name);
     let is_of_member = |process: &crate::support::process::Process| {
@@ -33,20 +36,21 @@ fn power_off(sandbox: &Sandbox, name: &str) {
         is_inside && !process.command_line.contains("agent gateway")
     };
     wait_until(LIMIT, "no process of the member", || {
-        let found: Vec<_> = sandbox.processes().into_iter().filter(|it| is_of_member(it)).collect();
+        let found: Vec<_> =
+            sandbox.processes().into_iter().filter(|process| is_of_member(process)).collect();
         found.iter().for_each(crate::support::process::Process::kill);
         if found.is_empty() { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
-/// The members that run a service.
+/// Returns the members that run tasks of `service`.
 fn nodes(shop: &Shop, service: &str) -> BTreeSet<String> {
     shop.service(service)["nodes"].as_array().unwrap().iter().map(text).collect()
 }
 
-fn wait_for_answer(shop: &Shop) {
+fn wait_for_response(shop: &Shop) {
     let status = || shop.sandbox.raptor(["status", "-o", "json"]);
-    wait_until_mended(LIMIT, "an answer", status, || get(shop.port));
+    wait_until_mended(LIMIT, "a response", status, || get(shop.port));
 }
 
 fn wait_for_ready(shop: &Shop, service: &str, count: u64, within: Duration) -> Value {
@@ -77,7 +81,7 @@ fn replicas_are_spread_and_a_lost_one_is_replaced_without_a_failed_request() {
     let report = load.stop();
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
 
-    // The member comes back, and the surplus ends without a failed request.
+    // When the member returns, the surplus task stops without a failed request.
     let load = Load::start(shop.port, 4);
     shop.sandbox.raptor(["start"]).success();
     shop.sandbox.wait_for_alive(3);
@@ -98,18 +102,18 @@ volumes: {store: {}}
 ";
     shop.write_web("one", 1, data);
     shop.deploy(&[]).success();
-    let home = nodes(&shop, "web").first().unwrap().clone();
-    assert_eq!(nodes(&shop, "store"), BTreeSet::from([home.clone()]), "an app stays together");
+    let owner = nodes(&shop, "web").first().unwrap().clone();
+    assert_eq!(nodes(&shop, "store"), BTreeSet::from([owner.clone()]), "an app stays together");
     let killed = Instant::now();
-    power_off(&shop.sandbox, &home);
-    wait_for_answer(&shop);
+    power_off(&shop.sandbox, &owner);
+    wait_for_response(&shop);
     check_duration("the failover", killed.elapsed(), FAILOVER_MAX);
     let store = wait_until(LIMIT, "the reason", || {
         let store = shop.service("store");
         let note = text(&store["note"]);
-        let parts = [&format!("{home}, which is unreachable"), "(shop_store)"];
-        let is_told = parts.iter().all(|part| note.contains(*part));
-        if is_told { Ok(store) } else { Err(store.to_string()) }
+        let parts = [&format!("{owner}, which is unreachable"), "(shop_store)"];
+        let is_explained = parts.iter().all(|part| note.contains(*part));
+        if is_explained { Ok(store) } else { Err(store.to_string()) }
     });
     assert_eq!((&store["ready"], &store["kind"]), (&0.into(), &"pinned".into()));
     shop.sandbox
@@ -117,7 +121,7 @@ volumes: {store: {}}
         .run()
         .status(1)
         .stdout_contains("problem: shop/store is down: ")
-        .stdout_contains(&format!("if {home} will not return, run `raptor volume "));
+        .stdout_contains(&format!("if {owner} will not return, run `raptor volume "));
     shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` to see how");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");
@@ -125,14 +129,14 @@ volumes: {store: {}}
     });
     shop.sandbox.raptor(["start"]).success();
     wait_for_ready(&shop, "store", 1, LIMIT);
-    assert_eq!(nodes(&shop, "store"), BTreeSet::from([home]));
+    assert_eq!(nodes(&shop, "store"), BTreeSet::from([owner]));
     let count = ["service", "exec", "shop/store", "--", "sh", "-c", "wc -l <store/log"];
     shop.sandbox.raptor(count).success().stdout_is("2\n");
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn global_service_runs_on_each_member_also_on_a_new_one() {
+fn global_service_runs_on_each_member_including_a_new_one() {
     let shop = Shop::new(2);
     let agent = "  probe:
     provider: {type: process, options: {command: sleep 1000}}
@@ -176,14 +180,14 @@ volumes: {store: {}}
         let nodes = nodes(&shop, "web");
         if nodes.len() == 1 { Ok(()) } else { Err(format!("{nodes:?}")) }
     });
-    // Only new tasks may go there.
+    // Only new tasks are placed on the member that is no longer drained.
     shop.sandbox.raptor(["service", "scale", "shop/web=3"]).success();
     assert_eq!(nodes(&shop, "web").len(), 2);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn logs_and_programs_reach_the_tasks_of_all_members() {
+fn logs_and_exec_reach_the_tasks_of_all_members() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
     shop.deploy(&[]).success();
@@ -195,14 +199,14 @@ fn logs_and_programs_reach_the_tasks_of_all_members() {
         assert!(nodes(&shop, "web").contains(&text(&task["node"])), "{task}");
     }
     shop.sandbox.raptor(["service", "scale", "shop/web=1"]).success();
-    // Whichever member runs it: the command talks to the first.
-    let said = shop.sandbox.raptor(["service", "exec", "shop/web", "--", "sh", "-c", "echo $WORD"]);
-    said.success().stdout_contains("one");
+    // `exec` must work on whichever member runs the remaining task.
+    let exec = shop.sandbox.raptor(["service", "exec", "shop/web", "--", "sh", "-c", "echo $WORD"]);
+    exec.success().stdout_contains("one");
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn port_that_another_program_has_makes_the_deploy_fail() {
+fn deploy_fails_if_another_process_uses_its_port() {
     let shop = Shop::new(1);
     let taken = std::net::TcpListener::bind(("0.0.0.0", shop.port)).unwrap();
     shop.write_web("one", 1, "");
@@ -234,7 +238,7 @@ fn last_of_five_members_serves_and_makes_the_others_again() {
     for member in &lost {
         power_off(&shop.sandbox, &text(&member["name"]));
     }
-    wait_for_answer(&shop);
+    wait_for_response(&shop);
     let status = || shop.sandbox.raptor(["status", "-o", "json"]);
     wait_until_mended(LIMIT * 2, "five agents", status, || {
         match shop.sandbox.processes_with(&["agent run"]).len() {
@@ -251,8 +255,8 @@ fn last_of_five_members_serves_and_makes_the_others_again() {
         let run = shop.sandbox.raptor(["services", "-o", "json"]).run();
         let rows: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
         let is_ready = |row: &Value| row["ready"] == row["replicas"];
-        let is_whole = alive == 5 && rows.len() == 2 && rows.iter().all(is_ready);
-        if is_whole { Ok(()) } else { Err(format!("{found:?} {rows:?}")) }
+        let is_recovered = alive == 5 && rows.len() == 2 && rows.iter().all(is_ready);
+        if is_recovered { Ok(()) } else { Err(format!("{found:?} {rows:?}")) }
     });
     eprintln!("five members with all services after {:?}", killed.elapsed());
     assert!(get(shop.port).unwrap().starts_with("one "));
@@ -281,15 +285,16 @@ fn killed_gateway_is_started_again() {
     shop.deploy(&[]).success();
     let before = get(shop.port).unwrap();
     shop.sandbox.processes_with(&["agent gateway"]).pop().unwrap().kill();
-    assert_eq!(wait_until(FAILOVER_MAX, "an answer", || get(shop.port)), before);
+    assert_eq!(wait_until(FAILOVER_MAX, "a response", || get(shop.port)), before);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn port_passes_from_the_gateway_to_the_task_and_back() {
     let shop = Shop::new(1);
-    let (path, port) = (shop.sandbox.path().join("shop/compose.yaml"), shop.port.to_string());
-    for (word, name, is_own) in [
+    let path = shop.sandbox.path().join("shop/compose.yaml");
+    let port = shop.port.to_string();
+    for (word, name, task_binds_port) in [
         ("one", "web", false),
         ("two", "web", true),
         ("three", "web", false),
@@ -298,14 +303,14 @@ fn port_passes_from_the_gateway_to_the_task_and_back() {
     ] {
         shop.write_web(word, 1, "");
         let mut file = std::fs::read_to_string(&path).unwrap().replace("web:", &format!("{name}:"));
-        if is_own {
+        if task_binds_port {
             file = file.replace("$$PORT", &port).replace(":8000", &format!(":{port}"));
             file += "    pre_stop: [{command: sleep 1}]\n";
         }
         shop.write("compose.yaml", &file);
         shop.deploy(&[]).success();
-        let answer = get(shop.port).unwrap();
-        assert!(answer.contains(word), "{answer}");
+        let response = get(shop.port).unwrap();
+        assert!(response.contains(word), "{response}");
     }
     let refusal = |owner| format!("web: port {port}/tcp is already used by {owner}/web");
     shop.deploy(&["--app", "blog"]).run().status(1).stderr_contains(&refusal("shop"));

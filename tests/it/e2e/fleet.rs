@@ -1,4 +1,4 @@
-//! Rules, and members that keep them without help.
+//! Tests that the members maintain the number of machines that a rule demands, without an operator.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,10 +11,10 @@ use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Longest time for the members to repair the fleet.
-pub(super) const MENDED: Duration = Duration::from_secs(60);
+/// The longest time that the members may take to repair the fleet.
+pub(super) const REPAIR_LIMIT: Duration = Duration::from_secs(60);
 
-/// The names of the living members.
+/// Returns the names of the members that are alive, or an empty set if the command fails.
 fn alive(sandbox: &Sandbox) -> BTreeSet<String> {
     let run = sandbox.raptor(["members", "-o", "json"]).run();
     let Ok(members) = serde_json::from_str::<Vec<Value>>(&run.stdout) else {
@@ -24,15 +24,16 @@ fn alive(sandbox: &Sandbox) -> BTreeSet<String> {
     living.map(|member| text(&member["name"])).collect()
 }
 
-fn wait_for(sandbox: &Sandbox, count: usize) -> BTreeSet<String> {
-    wait_until(MENDED, &format!("{count} alive"), || {
+fn wait_for_members(sandbox: &Sandbox, count: usize) -> BTreeSet<String> {
+    wait_until(REPAIR_LIMIT, &format!("{count} alive"), || {
         let alive = alive(sandbox);
         if alive.len() == count { Ok(alive) } else { Err(format!("{alive:?}")) }
     })
 }
 
-/// Waits until the member `name` has the rule that `raptor scale COUNT` wrote, and so all earlier changes.
-/// Commands talk to the member that was ready first, which can be any.
+/// Waits until the member `name` has the rule that `raptor scale COUNT` wrote, and therefore all
+/// earlier changes too. Commands connect to the member that was ready first, which may be another
+/// member.
 pub(super) fn wait_for_rule(sandbox: &Sandbox, name: &str, count: usize) {
     sandbox.wait_for_value(name, "rules.default.min", &json!(count));
 }
@@ -43,22 +44,22 @@ fn rule_replaces_the_first_member_after_it_dies() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     sandbox.raptor(["scale", "5"]).success();
-    let five = wait_for(&sandbox, 5);
+    let five = wait_for_members(&sandbox, 5);
     sandbox.raptor(["plan"]).success().stdout_contains("rule default: 5 running, 5 wanted: ok");
 
     sandbox.kill_machine("local-1");
     let started = Instant::now();
-    let again = wait_until(MENDED, "five alive without the founder", || {
+    let again = wait_until(REPAIR_LIMIT, "five alive without the founder", || {
         let alive = alive(&sandbox);
-        let is_mended = alive.len() == 5 && !alive.contains("local-1");
-        if is_mended { Ok(alive) } else { Err(format!("{alive:?}")) }
+        let is_repaired = alive.len() == 5 && !alive.contains("local-1");
+        if is_repaired { Ok(alive) } else { Err(format!("{alive:?}")) }
     });
     eprintln!("replaced after {:?}", started.elapsed());
     assert_eq!(again.intersection(&five).count(), 4, "{five:?} became {again:?}");
 
     sandbox.raptor(["scale", "3"]).success();
-    let three = wait_for(&sandbox, 3);
-    assert!(three.contains("local-2"), "the youngest go: {three:?}");
+    let three = wait_for_members(&sandbox, 3);
+    assert!(three.contains("local-2"), "the youngest members must be removed first: {three:?}");
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.wait_for_silence();
 }
@@ -74,7 +75,7 @@ fn last_surviving_member_recreates_the_fleet() {
         sandbox.kill_machine(name);
     }
     let started = Instant::now();
-    let alive = wait_until(MENDED, "four alive again", || {
+    let alive = wait_until(REPAIR_LIMIT, "four alive again", || {
         let alive = alive(&sandbox);
         let gone = ["local-1", "local-2", "local-4"].iter().any(|name| alive.contains(*name));
         if alive.len() == 4 && !gone { Ok(alive) } else { Err(format!("{alive:?}")) }
@@ -89,18 +90,20 @@ fn last_surviving_member_recreates_the_fleet() {
 fn unresponsive_driver_does_not_delay_other_compute_types() {
     let sandbox = Sandbox::new();
     let plugin = sandbox.path().join("raptor-driver-slow");
-    let asked = sandbox.path().join("asked");
-    let script = format!("#!/bin/sh\n: > '{}'\nexec sleep 300\n", asked.display());
+    let called = sandbox.path().join("asked");
+    let script = format!("#!/bin/sh\n: > '{}'\nexec sleep 300\n", called.display());
     fs::write(&plugin, script).unwrap();
     fs::set_permissions(&plugin, fs::Permissions::from_mode(0o755)).unwrap();
     sandbox.spawn(1);
     let slow = json!({"driver": "plugin", "folder": sandbox.path(), "timeout_ms": 240_000});
     sandbox.raptor(["config", "set", "compute_types.slow", &slow.to_string()]).success();
     sandbox.raptor(["scale", "1"]).success();
-    wait_until(MENDED, "the driver is called", || asked.exists().then_some(()).ok_or("not yet"));
+    wait_until(REPAIR_LIMIT, "the driver is called", || {
+        called.exists().then_some(()).ok_or("not yet")
+    });
     sandbox.raptor(["plan"]).success().stdout_contains("rule default: 1 running, 1 wanted");
     sandbox.raptor(["scale", "2"]).success();
-    wait_for(&sandbox, 2);
+    wait_for_members(&sandbox, 2);
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.wait_for_silence();
 }

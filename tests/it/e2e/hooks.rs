@@ -1,4 +1,4 @@
-//! Hooks: commands that run after an event.
+//! Tests hooks, which are commands that run after an event.
 
 use std::fs;
 use std::time::Duration;
@@ -11,12 +11,13 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The output of all hooks so far, with one JSON value in each line.
-fn written(sandbox: &Sandbox) -> Vec<Value> {
+/// Returns the events that the hooks have received so far. Each hook appends one line of JSON.
+fn received_events(sandbox: &Sandbox) -> Vec<Value> {
     let text = fs::read_to_string(sandbox.path().join("events")).unwrap_or_default();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
+/// Returns the settings of a hook that appends its input to the file `events`.
 fn hook(sandbox: &Sandbox, event: &str, predicate: &str) -> String {
     let command = format!("cat >>'{}'", sandbox.path().join("events").display());
     json!({"event": event, "predicate": predicate, "command": command}).to_string()
@@ -36,23 +37,26 @@ fn hooks_run_when_machines_join_and_leave() {
         sandbox.raptor(["config", "set", &path, &hook(&sandbox, event, predicate)]).success();
     }
     sandbox.raptor(["spawn"]).success();
-    // The existing member gets an event for the new one. The machine that ran `spawn` hears that it is a
-    // member.
+    // The existing member runs its `cluster_change` hook for the new member. The `after_assimilate`
+    // hook runs where `spawn` ran.
     wait_until(LIMIT, "both hooks", || {
-        let events = written(&sandbox);
-        let made: Vec<&Value> =
+        let events = received_events(&sandbox);
+        let assimilated: Vec<&Value> =
             events.iter().filter(|event| event["event"] == "after_assimilate").collect();
-        let heard = events.iter().any(|event| {
+        let saw_two_members = events.iter().any(|event| {
             let members = event["members"].as_array().map_or(0, Vec::len);
             event["event"] == "cluster_change" && members == 2
         });
-        let is_so = heard && made.len() == 1 && made[0]["machine"]["name"] == "local-2";
-        if is_so { Ok(()) } else { Err(format!("{events:?}")) }
+        let is_complete = saw_two_members
+            && assimilated.len() == 1
+            && assimilated[0]["machine"]["name"] == "local-2";
+        if is_complete { Ok(()) } else { Err(format!("{events:?}")) }
     });
     // The event contains the machine, how to reach it, and the other members.
-    let event = written(&sandbox).into_iter().find(|event| event["event"] == "after_assimilate");
+    let event =
+        received_events(&sandbox).into_iter().find(|event| event["event"] == "after_assimilate");
     let event = event.unwrap();
-    let member = sandbox.members().into_iter().find(|it| it["name"] == "local-2").unwrap();
+    let member = sandbox.members().into_iter().find(|member| member["name"] == "local-2").unwrap();
     let machine = &event["machine"];
     assert_eq!((&machine["node"], &machine["address"]), (&member["id"], &member["address"]));
     assert_eq!(
@@ -61,13 +65,13 @@ fn hooks_run_when_machines_join_and_leave() {
     );
     assert_eq!(machine["access"]["kind"], "local");
     assert_eq!(event["members"].as_array().map(Vec::len), Some(2));
-    let before = written(&sandbox).len();
+    let before = received_events(&sandbox).len();
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
-    wait_until(LIMIT, "it hears of the end", || {
-        let events = written(&sandbox);
+    wait_until(LIMIT, "the hook for the removal", || {
+        let events = received_events(&sandbox);
         let last = events.last().map(|event| event["members"].clone()).unwrap_or_default();
-        let alone = last.as_array().is_some_and(|members| members.len() == 1);
-        if events.len() > before && alone { Ok(()) } else { Err(format!("{events:?}")) }
+        let is_alone = last.as_array().is_some_and(|members| members.len() == 1);
+        if events.len() > before && is_alone { Ok(()) } else { Err(format!("{events:?}")) }
     });
 }
 

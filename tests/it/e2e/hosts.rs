@@ -64,11 +64,11 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Longest time for a whole `slave` or `spawn`. One that installs packages has taken over two minutes on a
-/// busy computer.
+/// The timeout for a whole `slave` or `spawn` command. A command that installs packages has taken
+/// over two minutes on a busy host.
 const WORK_LIMIT: Duration = Duration::from_secs(360);
 
-/// A user with a key, and a network for the hosts.
+/// A user's sandbox and SSH key, and a Docker network for the hosts.
 struct Site {
     sandbox: Sandbox,
     key: KeyPair,
@@ -77,7 +77,7 @@ struct Site {
 }
 
 impl Site {
-    /// Uses a server type without modules, for tests of other things than provisioning.
+    /// Creates a site whose default server type has no modules, so that provisioning is fast.
     fn new() -> Self {
         let sandbox = Sandbox::new();
         configure(&sandbox, &json!({}));
@@ -94,14 +94,15 @@ impl Site {
         host.destination(&self.network)
     }
 
-    /// `raptor slave -i KEY ARGUMENTS`.
+    /// Returns the command `raptor slave -i KEY ARGUMENTS`.
     fn slave(&self, arguments: &[&str]) -> Invocation {
         let invocation = self.sandbox.raptor(["slave", "-i"]).arg(&self.key.secret);
         invocation.args(arguments).limit(WORK_LIMIT)
     }
 }
 
-/// Writes a configuration with bare machines, whose containers use the tests' image.
+/// Writes the user's configuration, in which machines have no modules and containers use the test
+/// image. The settings in `extra` are merged into it.
 fn configure(sandbox: &Sandbox, extra: &Value) {
     let mut config = json!({
         "version": 1,
@@ -125,13 +126,14 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("no text: {value}")).to_owned()
 }
 
+/// Returns the names of the members, sorted.
 fn names(members: &[Value]) -> Vec<String> {
     let mut names: Vec<String> = members.iter().map(|member| text(&member["name"])).collect();
     names.sort();
     names
 }
 
-/// All files of raptor on a host, and its processes.
+/// Lists the files and agent processes that raptor has left on a host, one per line.
 fn traces(host: &Container) -> String {
     host.sh("for place in /usr/local/lib/raptor /usr/local/bin/raptor /var/lib/raptor \
          /etc/cron.d/raptor /etc/systemd/system/raptor.service \
@@ -147,7 +149,7 @@ fn traces(host: &Container) -> String {
          done")
 }
 
-/// `members -o json` from the agent on `host`.
+/// Returns the members as the agent on `host` sees them.
 fn members_seen_by(host: &Container) -> Result<Vec<Value>, String> {
     let output = host.try_input(&["raptor", "-o", "json", "members"], b"");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -169,7 +171,8 @@ fn wait_for_agreement(hosts: &[&Container], count: usize) {
     }
 }
 
-/// The output of `config get PATH` on a host; None if the key does not exist.
+/// Returns the result of `config get PATH` on a host, or `None` if the command fails, as it does
+/// for a missing key.
 fn value_on(host: &Container, path: &str) -> Option<Value> {
     let output = host.try_input(&["raptor", "-o", "json", "config", "get", path], b"");
     output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())

@@ -1,5 +1,5 @@
-//! Packs a release, serves it on loopback and installs it. Its program is a small script, because the real
-//! one takes minutes to build.
+//! Tests the installer: packs a release, serves it on loopback and installs it. A small script
+//! stands in for the binary, because a release build takes minutes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::service::Service;
 
-/// All programs that `install.sh` may use, besides one to download with.
+/// All commands that `install.sh` may use, besides `curl` or `wget`.
 const TOOLS: [&str; 14] = [
     "cat",
     "chmod",
@@ -30,7 +30,7 @@ const TOOLS: [&str; 14] = [
     "uname",
 ];
 
-/// The files of a release, and a user who wants to install it.
+/// The files of a release, and a sandbox in which to install it.
 struct Release {
     sandbox: Sandbox,
     directory: PathBuf,
@@ -42,9 +42,9 @@ impl Release {
     /// Packs a release of version 9.9.9 and serves it.
     fn new() -> Self {
         let sandbox = Sandbox::new();
-        let [directory, manual, program] =
+        let [directory, manual, binary] =
             ["release", "manual", "program"].map(|name| sandbox.path().join(name));
-        write_script(&program, "echo raptor 9.9.9");
+        write_script(&binary, "echo raptor 9.9.9");
         fs::create_dir(&manual).unwrap();
         for name in ["raptor.1", "raptor.bash", "_raptor", "raptor.fish"] {
             fs::write(manual.join(name), name).unwrap();
@@ -52,7 +52,7 @@ impl Release {
         let packaging = source::root().join("packaging");
         sandbox
             .program(packaging.join("archive.sh"))
-            .args([&program, Path::new(std::env::consts::ARCH), Path::new("9.9.9")])
+            .args([&binary, Path::new(std::env::consts::ARCH), Path::new("9.9.9")])
             .args([&manual, &directory])
             .success();
         let url = format!("http://127.0.0.1:{}", Service::files(directory.clone()).port);
@@ -69,25 +69,26 @@ impl Release {
         index.env("RAPTOR_SIGNING_KEY_FILE", &key.secret).env("RAPTOR_RELEASE_KEY", &key.public)
     }
 
-    /// Runs the released `install.sh` as a user who is not root, and who can download only with `downloader`.
+    /// Runs the released `install.sh` as a user who is not root, and who can download only with
+    /// `downloader`.
     fn install(&self, downloader: &str) -> Invocation {
         let tools = self.sandbox.path().join(downloader);
         if !tools.exists() {
             fs::create_dir(&tools).unwrap();
             for name in TOOLS.into_iter().chain([downloader]) {
-                symlink(find(name), tools.join(name)).unwrap();
+                symlink(find_in_path(name), tools.join(name)).unwrap();
             }
             write_script(&tools.join("id"), "echo 1000");
         }
         self.sandbox.program("/bin/sh").arg(self.directory.join("install.sh")).env("PATH", tools)
     }
 
-    /// Where the program is installed.
+    /// Returns the path at which the binary is installed.
     fn installed(&self) -> PathBuf {
         self.sandbox.path().join("home/.local/bin/raptor")
     }
 
-    /// The files in the user's home and in the folder for temporary files.
+    /// Returns the files in the user's home directory and in the temporary directory.
     fn files(&self) -> BTreeSet<PathBuf> {
         ["home", "tmp"]
             .iter()
@@ -103,23 +104,25 @@ fn write_script(path: &Path, command: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// The path of a program.
-fn find(name: &str) -> PathBuf {
+/// Looks up a command in `PATH`.
+fn find_in_path(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap();
-    let mut places = std::env::split_paths(&path).map(|directory| directory.join(name));
-    places.find(|place| place.is_file()).unwrap_or_else(|| panic!("{name} is not installed"))
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
+    candidates
+        .find(|candidate| candidate.is_file())
+        .unwrap_or_else(|| panic!("{name} is not installed"))
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn installer_installs_and_removes_the_released_program() {
+fn installer_installs_and_removes_the_released_binary() {
     let release = Release::new();
     for downloader in ["curl", "wget"] {
-        let program = release.installed();
-        let expected = format!("installed raptor 9.9.9 as {}\n", program.display());
+        let binary = release.installed();
+        let expected = format!("installed raptor 9.9.9 as {}\n", binary.display());
         release.install(downloader).success().stdout_contains(&expected);
-        assert_eq!(release.files(), BTreeSet::from([program.clone()]), "{downloader}");
-        release.sandbox.program(&program).success().stdout_is("raptor 9.9.9\n");
+        assert_eq!(release.files(), BTreeSet::from([binary.clone()]), "{downloader}");
+        release.sandbox.program(&binary).success().stdout_is("raptor 9.9.9\n");
         release.install(downloader).arg("--uninstall").success().stdout_contains("removed ");
         assert_eq!(release.files(), BTreeSet::new(), "{downloader}");
     }
@@ -127,7 +130,7 @@ fn installer_installs_and_removes_the_released_program() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn installer_refuses_a_program_with_the_wrong_checksum() {
+fn installer_rejects_a_binary_with_the_wrong_checksum() {
     let release = Release::new();
     let archive = format!("raptor-{}-linux.tar.gz", std::env::consts::ARCH);
     let mut content = fs::read(release.directory.join(&archive)).unwrap();
@@ -144,8 +147,8 @@ fn installer_refuses_a_program_with_the_wrong_checksum() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn installer_checks_the_signature_where_it_can_and_says_so_where_it_cannot() {
     let release = Release::new();
-    let (script, other) =
-        (release.directory.join("install.sh"), KeyPair::create(release.sandbox.path(), "other"));
+    let script = release.directory.join("install.sh");
+    let other = KeyPair::create(release.sandbox.path(), "other");
     let genuine = fs::read(&script).unwrap();
     let mixed = release.index("9.9.9", &other).env("RAPTOR_RELEASE_KEY", &release.key.public);
     mixed.run().status(1).stderr_contains("does not belong to the signing key");
@@ -166,7 +169,7 @@ fn installer_checks_the_signature_where_it_can_and_says_so_where_it_cannot() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn installer_on_a_mac_downloads_the_program_for_a_linux_machine() {
+fn installer_on_a_mac_downloads_the_binary_for_a_linux_machine() {
     let release = Release::new();
     let install = || release.install("curl").current_dir(release.sandbox.path());
     install().arg("--help").success();
@@ -175,7 +178,7 @@ fn installer_on_a_mac_downloads_the_program_for_a_linux_machine() {
         fs::remove_file(tools.join(name)).unwrap();
     }
     write_script(&tools.join("uname"), "case $1 in -s) echo Darwin ;; -m) echo arm64 ;; esac");
-    write_script(&tools.join("shasum"), &format!("exec {}", find("sha256sum").display()));
+    write_script(&tools.join("shasum"), &format!("exec {}", find_in_path("sha256sum").display()));
     install().run().status(1).stderr_contains("/raptor-aarch64-macos.tar.gz");
     install().args(["--arch", "armv6l"]).run().status(1).stderr_contains("needs ARMv7");
     let saved = format!("./raptor-{}", std::env::consts::ARCH);
@@ -186,15 +189,15 @@ fn installer_on_a_mac_downloads_the_program_for_a_linux_machine() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn installer_does_not_change_the_program_of_an_agent() {
+fn installer_does_not_change_the_binary_of_an_agent() {
     let release = Release::new();
-    let program = release.installed();
-    fs::create_dir_all(program.parent().unwrap()).unwrap();
-    symlink("/usr/local/lib/raptor/current/raptor", &program).unwrap();
+    let binary = release.installed();
+    fs::create_dir_all(binary.parent().unwrap()).unwrap();
+    symlink("/usr/local/lib/raptor/current/raptor", &binary).unwrap();
     for arguments in [[].as_slice(), &["--uninstall"]] {
         let run = release.install("curl").args(arguments).run();
         run.status(1).stderr_contains("is a link, which this script does not change");
-        assert!(program.is_symlink(), "{arguments:?}");
+        assert!(binary.is_symlink(), "{arguments:?}");
     }
 }
 
@@ -214,9 +217,9 @@ fn debian_package_installs_and_removes() {
     let files = fs::read_dir(&release.directory).unwrap().map(|entry| entry.unwrap().path());
     let packages: Vec<PathBuf> = files.filter(is_package).collect();
     dpkg().arg("--install").args(&packages).success();
-    let program = root.join("usr/bin/raptor");
-    release.sandbox.program(&program).success().stdout_is("raptor 9.9.9\n");
+    let binary = root.join("usr/bin/raptor");
+    release.sandbox.program(&binary).success().stdout_is("raptor 9.9.9\n");
     assert!(root.join("usr/share/man/man1/raptor.1.gz").exists());
     dpkg().args(["--purge", "raptor"]).success();
-    assert!(!program.exists());
+    assert!(!binary.exists());
 }

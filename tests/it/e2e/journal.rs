@@ -1,4 +1,5 @@
-//! The journal as agents keep it: hooks of user events, and the events that members write themselves.
+//! Tests that the agents replicate user events through the journal, and run their hooks once and in
+//! order.
 
 use std::fs;
 use std::time::Duration;
@@ -15,28 +16,33 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// Sends an API request to the agent of `member`.
 fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Response, String>
 where
     R: Request<Response: DeserializeOwned>,
 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let socket = sandbox.machine(member).join("agent/agent.sock");
-    let answer = runtime.block_on(async { ApiClient::new(&socket)?.call(request).await });
-    answer.map_err(|error| error.to_string())
+    let response = runtime.block_on(async { ApiClient::new(&socket)?.call(request).await });
+    response.map_err(|error| error.to_string())
 }
 
 fn events(sandbox: &Sandbox, member: &str, kind: EventKind) -> Result<Vec<Event>, String> {
     call(sandbox, member, &ListEvents { kind: Some(kind), ..ListEvents::default() })
 }
 
+/// Sends the user event `name` through the agent of `member`.
 fn send(sandbox: &Sandbox, member: &str, name: &str) {
-    let (id, subject, text) = (format!("id-{name}"), name.to_owned(), "v2".to_owned());
+    let id = format!("id-{name}");
+    let subject = name.to_owned();
+    let text = "v2".to_owned();
     let operator = Some("ann@desk".to_owned());
     let event = NewEvent { operator, ..NewEvent::new(id, EventKind::User, subject, text) };
     call(sandbox, member, &event).unwrap();
 }
 
-/// Waits until the hook on `member` has run for the last of `names`, and checks that it ran for just those.
+/// Waits until the hook on `member` has run for the last of `names`, and asserts that it ran for
+/// exactly those events, in order. Returns the input of each run.
 fn assert_hooks(sandbox: &Sandbox, member: &str, names: &[String]) -> Vec<Value> {
     let inputs = wait_until(LIMIT, &format!("the hooks of {member}"), || {
         let lines = fs::read_to_string(sandbox.machine(member).join("heard")).unwrap_or_default();
@@ -50,7 +56,7 @@ fn assert_hooks(sandbox: &Sandbox, member: &str, names: &[String]) -> Vec<Value>
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn hook_runs_once_and_in_order_on_those_that_were_members_also_if_they_were_down() {
+fn hook_runs_once_and_in_order_on_existing_members_even_if_they_were_down() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     let hook = json!({"event": "user_event", "command": "cat >>\"$RAPTOR_HOME/heard\""});
@@ -58,7 +64,7 @@ fn hook_runs_once_and_in_order_on_those_that_were_members_also_if_they_were_down
     for member in ["local-1", "local-2", "local-3"] {
         sandbox.wait_for_value(member, "hooks.hear.event", &json!("user_event"));
     }
-    // More than the queues of other hooks hold.
+    // Send more events than the queues of other hooks can hold.
     let mut names: Vec<String> = (0..70).map(|number| format!("burst-{number}")).collect();
     send(&sandbox, "local-1", &names[0]);
     assert_hooks(&sandbox, "local-3", &names[..1]);

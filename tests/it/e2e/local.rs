@@ -1,4 +1,4 @@
-//! A cluster on this computer only. Each agent is a process group with its own home.
+//! Tests a cluster of local members. Each agent is a process group with its own home directory.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,7 +71,8 @@ fn spawn_creates_a_cluster_of_three_members() {
     let columns: Vec<&str> = wide.stdout.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(columns[7..], ["Compute", "Via", "RTT", "Age", "SSH"]);
     sandbox.raptor(["status"]).success().stdout_contains("no problems");
-    // A member can be alive by the word of another before there is a link to it.
+    // A member can count as alive through the report of another member, before there is a direct
+    // link to it.
     wait_until(CONVERGENCE_LIMIT, "links to both others", || {
         let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
         assert_eq!(status["problems"], json!([]), "{status}");
@@ -103,24 +104,24 @@ fn exec_output_has_the_format_of_consul_exec() {
     assert_eq!(lines.iter().map(ToString::to_string).collect::<BTreeSet<_>>(), expected);
 
     let run = sandbox.raptor(["exec", "-o", "json", "--", "sh", "-c", "echo bad >&2; exit 7"]);
-    let answers = run.run().status(3).stdout_json_lines();
-    assert_eq!(answers.len(), 3, "{answers:?}");
-    for answer in &answers {
-        assert!(names.contains(&text(&answer["node"])), "{answer}");
-        assert_eq!(answer["exit_status"], 7, "{answer}");
-        assert_eq!(answer["stderr"], "bad\n", "{answer}");
-        assert_eq!(answer["stdout"], "", "{answer}");
-        assert_eq!(answer["error"], Value::Null, "{answer}");
+    let results = run.run().status(3).stdout_json_lines();
+    assert_eq!(results.len(), 3, "{results:?}");
+    for result in &results {
+        assert!(names.contains(&text(&result["node"])), "{result}");
+        assert_eq!(result["exit_status"], 7, "{result}");
+        assert_eq!(result["stderr"], "bad\n", "{result}");
+        assert_eq!(result["stdout"], "", "{result}");
+        assert_eq!(result["error"], Value::Null, "{result}");
     }
-    let only = |selector: &str| {
+    let assert_selects_second = |selector: &str| {
         sandbox
             .raptor(["exec", "--on", selector, "--", "echo", "a"])
             .success()
             .stdout_is("    local-2: a\n1 / 1 node(s) completed / acknowledged\n");
     };
-    only("local-2");
-    only("name=local-2");
-    only("status=alive,name!=local-1,name!=local-3");
+    assert_selects_second("local-2");
+    assert_selects_second("name=local-2");
+    assert_selects_second("status=alive,name!=local-1,name!=local-3");
 
     let run =
         sandbox.raptor(["exec", "--on", "local-1", "--timeout", "200ms", "--", "sleep", "60"]);
@@ -129,9 +130,10 @@ fn exec_output_has_the_format_of_consul_exec() {
         .stdout_is("0 / 1 node(s) completed / acknowledged\n")
         .stderr_contains("    local-1: error: did not finish within 200ms and was stopped\n");
     let left = sandbox.processes_with(&["sleep 60"]);
-    assert!(left.is_empty(), "a stopped command runs on: {left:?}");
+    assert!(left.is_empty(), "the stopped command is still running: {left:?}");
 
-    // The command reads standard input only on request, because it may be the list of a shell loop.
+    // `exec` reads standard input only on request, because the input may belong to a surrounding
+    // shell loop.
     let run = sandbox.raptor(["exec", "--on", "local-1", "--", "cat"]).stdin("hello").success();
     run.stdout_is("1 / 1 node(s) completed / acknowledged\n").stderr_contains(
         "standard input is ignored; use `raptor exec -i` to pass it to the command",
@@ -189,23 +191,23 @@ fn a_dry_run_prints_the_plan_and_changes_nothing() {
     sandbox.spawn(2);
     let documents = || sandbox.raptor(["config", "log", "--all", "-o", "json"]).success().stdout;
     let before = (documents(), sandbox.members().len());
-    let dry = |words: &[&str], expected: &str| {
+    let assert_plan = |words: &[&str], expected: &str| {
         sandbox.raptor(words).arg("--dry-run").success().stdout_is(expected);
     };
-    dry(
+    assert_plan(
         &["spawn"],
         "create machine local-3 on local as headless (machine 1 of 1 requested)\n\
          slave local-3: provision headless, join (machine 1 of 1 requested)\n",
     );
-    dry(&["evict", "local-2"], "evict local-2 from default\n");
-    dry(
+    assert_plan(&["evict", "local-2"], "evict local-2 from default\n");
+    assert_plan(
         &["destroy", "local-2"],
         "evict local-2 (destroy requested)\ndestroy local-2 on local (destroy requested)\n",
     );
-    dry(&["config", "set", "mesh.rings", "4"], "set mesh.rings to 4\n");
-    dry(&["config", "unset", "mesh.rings"], "");
-    dry(&["ticket", "create"], "create a ticket for 1 machine, valid for 10m\n");
-    dry(&["prune"], "");
+    assert_plan(&["config", "set", "mesh.rings", "4"], "set mesh.rings to 4\n");
+    assert_plan(&["config", "unset", "mesh.rings"], "");
+    assert_plan(&["ticket", "create"], "create a ticket for 1 machine, valid for 10m\n");
+    assert_plan(&["prune"], "");
     sandbox
         .raptor(["destroy", "--all", "--dry-run"])
         .success()
@@ -244,7 +246,8 @@ fn interrupt_spawn(sandbox: &Sandbox, run: Running) -> BTreeSet<String> {
     let members: Vec<Value> = serde_json::from_str(&members.stdout).unwrap_or_default();
     assert!(members.len() < 20, "nothing was interrupted: {run:?}");
     assert!(run.stderr.contains("interrupted and rolled back: local-"), "{run:?}");
-    // All members are running, and machines that did not become members have neither processes nor folders.
+    // All members are running, and machines that did not become members have neither processes nor
+    // directories.
     let kept = names(&members);
     let homes: BTreeSet<String> = walkdir::WalkDir::new(sandbox.home().join("machines"))
         .min_depth(2)
@@ -260,7 +263,7 @@ fn interrupt_spawn(sandbox: &Sandbox, run: Running) -> BTreeSet<String> {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn two_clusters_can_share_one_home_folder() {
+fn two_clusters_can_share_one_home_directory() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     sandbox.raptor(["-c", "two", "spawn", "--name", "other"]).success();
@@ -284,11 +287,12 @@ fn two_clusters_can_share_one_home_folder() {
 
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.raptor(["members"]).run().status(1).stderr_contains("no cluster named two");
-    // As a script with a trap does. It must not reach the other cluster.
+    // A script with a trap may run the command twice. The second run must not destroy the other
+    // cluster.
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.raptor(["context", "use", "default"]).success();
     assert_eq!(names(&sandbox.members()).len(), 2);
-    // Only the list leads to its machines.
+    // The context cannot be removed, because raptor needs it to find the cluster's machines.
     let refused = sandbox.raptor(["context", "rm", "default"]).run().status(1);
     refused.stderr_contains("`raptor destroy --all -c default`");
     assert_eq!(names(&sandbox.members()), list("default"));
@@ -310,7 +314,7 @@ fn a_closed_pipe_is_no_error() {
         let run = sandbox.program("sh").args(["-c", &script]).success();
         assert_eq!(run.stderr, "0\n", "{words}: {run:?}");
     }
-    // But it does not hide that the programs failed.
+    // A closed pipe does not hide that the remote command failed.
     let script = format!("{{ {raptor} exec -- false 2>/dev/null; echo $? >&3; }} 3>&2 | true");
     assert_eq!(sandbox.program("sh").args(["-c", &script]).success().stderr, "3\n");
 }
@@ -358,8 +362,9 @@ fn dry_run_of_agent_commands_stops_and_starts_no_agent() {
     let output = sandbox.raptor(["plan"]).success();
     output.stdout_contains("nothing to do: there are no rules (`raptor scale 3` creates one)\n");
 
-    // With `--connect`, the command is about that agent only.
-    let at = |place: &str, words: &[&str]| sandbox.raptor(["--connect", place]).args(words).run();
+    // With `--connect`, the command applies only to that agent.
+    let at =
+        |address: &str, words: &[&str]| sandbox.raptor(["--connect", address]).args(words).run();
     at("unix:/nosuch", &["agent", "stop"]).status(1).stderr_contains("no agent is reachable");
     at("unix:/nosuch", &["clean", "--yes"]).status(2).stderr_contains("only acts on this computer");
     sandbox.raptor(["--home", &home, "agent", "status"]).success();

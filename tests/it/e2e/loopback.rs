@@ -1,10 +1,10 @@
-//! Tests with a real sshd on this computer.
+//! Tests with a real sshd on loopback: the test server itself, and backups over SFTP.
 
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::sshd::Sshd;
 
-/// Plain `ssh` to `sshd`, without prompts.
+/// Prepares a plain `ssh` command that connects to `sshd` without prompting.
 fn ssh(sandbox: &Sandbox, sshd: &Sshd) -> Invocation {
     let known_hosts = format!("UserKnownHostsFile={}", sandbox.path().join("known").display());
     sandbox
@@ -40,25 +40,27 @@ fn backups_are_written_and_read_over_sftp() {
     let sshd = Sshd::start_with(&["Subsystem sftp internal-sftp"]);
     sandbox.spawn(1);
     let directory = sandbox.path().join("far/away");
-    let (user, address) = (&sshd.user, sshd.address);
-    let place = format!("sftp://{user}@{address}{}", directory.display());
+    let user = &sshd.user;
+    let address = sshd.address;
+    let target = format!("sftp://{user}@{address}{}", directory.display());
     let key = format!("\"{}\"", sshd.identity_file().display());
     sandbox.raptor(["config", "set", "ssh.identity_file", &key]).success();
     for _ in 0..3 {
-        let made = sandbox.raptor(["backup", &place, "--keep", "2"]).success();
+        let made = sandbox.raptor(["backup", &target, "--keep", "2"]).success();
         made.stdout_contains(" bytes, verified\n");
     }
     let names = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
     names.sort();
-    assert_eq!(names.len(), 3, "two and their list: {names:?}");
-    // The archive can be read from there. The restore is refused only because the cluster is still running.
-    let restore = sandbox.raptor(["restore", &place, "--identity"]).arg(sshd.identity_file());
+    assert_eq!(names.len(), 3, "expected two backups and their list: {names:?}");
+    // raptor can read the backup over SFTP. It refuses the restore only because the cluster is
+    // still running.
+    let restore = sandbox.raptor(["restore", &target, "--identity"]).arg(sshd.identity_file());
     restore
         .run()
         .status(1)
         .stderr_contains("error: cluster default is running: 1 of 1 members are reachable");
     sshd.forget_client_key();
-    let refused = sandbox.raptor(["backup", &place]).run().status(1);
+    let refused = sandbox.raptor(["backup", &target]).run().status(1);
     refused.stderr_contains("Permission denied");
 }

@@ -1,4 +1,4 @@
-//! `raptor module install`: the user's own modules on every member.
+//! Tests that `raptor module install` puts the user's own modules on every member.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::support::sandbox::Sandbox;
 const MANIFEST: &str = "kind = \"provisioning\"\nname = \"greeter\"\ndescription = \"first\"\n\
      [variables]\ngreeting = \"hello\"\n[[steps]]\nname = \"greet\"\napply = \"greet.sh\"\n";
 
-fn write(directory: &Path, manifest: &str) {
+fn write_module(directory: &Path, manifest: &str) {
     fs::create_dir_all(directory).unwrap();
     fs::write(directory.join("module.toml"), manifest).unwrap();
     fs::write(directory.join("greet.sh"), "echo \"$greeting\"\n").unwrap();
@@ -25,15 +25,16 @@ fn git(directory: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// A repository with one module. Its tag `one` is older than its branch.
-fn repository(directory: &Path) -> String {
+/// Creates a Git repository with one module and two commits. Returns the hash of the first commit,
+/// which has the tag `one`.
+fn create_repository(directory: &Path) -> String {
     let module = directory.join("provisioning/greeter");
-    write(&module, MANIFEST);
+    write_module(&module, MANIFEST);
     git(directory, &["init", "--quiet", "--initial-branch=main"]);
     git(directory, &["add", "."]);
     git(directory, &["commit", "--quiet", "--message", "one"]);
     git(directory, &["tag", "one"]);
-    write(&module, &MANIFEST.replace("first", "second"));
+    write_module(&module, &MANIFEST.replace("first", "second"));
     git(directory, &["commit", "--quiet", "--all", "--message", "two"]);
     git(directory, &["rev-parse", "one"])
 }
@@ -43,7 +44,7 @@ fn repository(directory: &Path) -> String {
 fn installed_module_reaches_every_member_including_one_that_was_offline() {
     let sandbox = Sandbox::new();
     let repository_directory = sandbox.path().join("repository");
-    let commit = repository(&repository_directory);
+    let commit = create_repository(&repository_directory);
     let url = format!("file://{}", repository_directory.display());
     let installed = |at: Option<&str>| -> Value {
         let words = ["install", "-o", "json"];
@@ -72,7 +73,7 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
         sandbox.wait_for_value(member, path, &json!(commit));
     }
     let home = sandbox.machine("local-3").display().to_string();
-    let _back = sandbox.raptor(["--home", &home, "agent", "run"]).start();
+    let _agent = sandbox.raptor(["--home", &home, "agent", "run"]).start();
     sandbox.wait_for_value("local-3", path, &json!(commit));
     assert_eq!(effective("local-3"), json!("first"));
     let hashes = ["local-1", "local-3"].map(|member| installed(Some(member))[0]["sha256"].clone());
@@ -100,10 +101,10 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
 fn invalid_module_is_not_installed() {
     let sandbox = Sandbox::new();
     let directory = sandbox.path().join("greeter");
-    write(&directory, &MANIFEST.replace("greet.sh", "missing.sh"));
+    write_module(&directory, &MANIFEST.replace("greet.sh", "missing.sh"));
     let install = || sandbox.raptor(["install"]).arg(&directory).run();
     install().status(1).stderr_contains("the module has no file \"missing.sh\"");
-    write(&directory, MANIFEST);
+    write_module(&directory, MANIFEST);
     fs::write(directory.join("large"), vec![0; 600 * 1024]).unwrap();
     install().status(1).stderr_contains("the limit is 500 files of 524288 bytes");
     fs::remove_file(directory.join("module.toml")).unwrap();

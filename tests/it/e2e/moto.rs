@@ -1,5 +1,5 @@
-//! EC2's driver against `moto`, an independent implementation of the API. Its instances do not really exist,
-//! so nobody can log in to them.
+//! Tests the EC2 driver against `moto`, an independent implementation of the API. The instances of
+//! `moto` do not really exist, so logging in to them always fails.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Longest time for one step with `moto`. One has taken half a minute on a busy computer.
+/// The timeout for one step with `moto`. A step has taken half a minute on a busy host.
 const LIMIT: Duration = Duration::from_secs(180);
 
 #[test]

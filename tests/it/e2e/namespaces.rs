@@ -1,4 +1,5 @@
-//! Two members in separate network namespaces, whose connection fails.
+//! Tests of members in separate network namespaces. This file tests a network partition between two
+//! members.
 
 mod bans;
 mod caches;
@@ -46,8 +47,8 @@ impl Side<'_> {
         self.ask(&["config", "show", "--layer", "document"]).success().stdout_json()
     }
 
-    /// Waits until this member has `expected` at `server_types.NAME.modules`; `null` means that there is no
-    /// value.
+    /// Waits until this member has `expected` at `server_types.NAME.modules`; `null` means that
+    /// there is no value.
     fn wait_for(&self, name: &str, expected: &Value) {
         wait_until(CONVERGENCE_LIMIT, &format!("{name} = {expected}"), || {
             let document = self.document();
@@ -109,7 +110,8 @@ fn writes_on_both_sides_of_a_partition_are_merged() {
         side.wait_for("deleted", &Value::Null);
     }
     wait_until(CONVERGENCE_LIMIT, "one document on both sides", || {
-        let (one, other) = (left.document(), right.document());
+        let one = left.document();
+        let other = right.document();
         if one == other { Ok(()) } else { Err(format!("{one} and {other}")) }
     });
     assert!(left.document()["server_types"]["both"]["modules"].is_array());

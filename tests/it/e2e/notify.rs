@@ -1,4 +1,5 @@
-//! Notifications over real HTTP, and with a real ntfy server. `tests/sim` checks when they are sent.
+//! Tests notifications over real HTTP, and with a real ntfy server. `tests/sim` checks when they
+//! are sent.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -13,13 +14,14 @@ use crate::support::wait::{check_duration, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Longer than the minute for which a problem must last.
+/// The timeout for a notification. A problem must last for a minute before raptor sends one.
 const MESSAGE_LIMIT: Duration = Duration::from_secs(180);
 
 fn warnings(sandbox: &Sandbox) -> String {
     sandbox.raptor(["status", "-o", "json"]).success().stdout_json()["warnings"].to_string()
 }
 
+/// Waits until a warning contains `part`, or until none does if `is_expected` is false.
 fn wait_for_warning(sandbox: &Sandbox, part: &str, is_expected: bool) {
     wait_until(LIMIT, part, || {
         let warnings = warnings(sandbox);
@@ -32,14 +34,17 @@ fn wait_for_warning(sandbox: &Sandbox, part: &str, is_expected: bool) {
 fn targets_are_tested_and_removed_without_revealing_their_urls() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let works = format!("http://127.0.0.1:{}/s3cr3t\n", Service::http("ok").port);
-    let rejects = format!("http://127.0.0.1:{}/s3cr3t", Service::files(sandbox.home()).port);
-    let refuses = format!("http://127.0.0.1:{}/s3cr3t", closed_port());
+    let working_url = format!("http://127.0.0.1:{}/s3cr3t\n", Service::http("ok").port);
+    let not_found_url = format!("http://127.0.0.1:{}/s3cr3t", Service::files(sandbox.home()).port);
+    let closed_url = format!("http://127.0.0.1:{}/s3cr3t", closed_port());
 
     let invalid = sandbox.raptor(["notify", "add", "team", "ftp://s3cr3t"]).run().status(2);
     assert!(!invalid.stderr.contains("s3cr3t"), "{invalid:?}");
-    sandbox.raptor(["notify", "add", "team", "-", "--format", "slack"]).stdin(&*works).success();
-    sandbox.raptor(["notify", "add", "pager", &rejects]).success();
+    sandbox
+        .raptor(["notify", "add", "team", "-", "--format", "slack"])
+        .stdin(&*working_url)
+        .success();
+    sandbox.raptor(["notify", "add", "pager", &not_found_url]).success();
     sandbox
         .raptor(["notify", "test"])
         .run()
@@ -47,8 +52,8 @@ fn targets_are_tested_and_removed_without_revealing_their_urls() {
         .stdout_contains("pager: failed: the server responds with the HTTP status 404")
         .stdout_contains("team: accepted the test from local-");
 
-    // A heartbeat needs no command to be called.
-    sandbox.raptor(["notify", "add", "watchdog", &refuses, "--heartbeat"]).success();
+    // raptor calls a heartbeat target by itself, without `notify test`.
+    sandbox.raptor(["notify", "add", "watchdog", &closed_url, "--heartbeat"]).success();
     wait_for_warning(&sandbox, "cannot notify watchdog: Connection refused", true);
 
     let readers: [&[&str]; 4] =
@@ -62,7 +67,7 @@ fn targets_are_tested_and_removed_without_revealing_their_urls() {
         assert!(!String::from_utf8_lossy(&content).contains("s3cr3t"), "{}", file.display());
     }
 
-    sandbox.raptor(["notify", "add", "watchdog", "-", "--heartbeat"]).stdin(works).success();
+    sandbox.raptor(["notify", "add", "watchdog", "-", "--heartbeat"]).stdin(working_url).success();
     wait_for_warning(&sandbox, "watchdog", false);
     sandbox.raptor(["notify", "rm", "pager"]).success();
     wait_for_warning(&sandbox, "pager", false);

@@ -1,4 +1,4 @@
-//! Edits of `mutable_config.json` while a cluster is running.
+//! Tests edits of `mutable_config.json` while a cluster is running.
 
 use std::fs;
 
@@ -11,7 +11,8 @@ fn write_file(sandbox: &Sandbox, content: &Value) {
     fs::write(sandbox.home().join("mutable_config.json"), content.to_string()).unwrap();
 }
 
-fn in_cluster(sandbox: &Sandbox) -> Value {
+/// Returns the settings in the cluster's document.
+fn cluster_settings(sandbox: &Sandbox) -> Value {
     sandbox.raptor(["config", "export"]).success().stdout_json()
 }
 
@@ -41,7 +42,7 @@ fn edits_are_pending_until_applied_and_overwrite_nothing_unasked() {
     raptor("config apply").success();
     let applied =
         json!({"fleet": {"max": 8, "replace_after_ms": 45_000}, "rules": {"web": {"min": 0}}});
-    assert_eq!(in_cluster(&sandbox), applied);
+    assert_eq!(cluster_settings(&sandbox), applied);
     assert_eq!(raptor("members").success().stderr, "");
 
     let path = sandbox.home().join("mutable_config.json");
@@ -52,10 +53,10 @@ fn edits_are_pending_until_applied_and_overwrite_nothing_unasked() {
     file["fleet"]["max"] = json!(9);
     write_file(&sandbox, &file);
     raptor("config apply --yes").run().status(1).stderr_contains("fleet.max: 8 -> 9 (conflict");
-    assert_eq!(in_cluster(&sandbox), applied);
+    assert_eq!(cluster_settings(&sandbox), applied);
 
     raptor("config apply --force").success();
-    assert_eq!(in_cluster(&sandbox)["fleet"]["max"], 9);
+    assert_eq!(cluster_settings(&sandbox)["fleet"]["max"], 9);
 }
 
 #[test]
@@ -68,8 +69,8 @@ fn changing_command_offers_the_edits_only_on_a_terminal_and_without_yes() {
 
     sandbox.raptor(["config", "set", "user.a", "1"]).success().stderr_contains("pending edits");
     on_terminal("config set user.a 2 --yes").stdout_contains("pending edits");
-    assert!(in_cluster(&sandbox)["fleet"].is_null());
+    assert!(cluster_settings(&sandbox)["fleet"].is_null());
 
     on_terminal("config set fleet.claim_ms 2m").stdout_contains("fleet.max: (not set) -> 7");
-    assert_eq!(in_cluster(&sandbox)["fleet"], json!({"max": 7, "claim_ms": 120_000}));
+    assert_eq!(cluster_settings(&sandbox)["fleet"], json!({"max": 7, "claim_ms": 120_000}));
 }

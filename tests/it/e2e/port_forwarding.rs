@@ -1,4 +1,4 @@
-//! `forward` and `proxy`: using the mesh without a network interface.
+//! Tests `raptor forward` and `raptor proxy`, which use the mesh without a network interface.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -13,9 +13,10 @@ use crate::support::sandbox::Sandbox;
 use crate::support::service::{Service, closed_port};
 use crate::support::wait::wait_until;
 
-/// Starts `raptor WORDS` and returns the local addresses that it listens on. The command asks `local-1`, so
-/// `local-2` is always another machine, whichever of the two was created first.
-fn opened(sandbox: &Sandbox, words: &[&str], count: usize) -> (Running, Vec<SocketAddr>) {
+/// Starts `raptor WORDS`, and returns the command and the `count` local addresses on which it
+/// listens. The command connects to `local-1`, so `local-2` is always the remote member, whichever
+/// of the two was created first.
+fn start_listening(sandbox: &Sandbox, words: &[&str], count: usize) -> (Running, Vec<SocketAddr>) {
     let mut running = sandbox.raptor_at("local-1", words).start();
     let lines = running.lines(count);
     let local = |line: &String| line.split_once(" -> ").unwrap().0.parse().unwrap();
@@ -28,14 +29,14 @@ fn connect(listener: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Sends `bytes`, closes that direction, and reads the whole answer.
-fn ask(listener: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+/// Sends `bytes`, closes the sending direction, and reads the whole response.
+fn exchange(listener: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = connect(listener);
     stream.write_all(bytes).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    answer
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    response
 }
 
 #[test]
@@ -48,24 +49,26 @@ fn port_forward_carries_all_data_and_closes_each_direction_separately() {
         services.iter().map(|service| format!("0:local-2:{}", service.port)).collect();
     let own = format!("0:local-1:{}", services[0].port);
     let words = ["forward", &specs[0], &specs[1], &own];
-    let (mut running, listeners) = opened(&sandbox, &words, 3);
+    let (mut running, listeners) = start_listening(&sandbox, &words, 3);
     let line = running.lines(1).pop().unwrap();
     assert_eq!(line, format!("{} -> local-2:{}", listeners[0], services[0].port));
     assert!(listeners.iter().all(|listener| listener.ip().is_loopback()), "{listeners:?}");
 
     // This is more than all buffers can hold, so it only works if both sides keep reading.
-    let long: Vec<u8> = (0..24_000_000u32).map(|index| (index % 251) as u8).collect();
-    let answers: Vec<Vec<u8>> = std::thread::scope(|scope| {
-        let asked: Vec<_> =
-            listeners.iter().map(|listener| scope.spawn(|| ask(*listener, &long))).collect();
-        asked.into_iter().map(|answer| answer.join().unwrap()).collect()
+    let payload: Vec<u8> = (0..24_000_000u32).map(|index| (index % 251) as u8).collect();
+    let responses: Vec<Vec<u8>> = std::thread::scope(|scope| {
+        let clients: Vec<_> = listeners
+            .iter()
+            .map(|listener| scope.spawn(|| exchange(*listener, &payload)))
+            .collect();
+        clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
-    for (answer, name) in answers.iter().zip(["one:", "two:", "one:"]) {
-        assert_eq!(answer[..4], *name.as_bytes());
-        assert!(answer[4..] == long, "what came back of {name} differs");
+    for (response, name) in responses.iter().zip(["one:", "two:", "one:"]) {
+        assert_eq!(response[..4], *name.as_bytes());
+        assert!(response[4..] == payload, "what came back of {name} differs");
     }
 
-    // An open connection ends with the command.
+    // An open connection is closed when the command exits.
     let mut held = connect(listeners[0]);
     held.write_all(b"held").unwrap();
     running.signal(rustix::process::Signal::INT);
@@ -83,22 +86,22 @@ fn unread_port_forward_blocks_its_sender_but_no_other_connection() {
     let stuck = Service::that_never_reads();
     let echo = Service::after_the_end("");
     let specs = [stuck.port, echo.port].map(|port| format!("0:local-2:{port}"));
-    let (running, listeners) = opened(&sandbox, &["forward", &specs[0], &specs[1]], 2);
+    let (running, listeners) = start_listening(&sandbox, &["forward", &specs[0], &specs[1]], 2);
     let piece = vec![7u8; 1 << 20];
     let held: Vec<TcpStream> = (0..12)
         .map(|_| {
             let mut stream = TcpStream::connect(listeners[0]).unwrap();
             stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
-            let mut taken = 0;
+            let mut written = 0;
             while stream.write_all(&piece).is_ok() {
-                taken += piece.len();
-                assert!(taken < 200 << 20, "the writer is not held back");
+                written += piece.len();
+                assert!(written < 200 << 20, "the writer is not held back");
             }
             stream
         })
         .collect();
     // The connection between the two agents still works, for services and for the cluster.
-    assert_eq!(ask(listeners[1], b"still here"), b"still here");
+    assert_eq!(exchange(listeners[1], b"still here"), b"still here");
     sandbox.raptor(["config", "set", "user.motto", "1"]).success();
     sandbox.wait_for_value("local-2", "user.motto", &json!(1));
     sandbox
@@ -133,11 +136,11 @@ fn unread_port_forward_blocks_its_sender_but_no_other_connection() {
 fn failed_port_forward_reports_the_reason() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let refused = |words: &[&str], status: i32, expected: &str| {
+    let assert_rejected = |words: &[&str], status: i32, expected: &str| {
         let run = sandbox.raptor(words).run().status(status);
         assert_eq!((run.stderr.as_str(), run.stdout.as_str()), (expected, ""), "{words:?}");
     };
-    refused(
+    assert_rejected(
         &["forward", "0:lokal-2:80"],
         1,
         "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
@@ -146,7 +149,7 @@ fn failed_port_forward_reports_the_reason() {
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let busy = holder.local_addr().unwrap();
     let spec = format!("{}:local-2:80", busy.port());
-    refused(
+    assert_rejected(
         &["forward", "0:local-1:80", &spec],
         1,
         &format!(
@@ -154,7 +157,7 @@ fn failed_port_forward_reports_the_reason() {
         ),
     );
     drop(holder);
-    refused(
+    assert_rejected(
         &["forward", "192.0.2.1:0:local-2:80"],
         1,
         "error: this computer has no address 192.0.2.1\n",
@@ -171,15 +174,19 @@ fn failed_port_forward_reports_the_reason() {
 
     for name in ["local-1", "local-2"] {
         let port = closed_port();
-        let (running, listeners) = opened(&sandbox, &["forward", &format!("0:{name}:{port}")], 1);
+        let (running, listeners) =
+            start_listening(&sandbox, &["forward", &format!("0:{name}:{port}")], 1);
         let outcome = connect(listeners[0]).read_to_end(&mut Vec::new());
         assert_eq!(outcome.unwrap_err().kind(), ErrorKind::ConnectionReset, "{name}");
-        assert_eq!(stderr_of(running), format!("nothing listens on port {port} of {name}\n"));
+        assert_eq!(
+            interrupt_and_read_stderr(running),
+            format!("nothing listens on port {port} of {name}\n")
+        );
     }
 }
 
-/// The output of an interrupted command.
-fn stderr_of(running: Running) -> String {
+/// Interrupts a command, and returns its standard error without the message about the interrupt.
+fn interrupt_and_read_stderr(running: Running) -> String {
     running.signal(rustix::process::Signal::INT);
     let run = running.finish(Duration::from_secs(10)).status(130);
     run.stderr.strip_suffix("error: interrupted\n").unwrap().to_owned()
@@ -191,7 +198,7 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
     let sandbox = Sandbox::new();
     let members = sandbox.spawn(2);
     let service = Service::http("hello through the mesh");
-    let (running, listeners) = opened(&sandbox, &["proxy", "0"], 1);
+    let (running, listeners) = start_listening(&sandbox, &["proxy", "0"], 1);
     let curl = |proxy: &SocketAddr, options: &[&str], host: &str, port: u16| -> Run {
         sandbox
             .program("curl")
@@ -206,7 +213,8 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
         let run = curl(&listeners[0], &[], &host, service.port).success();
         run.stdout_is("hello through the mesh");
     }
-    // This is curl's exit status for a proxy that refuses. The message contains the SOCKS error number.
+    // curl exits with status 97 if the proxy rejects the request. Its message contains the SOCKS
+    // error number.
     let port = closed_port();
     for (host, port, number) in [
         ("local-2.raptor", port, 5),
@@ -218,8 +226,8 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
         let run = curl(&listeners[0], &[], host, port).status(97);
         run.stderr_contains(&format!("({number})"));
     }
-    let said = stderr_of(running);
-    let lines: Vec<&str> = said.lines().collect();
+    let stderr = interrupt_and_read_stderr(running);
+    let lines: Vec<&str> = stderr.lines().collect();
     assert_eq!(
         lines,
         [
@@ -234,7 +242,7 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
     let login = sandbox.path().join("login");
     fs::write(&login, "ann:long secret\n").unwrap();
     let words = ["proxy", "0", "--direct", "--login-file", login.to_str().unwrap()];
-    let (_running, listeners) = opened(&sandbox, &words, 1);
+    let (_running, listeners) = start_listening(&sandbox, &words, 1);
     let known = ["--proxy-user", "ann:long secret"];
     for host in ["127.0.0.1", "local-2.raptor"] {
         curl(&listeners[0], &known, host, service.port)
@@ -256,16 +264,16 @@ fn port_forward_works_again_after_the_agent_restarts() {
     sandbox.spawn(2);
     let service = Service::after_the_end("");
     let spec = format!("0:local-2:{}", service.port);
-    let (_running, listeners) = opened(&sandbox, &["forward", &spec], 1);
-    assert_eq!(ask(listeners[0], b"before"), b"before");
+    let (_running, listeners) = start_listening(&sandbox, &["forward", &spec], 1);
+    assert_eq!(exchange(listeners[0], b"before"), b"before");
     let agent = sandbox.agent("local-2", "run").unwrap();
     agent.signal(rustix::process::Signal::KILL);
     wait_until(Duration::from_secs(30), "a connection after the restart", || {
         let mut stream = connect(listeners[0]);
         let _ = stream.write_all(b"after");
         let _ = stream.shutdown(Shutdown::Write);
-        let mut answer = Vec::new();
-        let outcome = stream.read_to_end(&mut answer);
-        if answer == b"after" { Ok(()) } else { Err(format!("{outcome:?}")) }
+        let mut response = Vec::new();
+        let outcome = stream.read_to_end(&mut response);
+        if response == b"after" { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
 }

@@ -1,4 +1,5 @@
-//! Tasks of the runtime `process`: real supervisors and programs, which are killed.
+//! Tests the `process` runtime with real supervisors and processes, including what happens when
+//! they are killed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -21,12 +22,13 @@ use crate::support::wait::{check_duration, pass, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The home of the tasks. A supervisor that finds its folder gone ends its program.
-struct Site {
+/// A temporary home directory for tasks. A supervisor terminates its process when it finds that its
+/// directory is gone.
+struct TaskHome {
     directory: tempfile::TempDir,
 }
 
-impl Site {
+impl TaskHome {
     fn new() -> Self {
         Self { directory: tempfile::tempdir().unwrap() }
     }
@@ -39,12 +41,12 @@ impl Site {
         self.agent_with_binary(env!("CARGO_BIN_EXE_raptor").into())
     }
 
-    /// Returns an agent that runs `program` as the supervisor of each task.
-    fn agent_with_binary(&self, program: PathBuf) -> TaskAgent<ProcessRuntime> {
+    /// Returns an agent that runs `binary` as the supervisor of each task.
+    fn agent_with_binary(&self, binary: PathBuf) -> TaskAgent<ProcessRuntime> {
         let settings = ProcessSettings {
             tasks: self.path().join("tasks"),
             volumes: self.path().join("volumes"),
-            binary: program,
+            binary,
             through_systemd: false,
         };
         TaskAgent::start(|| ProcessRuntime::open(&settings).unwrap())
@@ -58,12 +60,13 @@ impl Site {
         serde_json::from_slice(&fs::read(self.file(spec, "state.json")).unwrap()).unwrap()
     }
 
-    fn program(&self, spec: &TaskSpec) -> Process {
+    /// Returns the main process of the task.
+    fn main_process(&self, spec: &TaskSpec) -> Process {
         let pid = self.state(spec)["program"]["pid"].as_i64().unwrap();
         Process::find(i32::try_from(pid).unwrap()).unwrap()
     }
 
-    /// The process that supervises the task; none while there is none.
+    /// Returns the process that supervises the task, if one is running.
     fn supervisor(&self, spec: &TaskSpec) -> Option<Process> {
         let directory = self.file(spec, "");
         let directory = directory.to_str().unwrap().trim_end_matches('/');
@@ -78,7 +81,7 @@ fn is_running(status: &TaskStatus) -> bool {
     status.phase == TaskPhase::Running
 }
 
-/// Runs for ever, and writes a line at each start.
+/// Returns a task that writes a line at each start, and then keeps running.
 fn server(id: &str) -> TaskSpec {
     task(id, &["/bin/sh", "-c", "echo started; exec sleep 1000"])
 }
@@ -90,34 +93,35 @@ fn follow() -> LogQuery {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn task_outlives_the_agent_and_is_adopted_without_a_restart() {
-    let site = Site::new();
+    let home = TaskHome::new();
     let spec = server("shop.web.1.1");
-    let first = site.agent();
+    let first = home.agent();
     first.start_task(&spec).unwrap();
     first.wait(&spec.id, "running", is_running);
-    let (program, supervisor) = (site.program(&spec), site.supervisor(&spec).unwrap());
+    let process = home.main_process(&spec);
+    let supervisor = home.supervisor(&spec).unwrap();
     drop(first);
-    assert!(program.is_running() && supervisor.is_running());
-    let second = site.agent();
-    // Starting it once more changes nothing.
+    assert!(process.is_running() && supervisor.is_running());
+    let second = home.agent();
+    // Starting the task again changes nothing.
     second.start_task(&spec).unwrap();
     let status = second.wait(&spec.id, "running", is_running);
     assert_eq!((status.restarts, status.revision.as_str()), (0, "9f3c1a"));
-    assert_eq!((site.program(&spec).pid, supervisor.is_running()), (program.pid, true));
+    assert_eq!((home.main_process(&spec).pid, supervisor.is_running()), (process.pid, true));
     second.remove(&spec.id);
-    assert!(!program.is_running() && second.list().is_empty());
+    assert!(!process.is_running() && second.list().is_empty());
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn task_that_was_only_recorded_is_started_once() {
-    let site = Site::new();
+    let home = TaskHome::new();
     let spec = server("shop.web.1.1");
     for _ in 0..3 {
         // The agent dies at once, sometimes before and sometimes after its supervisor has started.
-        let _ = site.agent().start_task(&spec);
+        let _ = home.agent().start_task(&spec);
     }
-    let agent = site.agent();
+    let agent = home.agent();
     agent.wait(&spec.id, "running", is_running);
     wait_for_line(&agent, &spec, "started");
     agent.stop(&spec.id, Duration::ZERO);
@@ -126,56 +130,57 @@ fn task_that_was_only_recorded_is_started_once() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn killed_supervisor_is_replaced_and_its_program_goes_on() {
-    let site = Site::new();
-    let agent = site.agent();
+fn killed_supervisor_is_replaced_and_its_process_keeps_running() {
+    let home = TaskHome::new();
+    let agent = home.agent();
     let text = "trap 'echo again' USR1; echo started; while :; do sleep 0.1; done";
     let spec = task("shop.web.1.1", &["/bin/sh", "-c", text]);
     agent.start_task(&spec).unwrap();
     agent.wait(&spec.id, "running", is_running);
     wait_for_line(&agent, &spec, "started");
-    let program = site.program(&spec);
+    let process = home.main_process(&spec);
     for has_record in [true, false] {
-        let supervisor = site.supervisor(&spec).unwrap();
+        let supervisor = home.supervisor(&spec).unwrap();
         if !has_record {
-            // As if it had been killed between the start of the program and its record. It has no successor
-            // yet, which would read the file meanwhile.
+            // Simulate a supervisor that was killed after it started the process, but before it
+            // recorded it. Stop the supervisor first, so that no successor reads the file during
+            // the edit.
             supervisor.signal(Signal::STOP);
-            let mut state = site.state(&spec);
+            let mut state = home.state(&spec);
             state["program"] = Value::Null;
-            fs::write(site.file(&spec, "state.json"), state.to_string()).unwrap();
+            fs::write(home.file(&spec, "state.json"), state.to_string()).unwrap();
         }
         supervisor.kill();
-        wait_until(LIMIT, "another supervisor", || site.supervisor(&spec).ok_or("none"));
+        wait_until(LIMIT, "another supervisor", || home.supervisor(&spec).ok_or("none"));
         agent.wait(&spec.id, "running", is_running);
-        wait_until(LIMIT, "the same program", || {
-            let found = site.state(&spec)["program"]["pid"].clone();
-            if found == program.pid { Ok(()) } else { Err(found.to_string()) }
+        wait_until(LIMIT, "the same process", || {
+            let found = home.state(&spec)["program"]["pid"].clone();
+            if found == process.pid { Ok(()) } else { Err(found.to_string()) }
         });
     }
-    // Its output still arrives.
-    program.signal(Signal::USR1);
+    // The new supervisor still collects the process's output.
+    process.signal(Signal::USR1);
     wait_until(LIMIT, "a line", || {
         let lines = agent.logs(&spec.id, LogQuery::default());
         if lines == ["started", "again"] { Ok(()) } else { Err(format!("{lines:?}")) }
     });
-    // And its end is noticed.
-    program.kill();
+    // The new supervisor also notices when the process exits.
+    process.kill();
     agent.wait(&spec.id, "back", |status| is_running(status) && status.restarts == 1);
-    assert_ne!(site.program(&spec).pid, program.pid);
+    assert_ne!(home.main_process(&spec).pid, process.pid);
     agent.remove(&spec.id);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn killed_program_is_back_within_a_second() {
-    let site = Site::new();
-    let agent = site.agent();
+    let home = TaskHome::new();
+    let agent = home.agent();
     let spec = server("shop.web.1.1");
     agent.start_task(&spec).unwrap();
     agent.wait(&spec.id, "running", is_running);
     let killed = Instant::now();
-    site.program(&spec).kill();
+    home.main_process(&spec).kill();
     agent.wait(&spec.id, "back", |status| is_running(status) && status.restarts == 1);
     check_duration("the restart", killed.elapsed(), Duration::from_secs(1));
     agent.remove(&spec.id);
@@ -184,8 +189,8 @@ fn killed_program_is_back_within_a_second() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn restart_policy_holds_and_exit_codes_are_kept() {
-    let site = Site::new();
-    let agent = site.agent();
+    let home = TaskHome::new();
+    let agent = home.agent();
     let policy = |condition, max_attempts| RestartPolicy {
         condition,
         max_attempts,
@@ -206,7 +211,7 @@ fn restart_policy_holds_and_exit_codes_are_kept() {
         assert_eq!(agent.wait_for_exit(&spec.id).code, Some(code), "{name}");
         assert_eq!(agent.logs(&spec.id, follow()), vec!["run"; runs], "{name}");
     }
-    // It may be installed later.
+    // A missing binary is retried too, because it may be installed later.
     let mut spec = task("shop.e.1.1", &["/no/such/program"]);
     spec.service.restart = policy(RestartCondition::OnFailure, Some(2));
     agent.start_task(&spec).unwrap();
@@ -218,11 +223,11 @@ fn restart_policy_holds_and_exit_codes_are_kept() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn stop_asks_first_and_then_kills_the_whole_group() {
-    let site = Site::new();
-    let agent = site.agent();
-    let polite = "trap 'echo bye; exit 5' INT; echo started; while :; do sleep 0.05; done";
-    let mut spec = task("shop.polite.1.1", &["/bin/sh", "-c", polite]);
+fn stop_sends_the_stop_signal_first_and_then_kills_the_whole_group() {
+    let home = TaskHome::new();
+    let agent = home.agent();
+    let handles_sigint = "trap 'echo bye; exit 5' INT; echo started; while :; do sleep 0.05; done";
+    let mut spec = task("shop.polite.1.1", &["/bin/sh", "-c", handles_sigint]);
     spec.service.stop_signal = Some("SIGINT".to_owned());
     agent.start_task(&spec).unwrap();
     wait_for_line(&agent, &spec, "started");
@@ -230,8 +235,8 @@ fn stop_asks_first_and_then_kills_the_whole_group() {
     assert_eq!(agent.wait_for_exit(&spec.id).code, Some(5));
     assert_eq!(agent.logs(&spec.id, follow()), ["started", "bye"]);
 
-    let deaf = "trap '' TERM; sleep 1001 & echo $!; echo started; exec sleep 1000";
-    let spec = task("shop.deaf.1.1", &["/bin/sh", "-c", deaf]);
+    let ignores_sigterm = "trap '' TERM; sleep 1001 & echo $!; echo started; exec sleep 1000";
+    let spec = task("shop.deaf.1.1", &["/bin/sh", "-c", ignores_sigterm]);
     agent.start_task(&spec).unwrap();
     wait_for_line(&agent, &spec, "started");
     let child = agent.logs(&spec.id, LogQuery::default())[0].parse().unwrap();
@@ -246,14 +251,14 @@ fn stop_asks_first_and_then_kills_the_whole_group() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn stop_signal_arrives_even_if_the_agent_ignores_that_signal() {
-    let site = Site::new();
-    let wrapper = site.path().join("raptor");
+    let home = TaskHome::new();
+    let wrapper = home.path().join("raptor");
     let raptor = env!("CARGO_BIN_EXE_raptor");
     write_script(
         &wrapper,
         &format!("#!/bin/sh\ntrap '' HUP INT QUIT USR1 USR2\nexec '{raptor}' \"$@\"\n"),
     );
-    let agent = site.agent_with_binary(wrapper);
+    let agent = home.agent_with_binary(wrapper);
 
     for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2] {
         let number = signal.as_raw();
@@ -272,8 +277,8 @@ fn stop_signal_arrives_even_if_the_agent_ignores_that_signal() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn child_that_leaves_the_group_ends_with_its_task() {
-    let site = Site::new();
-    let agent = site.agent();
+    let home = TaskHome::new();
+    let agent = home.agent();
     let script = "setsid sh -c 'echo $$; echo started; exec sleep 1001' & exec sleep 1000";
     let spec = task("shop.daemon.1.1", &["/bin/sh", "-c", script]);
     agent.start_task(&spec).unwrap();
@@ -281,7 +286,7 @@ fn child_that_leaves_the_group_ends_with_its_task() {
     let child =
         Process::find(agent.logs(&spec.id, LogQuery::default())[0].parse().unwrap()).unwrap();
     agent.stop(&spec.id, Duration::ZERO);
-    wait_until(LIMIT, "the child's end", || {
+    wait_until(LIMIT, "the child to exit", || {
         if child.is_running() { Err(child.to_string()) } else { Ok(()) }
     });
 }
@@ -295,29 +300,34 @@ fn wait_for_line(agent: &TaskAgent<ProcessRuntime>, spec: &TaskSpec, line: &str)
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn program_gets_a_free_port_or_is_found_at_its_own() {
+fn process_gets_a_free_port_or_is_found_at_its_own_port() {
     const SERVER: &str = "use IO::Socket::INET; \
         my $s = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1', LocalPort => $ARGV[0], \
         ReuseAddr => 1) or die $!; while (my $c = $s->accept) { print $c \"HTTP/1.1 200 OK\\r\\n\\r\\n\" }";
-    let site = Site::new();
-    let agent = site.agent();
-    let own = free_port();
-    for (id, argument) in [("shop.given.1.1", "$PORT"), ("shop.own.1.1", own.to_string().as_str())]
+    let home = TaskHome::new();
+    let agent = home.agent();
+    let own_port = free_port();
+    for (id, argument) in
+        [("shop.given.1.1", "$PORT"), ("shop.own.1.1", own_port.to_string().as_str())]
     {
         let mut spec = task(id, &["perl", "-e", SERVER, argument]);
         let port = PublishedPort {
             host_ip: None,
             published: None,
-            target: own,
+            target: own_port,
             protocol: PortProtocol::Tcp,
             ..PublishedPort::default()
         };
         spec.service.ports = vec![port];
         spec.service.healthcheck.test = HealthTest::Http("/".to_owned());
         agent.start_task(&spec).unwrap();
-        let status = agent.wait(&spec.id, "healthy", |it| it.health == Health::Healthy);
-        assert_eq!(status.addresses[&own].port() == own, argument != "$PORT", "{status:?}");
-        std::net::TcpStream::connect(status.addresses[&own]).unwrap();
+        let status = agent.wait(&spec.id, "healthy", |status| status.health == Health::Healthy);
+        assert_eq!(
+            status.addresses[&own_port].port() == own_port,
+            argument != "$PORT",
+            "{status:?}"
+        );
+        std::net::TcpStream::connect(status.addresses[&own_port]).unwrap();
         agent.remove(&spec.id);
     }
 }
@@ -325,64 +335,70 @@ fn program_gets_a_free_port_or_is_found_at_its_own() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn secrets_of_a_task_are_neither_on_a_command_line_nor_readable_by_others() {
-    let site = Site::new();
-    let agent = site.agent();
+    let home = TaskHome::new();
+    let agent = home.agent();
     let mut spec = task("shop.web.1.1", &["/bin/sh", "-c", "echo \"$WORD\"; exec sleep 1000"]);
     spec.environment.insert("WORD".to_owned(), "hunter2".to_owned());
     agent.start_task(&spec).unwrap();
     wait_for_line(&agent, &spec, "hunter2");
-    for process in [site.program(&spec), site.supervisor(&spec).unwrap()] {
+    for process in [home.main_process(&spec), home.supervisor(&spec).unwrap()] {
         assert!(!process.command_line.contains("hunter2"), "{process}");
     }
-    let mode = fs::metadata(site.path().join("tasks")).unwrap().permissions().mode();
+    let mode = fs::metadata(home.path().join("tasks")).unwrap().permissions().mode();
     assert_eq!(mode & 0o077, 0, "{mode:o}");
     let argv = ["/bin/sh", "-c", "echo \"$WORD\"; pwd"].map(str::to_owned);
     let argv = agent.runtime.exec_command(&spec.id, &argv, false);
     let output = std::process::Command::new(&argv[0]).args(&argv[1..]).output().unwrap();
-    let work = site.file(&spec, "work");
+    let work = home.file(&spec, "work");
     assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("hunter2\n{}\n", work.display()));
     agent.remove(&spec.id);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn tasks_end_with_the_home_of_their_machine() {
-    let site = Site::new();
-    let agent = site.agent();
+fn tasks_stop_when_the_home_directory_is_deleted() {
+    let home = TaskHome::new();
+    let agent = home.agent();
     let spec = server("shop.web.1.1");
     agent.start_task(&spec).unwrap();
     agent.wait(&spec.id, "running", is_running);
-    let processes = [site.program(&spec), site.supervisor(&spec).unwrap()];
+    let processes = [home.main_process(&spec), home.supervisor(&spec).unwrap()];
     drop(agent);
-    drop(site);
+    drop(home);
     for process in processes {
-        wait_until(LIMIT, "the end", || if process.is_running() { Err("runs") } else { Ok(()) });
+        wait_until(LIMIT, "the process to exit", || {
+            if process.is_running() { Err("runs") } else { Ok(()) }
+        });
     }
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn supervisor_needs_little_memory() {
-    /// For heap and stacks. The program's own pages are shared with the agent, but for its relocations, whose
-    /// size depends on the profile.
+    /// The limit for the heap and the stacks, in bytes. The pages of the binary do not count. They
+    /// are shared with the agent, except for the relocations, whose size depends on the build
+    /// profile.
     const OWN_MEMORY_MAX: u64 = 5 * 512 * 1024;
-    let site = Site::new();
-    let agent = site.agent();
+    let home = TaskHome::new();
+    let agent = home.agent();
     let spec = server("shop.web.1.1");
     agent.start_task(&spec).unwrap();
-    agent.wait(&spec.id, "healthy", |it| it.health == Health::Healthy);
-    // Some checks of the folder later.
+    agent.wait(&spec.id, "healthy", |status| status.health == Health::Healthy);
+    // Let the supervisor check its directory a few times.
     pass(Duration::from_secs(3));
-    let supervisor = site.supervisor(&spec).unwrap();
+    let supervisor = home.supervisor(&spec).unwrap();
     let maps = fs::read_to_string(format!("/proc/{}/smaps", supervisor.pid)).unwrap();
-    let (mut own, mut is_file) = (0, false);
+    let mut own_bytes = 0;
+    let mut is_file = false;
     for line in maps.lines() {
         match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-            ["Private_Dirty:", kib, _] if !is_file => own += kib.parse::<u64>().unwrap() * 1024,
+            ["Private_Dirty:", kib, _] if !is_file => {
+                own_bytes += kib.parse::<u64>().unwrap() * 1024
+            }
             [range, _, _, _, inode, ..] if range.contains('-') => is_file = inode != "0",
             _ => {}
         }
     }
-    assert!((1..OWN_MEMORY_MAX).contains(&own), "{own} bytes\n{maps}");
+    assert!((1..OWN_MEMORY_MAX).contains(&own_bytes), "{own_bytes} bytes\n{maps}");
     agent.remove(&spec.id);
 }

@@ -1,4 +1,4 @@
-//! Members that are evicted, destroyed or pruned, and a computer on which `clean` runs.
+//! Tests `evict`, `destroy`, `prune` and `clean`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,10 +17,10 @@ fn names(sandbox: &Sandbox) -> BTreeSet<String> {
     sandbox.members().iter().map(|member| text(&member["name"])).collect()
 }
 
-/// Files of machines, without the driver's own lock.
+/// Returns the files of all local machines, without the driver's own lock file.
 fn machine_files(sandbox: &Sandbox) -> Vec<PathBuf> {
-    let is_machines = |file: &PathBuf| file.starts_with("machines") && !file.ends_with(".lock");
-    sandbox.files().into_iter().filter(is_machines).collect()
+    let is_machine_file = |file: &PathBuf| file.starts_with("machines") && !file.ends_with(".lock");
+    sandbox.files().into_iter().filter(is_machine_file).collect()
 }
 
 #[test]
@@ -28,8 +28,8 @@ fn destroy_all_removes_every_machine_and_file() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     assert_eq!(sandbox.processes_with(&["agent"]).len(), 6, "{:?}", sandbox.processes());
-    let unasked = sandbox.raptor(["destroy", "--all"]).run().status(1);
-    unasked
+    let unconfirmed = sandbox.raptor(["destroy", "--all"]).run().status(1);
+    unconfirmed
         .stderr_contains("destroy local-1 on local (destroy requested)\n")
         .stderr_contains("error: there is no terminal on which to ask \"run these 6 steps?\"\n")
         .stderr_contains("  hint: to confirm, add --yes or set RAPTOR_YES=1\n");
@@ -40,7 +40,7 @@ fn destroy_all_removes_every_machine_and_file() {
     assert_eq!(machine_files(&sandbox), Vec::<PathBuf>::new());
     let again = sandbox.raptor(["destroy", "--all", "--yes"]).success();
     again.stderr_contains("there is no cluster, so there is nothing to destroy\n");
-    // The home is as good as new.
+    // The home directory can be used for a new cluster.
     sandbox.spawn(1);
 }
 
@@ -70,7 +70,7 @@ fn cloud_without_a_token_leaves_no_record_and_force_forgets_one() {
         serde_json::json!({"change": "set", "path": path, "value": value})
     };
     let change = serde_json::json!({"note": "lost", "changes": [record("a"), record("b")]});
-    ask(&sandbox, "local-1", "POST", &change.to_string()).unwrap();
+    request_document(&sandbox, "local-1", "POST", &change.to_string()).unwrap();
     let kept = sandbox.raptor(["destroy", "a", "--yes"]).run().status(1);
     kept.stderr_contains("error: a: destroy it: no API token")
         .stderr_contains("destroy --force a`");
@@ -86,18 +86,19 @@ fn cloud_without_a_token_leaves_no_record_and_force_forgets_one() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn any_member_can_be_destroyed_including_the_one_that_answers() {
+fn any_member_can_be_destroyed_including_the_connected_one() {
     let sandbox = Sandbox::new();
-    // Some members only know the one that leaves. It tells them about the others first.
+    // Some members know only the member that is destroyed. That member must first tell them about
+    // the others.
     sandbox.raptor(["spawn", "--count", "4"]).success();
     let status = || sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     for left in [3, 2] {
-        let answering = text(&status()["name"]);
-        sandbox.raptor(["destroy", &answering, "--yes"]).success();
+        let connected = text(&status()["name"]);
+        sandbox.raptor(["destroy", &connected, "--yes"]).success();
         sandbox.wait_for_alive(left);
-        assert!(!names(&sandbox).contains(&answering));
+        assert!(!names(&sandbox).contains(&connected));
     }
-    // The beginning of an id works too.
+    // A prefix of the ID works too.
     let id = text(&sandbox.members()[1]["id"]);
     sandbox.raptor(["destroy", &id[..12], "--yes"]).success();
     let last = text(&sandbox.wait_for_alive(1)[0]["name"]);
@@ -121,7 +122,7 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
         "warning: local-3 was evicted, but its machine still exists (local)\n   hint: run `raptor destroy local-3`",
     );
     let home = sandbox.machine("local-3");
-    wait_until(Duration::from_secs(10), "its agent's end", || {
+    wait_until(Duration::from_secs(10), "its agent to exit", || {
         let left = sandbox.processes_with(&[&home.display().to_string()]);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
@@ -165,14 +166,15 @@ fn prune_destroys_failed_members() {
         .run()
         .status(1)
         .stderr_contains("local-2 is down");
-    // This home cannot start it.
+    // A command in the home directory of local-1 cannot start local-2.
     let start = sandbox.raptor(["agent", "start", "--home"]).arg(sandbox.machine("local-1"));
     start.run().status(3).stderr_contains("still unreachable: local-2");
-    // It must not seem to be starting after the members that saw it fail have restarted.
+    // local-2 must not appear to be booting after the members that saw it fail have restarted.
     for name in ["local-1", "local-3"] {
         sandbox.agent(name, "run").unwrap().kill();
     }
-    // Each counts the time from its own start, and `prune` may ask either.
+    // Each member measures the timeout from its own start, and `prune` may connect to either
+    // member.
     for name in ["local-1", "local-3"] {
         sandbox.wait_for_status(name, "local-2", "failed");
     }
@@ -219,17 +221,19 @@ fn a_machine_that_is_cleaned_leaves_its_cluster() {
     sandbox.wait_for_status("local-1", &text(&name["name"]), "left");
 }
 
-/// Changes the times at `paths` in the document to the distant past, in the format that members write.
+/// Changes the times at `paths` in the document to the distant past, in the format that members
+/// write.
 pub(super) fn make_old(sandbox: &Sandbox, name: &str, paths: &[String]) {
     let old = |path: &String| serde_json::json!({"change": "set", "path": path, "value": "2020-01-01T00:00:00Z"});
     let changes: Vec<_> = paths.iter().map(old).collect();
     let change = serde_json::json!({"note": "long ago", "changes": changes}).to_string();
-    ask(sandbox, name, "POST", &change).unwrap();
+    request_document(sandbox, name, "POST", &change).unwrap();
 }
 
-/// Makes the records at `times` old, and prepares the `prune` that removes them.
+/// Makes the records at `times` old, and prepares the `prune` command that removes them.
 ///
-/// A member that seems to have been admitted before the agent started may have run unobserved, so it needs `--force`.
+/// A member that appears to have been admitted before the agent started may have run unobserved, so
+/// pruning it needs `--force`.
 pub(super) fn prune_as_old(sandbox: &Sandbox, times: &[String]) -> Invocation {
     if !times.is_empty() {
         make_old(sandbox, "local-1", times);
@@ -240,8 +244,10 @@ pub(super) fn prune_as_old(sandbox: &Sandbox, times: &[String]) -> Invocation {
     if is_admitted { prune.arg("--force") } else { prune }
 }
 
-/// Asks the agent of the machine `name` for its document, including machines and members.
-pub(super) fn ask(
+/// Sends a raw HTTP request for `/v1/document` to the agent of the machine `name`. `GET` reads the
+/// document, and `POST` writes to it. Returns the body of the response, or an error unless the
+/// status is 200.
+pub(super) fn request_document(
     sandbox: &Sandbox,
     name: &str,
     method: &str,
@@ -249,7 +255,8 @@ pub(super) fn ask(
 ) -> Result<String, String> {
     use std::io::{Read as _, Write as _};
     let socket = sandbox.machine(name).join("agent/agent.sock");
-    let mut stream = std::os::unix::net::UnixStream::connect(socket).map_err(|e| e.to_string())?;
+    let mut stream =
+        std::os::unix::net::UnixStream::connect(socket).map_err(|error| error.to_string())?;
     let length = body.len();
     write!(
         stream,
@@ -257,21 +264,22 @@ pub(super) fn ask(
          Content-Length: {length}\r\n\r\n{body}"
     )
     .map_err(|error| error.to_string())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(|error| error.to_string())?;
-    match answer.split_once("\r\n\r\n") {
+    let mut response = String::new();
+    stream.read_to_string(&mut response).map_err(|error| error.to_string())?;
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(body.to_owned()),
-        _ => Err(answer),
+        _ => Err(response),
     }
 }
 
-/// The paths in the document of `local-1` with the times when the machine `name` was requested and joined. If
-/// the creation was interrupted early, there is only a machine request. If it was interrupted late, there is
-/// also a member that was never alive.
+/// Returns the paths in the document of `local-1` that hold the times at which the machine `name`
+/// was requested and admitted. If the creation was interrupted early, there is only a machine
+/// request. If it was interrupted late, there is also a member that was never alive.
 pub(super) fn times_of(sandbox: &Sandbox, name: &str) -> Result<Vec<String>, String> {
-    // Ask the agent, because it writes its file a moment later.
-    let text = ask(sandbox, "local-1", "GET", "")?;
-    let document: serde_json::Value = serde_json::from_str(&text).map_err(|e| e.to_string())?;
+    // Read the document from the agent, because the file on disk is written a moment later.
+    let text = request_document(sandbox, "local-1", "GET", "")?;
+    let document: serde_json::Value =
+        serde_json::from_str(&text).map_err(|error| error.to_string())?;
     let times: Vec<String> = [("machines", "created_at"), ("members", "added_at")]
         .into_iter()
         .flat_map(|(section, time)| {
@@ -283,8 +291,9 @@ pub(super) fn times_of(sandbox: &Sandbox, name: &str) -> Result<Vec<String>, Str
     if times.is_empty() { Err(text) } else { Ok(times) }
 }
 
-/// Kills a `spawn` after it has created `local-2`, and before it starts the agent. The command takes only a
-/// moment, so it is held: first by the driver's lock, then by a stopped `local-1`, which must admit it.
+/// Kills a `spawn` after it has created `local-2`, and before it starts the agent. The command
+/// takes only a moment, so the test holds it up: first with the driver's lock, and then by stopping
+/// `local-1`, which must admit the new member.
 fn kill_spawn_before_it_joins(sandbox: &Sandbox) {
     let lock = fs::File::open(sandbox.home().join("machines/.lock")).unwrap();
     lock.lock().unwrap();
@@ -312,12 +321,13 @@ fn prune_destroys_the_machine_of_a_killed_spawn() {
     // A machine that is still being created is left alone.
     sandbox.raptor(["prune", "--yes"]).success();
     assert!(sandbox.directories().contains("local-2"));
-    // The agent may still complete the dead command's last request. What is too young to prune now is old
-    // enough in the next round.
+    // The agent may still complete the killed command's last request. A record that is too young to
+    // be pruned now is made old in the next round.
     wait_until(CONVERGENCE_LIMIT, "nothing left of it", || {
         let times = times_of(&sandbox, "local-2").unwrap_or_default();
         let run = prune_as_old(&sandbox, &times).success();
-        let (directories, members) = (sandbox.directories(), names(&sandbox));
+        let directories = sandbox.directories();
+        let members = names(&sandbox);
         let is_gone = !directories.contains("local-2") && !members.contains("local-2");
         if is_gone { Ok(()) } else { Err(format!("{directories:?}, {members:?} after {run:?}")) }
     });

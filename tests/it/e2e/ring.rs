@@ -1,4 +1,4 @@
-//! The token that goes round the ring, and the simulator.
+//! Tests the token of `raptor net ring`, and the network simulator.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -23,7 +23,8 @@ fn visited(lap: &Value) -> Vec<String> {
     hops(lap).iter().map(|hop| text(&hop["member"])).collect()
 }
 
-/// Reads the laps of a watcher that has printed `read` of them, up to the first that `is_wanted`.
+/// Reads laps from `watcher` until `is_wanted` accepts one, and returns that lap. `read` is the
+/// number of laps that were already read, and is updated.
 fn wait_for_lap(
     watcher: &mut Running,
     read: &mut usize,
@@ -45,7 +46,7 @@ fn passes_over(lap: &Value, name: &str) -> bool {
     lap["passed_over"].as_array().unwrap().contains(&json!(name))
 }
 
-/// The laps for which the hook has run on a member.
+/// Returns the numbers of the laps for which the hook has run on the member `name`.
 fn hook_laps(sandbox: &Sandbox, name: &str) -> Vec<u64> {
     let lines = fs::read_to_string(sandbox.machine(name).join("ticks")).unwrap_or_default();
     let ticks = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -112,11 +113,14 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
     }
     sandbox.raptor(["net", "ring", "--dry-run"]).success();
     let order = visited(&complete_lap(&sandbox, "local-1"));
-    let (monitor, successor, bystander) = (&order[MEMBERS - 1], &order[0], &order[5]);
+    let monitor = &order[MEMBERS - 1];
+    let successor = &order[0];
+    let bystander = &order[5];
 
-    // The monitor dies, and with it the member that one of the watchers talks to.
+    // The monitor dies. It is also the member to which one of the watchers is connected.
     let mut moved = sandbox.raptor_at(monitor, WATCH).start();
-    let (mut watcher, mut read) = (sandbox.raptor_at(bystander, WATCH).start(), 0);
+    let mut watcher = sandbox.raptor_at(bystander, WATCH).start();
+    let mut read = 0;
     moved.lines(2);
     sandbox.kill_machine(monitor);
     wait_for_lap(&mut moved, &mut 0, "the dead one named", |lap| passes_over(lap, monitor));
@@ -140,15 +144,17 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
         watcher.signal(Signal::INT);
         watcher.finish(CONVERGENCE_LIMIT).status(130).stdout_json_lines()
     });
-    // Two tokens would never take the same time for each hop.
+    // Both watchers must have seen the same token. Two different tokens would never take the same
+    // time for each hop.
     assert!(laps.iter().any(|lap| moved.contains(lap)), "{laps:?} and {moved:?}");
     let last = complete_lap(&sandbox, bystander);
-    // Nine have had every lap, unless this computer was so slow that the token passed one of them over.
+    // Nine members have taken part in every lap, unless the host was so slow that the token skipped
+    // some of them.
     let in_step = hops(&last).iter().filter(|hop| hop["ticks"] == last["lap"]);
     assert!(in_step.count() > MEMBERS / 2, "{last}");
     for name in visited(&last) {
         let ticked = hook_laps(&sandbox, &name);
-        assert!(ticked.is_sorted_by(|a, b| a < b), "{name}: {ticked:?}");
+        assert!(ticked.is_sorted_by(|earlier, later| earlier < later), "{name}: {ticked:?}");
         for lap in laps.iter().filter(|lap| visited(lap).contains(&name)) {
             assert!(ticked.contains(&lap["lap"].as_u64().unwrap()), "{name}: {ticked:?}, {lap}");
         }

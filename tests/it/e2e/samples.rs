@@ -1,5 +1,6 @@
-//! What released versions have written and answered, from `tests/samples`; and what a newer one may write.
-//! `docs/internals/compatibility.md` has the rules. Never change a sample to make a test pass.
+//! Tests compatibility with the files and API responses of released versions, which are in
+//! `tests/samples`, and with what a newer version may write. `docs/internals/compatibility.md` has
+//! the rules. Never change a sample to make a test pass.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,35 +36,40 @@ fn read(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
 }
 
-/// `now` may have more keys than `then`, and nothing else may differ.
-fn assert_contains(now: &Value, then: &Value, place: &str) {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => {
-            for (key, value) in then {
-                let kept = now.get(key).unwrap_or_else(|| panic!("{place}.{key} is gone"));
-                assert_contains(kept, value, &format!("{place}.{key}"));
+/// Asserts that `actual` equals `sample`, except that its objects may have additional keys.
+fn assert_contains(actual: &Value, sample: &Value, location: &str) {
+    match (actual, sample) {
+        (Value::Object(actual), Value::Object(sample)) => {
+            for (key, value) in sample {
+                let kept = actual.get(key).unwrap_or_else(|| panic!("{location}.{key} is gone"));
+                assert_contains(kept, value, &format!("{location}.{key}"));
             }
         }
-        (Value::Array(now), Value::Array(then)) if now.len() == then.len() => {
-            now.iter().zip(then).for_each(|(now, then)| assert_contains(now, then, place));
+        (Value::Array(actual), Value::Array(sample)) if actual.len() == sample.len() => {
+            actual
+                .iter()
+                .zip(sample)
+                .for_each(|(actual, sample)| assert_contains(actual, sample, location));
         }
         // jq writes 0.0 as 0.
-        (Value::Number(now), Value::Number(then)) => {
-            assert_eq!(now.as_f64(), then.as_f64(), "{place}");
+        (Value::Number(actual), Value::Number(sample)) => {
+            assert_eq!(actual.as_f64(), sample.as_f64(), "{location}");
         }
-        _ => assert_eq!(now, then, "{place}"),
+        _ => assert_eq!(actual, sample, "{location}"),
     }
 }
 
-/// This version reads the sample, and still writes all of it, which older programs expect.
+/// Checks that this version can read the sample, and still writes all its fields, which older
+/// versions expect.
 fn check<T: Serialize + DeserializeOwned>(path: &Path) {
-    let (sample, place) = (read(path), path.display().to_string());
-    let value: T =
-        serde_json::from_value(sample.clone()).unwrap_or_else(|it| panic!("{place}: {it}"));
-    assert_contains(&json!(value), &sample, &place);
+    let sample = read(path);
+    let location = path.display().to_string();
+    let value: T = serde_json::from_value(sample.clone())
+        .unwrap_or_else(|error| panic!("{location}: {error}"));
+    assert_contains(&json!(value), &sample, &location);
 }
 
-fn check_answer<R: Request<Response: Serialize + DeserializeOwned>>(release: &Path) {
+fn check_response<R: Request<Response: Serialize + DeserializeOwned>>(release: &Path) {
     check::<R::Response>(
         &release.join(format!("api/{}.json", R::PATH["/v1/".len()..].replace('/', "-"))),
     );
@@ -76,19 +82,19 @@ fn messages_of_all_releases_are_read_and_written_in_the_same_way() {
         check::<RoutingTablePart>(&release.join("gateway-part.json"));
         check::<TaskSpec>(&release.join("task.json"));
         for check in [
-            check_answer::<GetStatus>,
-            check_answer::<ListMembers>,
-            check_answer::<ListTickets>,
-            check_answer::<GetFleetPlan>,
-            check_answer::<ListEvents>,
-            check_answer::<GetDocumentLog>,
-            check_answer::<GetMesh>,
-            check_answer::<ListBans>,
-            check_answer::<ListApps>,
-            check_answer::<GetAppReports>,
-            check_answer::<GetMemberReport>,
-            check_answer::<ListVolumes>,
-            check_answer::<GetUpgrade>,
+            check_response::<GetStatus>,
+            check_response::<ListMembers>,
+            check_response::<ListTickets>,
+            check_response::<GetFleetPlan>,
+            check_response::<ListEvents>,
+            check_response::<GetDocumentLog>,
+            check_response::<GetMesh>,
+            check_response::<ListBans>,
+            check_response::<ListApps>,
+            check_response::<GetAppReports>,
+            check_response::<GetMemberReport>,
+            check_response::<ListVolumes>,
+            check_response::<GetUpgrade>,
         ] {
             check(release);
         }
@@ -131,7 +137,7 @@ fn agent_starts_from_the_files_of_all_releases_and_would_keep_their_tasks() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let report = json!(runtime.block_on(client.call(&GetMemberReport { after: 0 })).unwrap());
         let recorded = read(&release.join("api/apps-member.json"));
-        // Another fingerprint would restart the task after an upgrade.
+        // A different fingerprint would restart the task after an upgrade.
         assert_eq!(report["tasks"][0]["fingerprint"], text(&recorded["tasks"][0]["fingerprint"]));
         for (words, part) in [
             ("config get user.greeting", "hello"),
@@ -145,7 +151,8 @@ fn agent_starts_from_the_files_of_all_releases_and_would_keep_their_tasks() {
         assert!(!status.contains("cannot read") && !status.contains("damaged"), "{status}");
         sandbox.raptor(["service", "rm", "shop"]).success();
 
-        let (other, key) = (Sandbox::new(), sandbox.path().join("recovery.key"));
+        let other = Sandbox::new();
+        let key = sandbox.path().join("recovery.key");
         sandbox
             .program("install")
             .args(["-m", "600"])
@@ -169,8 +176,8 @@ fn app_that_a_newer_version_has_written_is_reported_and_its_tasks_are_left_alone
     let task = || shop.sandbox.processes_with(&["perl server.pl"]);
     let client = ApiClient::new(&shop.sandbox.machine("local-1").join("agent/agent.sock")).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (before, app) =
-        (task(), runtime.block_on(client.document()).unwrap()["apps"]["shop"].clone());
+    let before = task();
+    let app = runtime.block_on(client.document()).unwrap()["apps"]["shop"].clone();
     let revision = text(&app["revisions"][text(&app["desired"])]);
     let newer = json!(revision.replacen("\"web\":{", "\"web\":{\"flux\":1,", 1));
     let write = |values: Vec<(&str, Value)>| {

@@ -1,4 +1,4 @@
-//! `raptor secret`: only the intended members can read a secret.
+//! Tests `raptor secret`, and that only the intended members can read a secret.
 
 use std::fs;
 use std::path::Path;
@@ -13,9 +13,9 @@ use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-const SETTLED: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(30);
 
-/// The line of the secret `name` in `secret ls`.
+/// Returns the row of the secret `name` in `secret ls`.
 fn row(sandbox: &Sandbox, name: &str) -> Value {
     let rows = sandbox.raptor(["secret", "ls", "-o", "json"]).success().stdout_json();
     let found = rows.as_array().unwrap().iter().find(|row| row["name"] == name).cloned();
@@ -23,22 +23,26 @@ fn row(sandbox: &Sandbox, name: &str) -> Value {
 }
 
 fn wait_for_row(sandbox: &Sandbox, name: &str, key: &str, expected: &Value) {
-    wait_until(SETTLED, &format!("{key} of {name} is {expected}"), || {
+    wait_until(LIMIT, &format!("{key} of {name} is {expected}"), || {
         let row = row(sandbox, name);
         if row[key] == *expected { Ok(()) } else { Err(row.to_string()) }
     });
 }
 
-/// Files in the home that contain `needle`.
+/// Returns the files in raptor's home directory that contain `needle`.
 pub(super) fn files_with(sandbox: &Sandbox, needle: &str) -> Vec<String> {
-    let holds = |file: &Path| {
-        // Reading the pipe of a task would never end.
+    let contains_needle = |file: &Path| {
+        // Read only regular files, because reading a task's named pipe would block forever.
         let path = Some(sandbox.home().join(file)).filter(|path| path.is_file());
         let content = path.and_then(|path| fs::read(path).ok()).unwrap_or_default();
         content.windows(needle.len()).any(|window| window == needle.as_bytes())
     };
     let files = sandbox.files();
-    files.iter().filter(|file| holds(file)).map(|file| file.display().to_string()).collect()
+    files
+        .iter()
+        .filter(|file| contains_needle(file))
+        .map(|file| file.display().to_string())
+        .collect()
 }
 
 #[test]
@@ -50,11 +54,11 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
     sandbox.raptor(["secret", "set", "token", "--note", "for tests"]).stdin(secret).success();
     assert_eq!(row(&sandbox, "token")["holders"], json!(["local-1", "local-2", "local-3"]));
     assert_eq!(row(&sandbox, "token")["recoverable"], true);
-    // The person with the recovery key can read it, and so can a program on a member.
+    // The operator who has the recovery key can read the secret, and so can a command on a member.
     let get = ["secret", "get", "token"];
     sandbox.raptor(get).success().stdout_is(&format!("{secret}\n"));
     let member = sandbox.machine("local-2").display().to_string();
-    let read = wait_until(SETTLED, "the secret at local-2", || {
+    let read = wait_until(LIMIT, "the secret at local-2", || {
         let run = sandbox.raptor(["--home", &member]).args(get).run();
         if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
     });
@@ -97,7 +101,7 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
         &["secret", "ls", "-o", "json"],
     ] {
         let run = sandbox.raptor(words).run();
-        // Just after an eviction, `status` may report a problem that passes.
+        // Just after an eviction, `status` may report a temporary problem.
         assert!(run.code() == 0 || run.stdout.starts_with("problem: "), "{run:?}");
         assert!(!run.stdout.contains(secret) && !run.stdout.contains(fresh), "{run:?}");
     }
@@ -107,8 +111,8 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
     sandbox.raptor(["secret", "rm", "token"]).success();
     let rows = sandbox.raptor(["secret", "ls", "-o", "json"]).success().stdout_json();
     assert!(rows.as_array().unwrap().iter().all(|row| row["name"] != "token"), "{rows}");
-    let none = sandbox.raptor(["secret", "rotate", "token"]).stdin("x").run().status(1);
-    none.stderr_contains("error: there is no secret \"token\"\n");
+    let missing = sandbox.raptor(["secret", "rotate", "token"]).stdin("x").run().status(1);
+    missing.stderr_contains("error: there is no secret \"token\"\n");
     let empty = sandbox.raptor(["secret", "set", "empty"]).run().status(1);
     empty.stderr_contains("error: nothing was entered\n");
 }
@@ -131,37 +135,37 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
         sandbox.raptor(["--home", home.to_str().unwrap(), "compute", "check", "rented"]).run()
     };
     let home = sandbox.machine("local-2");
-    let none = check(&sandbox, &home).status(1);
-    none.stderr_contains("cannot use the secret \"cloud\": there is no secret with this name");
-    // This one is only for the other member.
+    let missing = check(&sandbox, &home).status(1);
+    missing.stderr_contains("cannot use the secret \"cloud\": there is no secret with this name");
+    // Only the other member may read this secret.
     let set = ["secret", "set", "cloud", "--select", "local-1"];
     sandbox.raptor(set).stdin(format!("{TOKEN}\n")).success();
-    wait_until(SETTLED, "the secret at local-2", || {
+    wait_until(LIMIT, "the secret at local-2", || {
         let run = check(&sandbox, &home);
         let is_refused = run.stderr.contains("this machine has no key to decrypt it");
         if is_refused { Ok(()) } else { Err(format!("{run:?}")) }
     });
-    let checked = wait_until(SETTLED, "the secret at local-1", || {
+    let checked = wait_until(LIMIT, "the secret at local-1", || {
         let run = check(&sandbox, &sandbox.machine("local-1"));
         if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
     });
     checked.stdout_contains("rented: ");
     // The user's home has the recovery key.
     sandbox.raptor(["compute", "check", "rented"]).success();
-    // The agent itself can use it. It is neither in the agent's environment nor on its disk.
+    // The token is not stored unencrypted in any file, yet the agent can use it for a rule.
     assert_eq!(files_with(&sandbox, TOKEN), Vec::<String>::new());
     let widened = sandbox.raptor(["secret", "set", "cloud"]).stdin(TOKEN).success();
     widened.stderr_contains("all full members can read the new value");
     let rule = ["rule", "add", "r", "--min", "1", "--max", "9", "--compute-type", "rented"];
     sandbox.raptor(rule).success();
-    let rented = |sandbox: &Sandbox| {
+    let wait_for_rented_machine = |sandbox: &Sandbox| {
         sandbox.raptor(["scale", "3", "--rule", "r"]).success();
-        wait_until(SETTLED, "a machine is asked for at the cloud", || {
+        wait_until(LIMIT, "a machine is asked for at the cloud", || {
             let plan = sandbox.raptor(["plan"]).run();
             if stub.rented("raptor-") > 0 { Ok(()) } else { Err(format!("{plan:?}")) }
         });
     };
-    rented(&sandbox);
+    wait_for_rented_machine(&sandbox);
     sandbox.raptor(["config", "set", "fleet.paused", "true"]).success();
     let violations = stub.world().violations.clone();
     assert!(violations.is_empty(), "{violations:#?}");
@@ -176,7 +180,7 @@ fn age_itself_decrypts_a_secret_with_the_recovery_key() {
     assert!(founded.stderr.contains(&key), "{founded:?}");
     let value = "a longer value\nof two lines ".repeat(2000);
     sandbox.raptor(["secret", "set", "token"]).stdin(value.clone()).success();
-    let document = wait_until(SETTLED, "the secret in the document", || {
+    let document = wait_until(LIMIT, "the secret in the document", || {
         let document = sandbox.document_at("local-1");
         if document["secrets"]["token"].is_object() { Ok(document) } else { Err("not yet") }
     });
@@ -197,7 +201,7 @@ fn age_itself_decrypts_a_secret_with_the_recovery_key() {
     assert_eq!(before, true);
     sandbox.raptor(["secret", "recovery", "--new"]).success();
     let reported = sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json();
-    wait_until(SETTLED, "sealed to the new key", || {
+    wait_until(LIMIT, "sealed to the new key", || {
         let document = sandbox.document_at("local-1");
         let values = document["secrets"]["token"]["values"].as_object().unwrap().clone();
         let keys = values.values().next().unwrap()["recovery"].clone();

@@ -1,4 +1,5 @@
-//! Services: `raptor deploy` of processes, which need neither Docker nor root.
+//! Tests `raptor deploy` and `raptor service` with tasks that are plain processes, which need
+//! neither Docker nor root.
 
 mod connections;
 mod deploys_at_once;
@@ -31,11 +32,12 @@ use crate::support::wait::{stays, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Clients that ask at the same time during an update.
+/// The number of clients that send requests concurrently during a rolling update.
 const CONNECTIONS: usize = 50;
 
-/// Answers each request with its word and its process id. It gets the port as its argument. `/large` is a
-/// long download, and `/chat` a connection that repeats each line.
+/// An HTTP server in Perl that responds to each request with `$WORD` and its process ID. It takes
+/// the port as its argument. `/large` is a large download, and `/chat` upgrades to a connection
+/// that echoes each line.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{PIPE} = $SIG{CHLD} = 'IGNORE';
 $| = 1;
@@ -62,7 +64,7 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// A cluster with one app in a folder.
+/// A cluster of local members, and the project directory of an app named `shop`.
 pub(super) struct Shop {
     pub(super) sandbox: Sandbox,
     /// The free port on which `web` is published.
@@ -76,7 +78,8 @@ impl Shop {
         Self::in_cluster(sandbox)
     }
 
-    /// One member, whose agent has a variable that the commands do not have.
+    /// Creates a cluster of one member, whose agent has an environment variable that later commands
+    /// do not have.
     pub(super) fn with_agent_variable(key: &str, value: &str) -> Self {
         let sandbox = Sandbox::new();
         sandbox.raptor(["spawn"]).env(key, value).success();
@@ -91,11 +94,13 @@ impl Shop {
         shop
     }
 
+    /// Writes a file to the project directory.
     pub(super) fn write(&self, name: &str, content: &str) {
         fs::write(self.sandbox.path().join("shop").join(name), content).unwrap();
     }
 
-    /// The file with `web`, which answers `word`, and a second service.
+    /// Writes a Compose file with the service `web`, which responds with `word`. `more` is appended
+    /// to the file, and can contain more keys of `web`, other services or top-level sections.
     pub(super) fn write_web(&self, word: &str, replicas: u32, more: &str) {
         let port = self.port;
         let text = format!(
@@ -113,7 +118,7 @@ impl Shop {
         self.write("compose.yaml", &text);
     }
 
-    /// Says in the file that the port of `web` is one of HTTP.
+    /// Adds `app_protocol: http` to the port of `web` in the Compose file.
     pub(super) fn declare_http(&self) {
         let text = fs::read_to_string(self.sandbox.path().join("shop/compose.yaml")).unwrap();
         let long = format!("{{published: {}, target: 8000, app_protocol: http}}", self.port);
@@ -125,19 +130,21 @@ impl Shop {
         self.sandbox.raptor(["deploy"]).arg(file).args(arguments)
     }
 
-    /// One row of `services`.
+    /// Returns the row of the service `name` in `raptor services`.
     pub(super) fn service(&self, name: &str) -> Value {
         let rows = self.sandbox.raptor(["services", "-o", "json"]).success().stdout_json();
         let row = rows.as_array().unwrap().iter().find(|row| row["service"] == name).cloned();
         row.unwrap_or_else(|| panic!("no {name} in {rows}"))
     }
 
+    /// Returns the IDs of the tasks of the service `name`.
     fn tasks(&self, name: &str) -> BTreeSet<String> {
         let service = self.service(name);
         service["tasks"].as_array().unwrap().iter().map(|task| text(&task["id"])).collect()
     }
 
-    /// The steps that `deploy --dry-run` prints, sorted, in the words of [`Self::performed`].
+    /// Returns the steps that `deploy --dry-run` prints, sorted, in the format of
+    /// [`Self::performed`].
     fn planned(&self) -> Vec<String> {
         let plan = self.deploy(&["--dry-run", "-o", "json"]).success().stdout_json();
         let describe = |step: &Value| {
@@ -151,12 +158,14 @@ impl Shop {
         steps
     }
 
-    /// The steps that the coordinator has ordered, sorted, from the logs of the agents: any may be the
-    /// coordinator. Each is like `start web 1 REVISION`, without the member: which of them has most room
-    /// changes at any moment.
+    /// Returns the steps that the coordinator has ordered, sorted. They come from the logs of all
+    /// agents, because any member may be the coordinator.
+    ///
+    /// A step looks like `start web 1 REVISION`. It omits the member, because the member with the
+    /// most free resources can change at any moment.
     fn performed(&self) -> Vec<String> {
-        let names = self.sandbox.members();
-        let logs = names.iter().map(|member| {
+        let members = self.sandbox.members();
+        let logs = members.iter().map(|member| {
             let home = self.sandbox.machine(&text(&member["name"]));
             fs::read_to_string(home.join("agent/agent.log")).unwrap()
         });
@@ -185,7 +194,8 @@ impl Shop {
         });
     }
 
-    /// The process ids that answer.
+    /// Waits until exactly `count` processes respond on the published port, and returns their
+    /// process IDs.
     fn processes(&self, count: usize) -> BTreeSet<i32> {
         wait_until(LIMIT, &format!("{count} processes"), || {
             let bodies = (0..20 * count).filter_map(|_| get(self.port).ok());
@@ -203,7 +213,8 @@ const CLOCK: &str = "  clock:
     environment: [RAPTOR_TEST_SANDBOX]
 ";
 
-/// A smoke test for `cargo test`. The other tests in this module need Perl, but this one needs only a shell.
+/// A smoke test for `cargo test`. The other tests in this module need Perl, but this one needs only
+/// a shell.
 #[test]
 fn process_is_deployed_updated_and_removed() {
     let shop = Shop::new(2);
@@ -257,7 +268,7 @@ fn deployed_services_answer_and_a_second_deploy_changes_nothing() {
     let again = shop.deploy(&["-o", "json"]).success().stdout_json();
     assert_eq!(again["result"], "already_deployed", "{again}");
     assert_eq!(shop.processes(2), processes);
-    // Any member knows the app, and gives the logs of the one that runs it.
+    // Every member knows the app, and can fetch the logs from the member that runs the task.
     for member in ["local-1", "local-2"] {
         shop.sandbox.raptor_at(member, ["logs", "shop/clock"]).success().stdout_contains("tick");
     }
@@ -265,6 +276,9 @@ fn deployed_services_answer_and_a_second_deploy_changes_nothing() {
         .raptor(["service", "exec", "shop/web", "--", "sh", "-c", "echo $WORD"])
         .success()
         .stdout_is("one\n");
+    let mistyped = shop.sandbox.raptor(["service", "exec", "shop/web", "--", "bsah"]).run();
+    mistyped.stderr_contains("cannot start bsah: it is not in PATH");
+    shop.sandbox.raptor(["logs", "shop-web-1"]).run().status(1).stderr_contains("write shop/web");
 
     shop.sandbox.raptor(["service", "rm", "shop"]).success();
     assert!(get(shop.port).is_err());
@@ -300,7 +314,8 @@ fn update_loses_no_request_and_a_rollback_brings_the_old_revision_back() {
     shop.deploy(&[]).success();
     let load = Load::start(shop.port, CONNECTIONS);
     shop.write_web("two", 3, "");
-    let (earlier, planned) = (shop.performed(), shop.planned());
+    let earlier = shop.performed();
+    let planned = shop.planned();
     for (step, count) in [("start ", 3), ("drain ", 3), ("stop ", 3), ("accept ", 1)] {
         let found = planned.iter().filter(|planned| planned.starts_with(step)).count();
         assert_eq!(found, count, "{step}: {planned:?}");
@@ -325,7 +340,7 @@ fn update_loses_no_request_and_a_rollback_brings_the_old_revision_back() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn revision_that_fails_is_rolled_back_while_the_old_one_answers() {
+fn revision_that_fails_is_rolled_back_while_the_old_one_serves_requests() {
     let shop = Shop::new(1);
     shop.write_web("one", 1, "");
     shop.deploy(&[]).success();
@@ -334,7 +349,7 @@ fn revision_that_fails_is_rolled_back_while_the_old_one_answers() {
     let failed = shop.deploy(&[]).run().status(1);
     assert!(failed.stderr.contains("no such table"), "{failed:?}");
     assert!(failed.stderr.contains("exited 3"), "{failed:?}");
-    // One that runs and never listens.
+    // This revision keeps running, but never listens on its port.
     shop.write("server.pl", "sleep 1000;\n");
     let late = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
     assert_eq!(late["result"], "rolled_back", "{late}");
@@ -344,7 +359,7 @@ fn revision_that_fails_is_rolled_back_while_the_old_one_answers() {
     assert_eq!(report.failures, Vec::<String>::new());
     assert!(report.bodies.iter().all(|body| body.starts_with("one ")), "{:?}", report.bodies);
     // A deploy does not wait for the tasks that it has told to stop.
-    wait_until(LIMIT, "the end of the failed task", || {
+    wait_until(LIMIT, "the failed task to stop", || {
         let tasks = shop.tasks("web");
         if tasks.len() == 1 { Ok(()) } else { Err(format!("{tasks:?}")) }
     });
@@ -375,7 +390,7 @@ fn killed_task_comes_back_as_its_restart_policy_says() {
     let sleeper = shop.sandbox.processes_with(&["sleep 1000"]);
     let sleeper = sleeper.iter().find(|process| process.command_line == "sleep 1000").unwrap();
     kill(sleeper.pid);
-    wait_until(LIMIT, "its end", || {
+    wait_until(LIMIT, "the task to exit", || {
         let service = shop.service("never");
         if service["tasks"][0]["state"] == "ended" { Ok(()) } else { Err(service.to_string()) }
     });
@@ -403,7 +418,7 @@ fn service_is_scaled_restarted_and_stopped_by_hand() {
     );
     service(&["scale", "shop/web=3"]);
     let three = shop.processes(3);
-    // The file names no number, so that the one set by hand stays.
+    // The Compose file does not set `replicas`, so a deploy keeps the manually set number.
     shop.deploy(&["-o", "json"]).success().stdout_contains("already_deployed");
     let load = Load::start(shop.port, 2);
     service(&["restart", "web"]);

@@ -1,4 +1,5 @@
-//! raptor on a terminal: colour, widths and waits, and `raptor ssh` on machines without an sshd.
+//! Tests raptor on a terminal: colours, table widths and progress messages, and `raptor ssh` to
+//! machines without an sshd.
 
 use std::io::Write;
 use std::os::unix::net::UnixListener;
@@ -35,7 +36,7 @@ fn ssh_command_opens_a_shell_on_a_member_without_sshd() {
             .status(3)
             .stdout_is("from a shell\n");
         on_a_terminal(&sandbox, &format!("ssh {node} -- tty")).success().stdout_contains("/dev/");
-        // With an interactive shell the prompt, the echo and the exit status are transferred.
+        // An interactive shell gets the typed input, and its output and exit status come back.
         let typed =
             on_a_terminal(&sandbox, &format!("ssh {node}")).stdin("echo $((6*7)) times; exit 5\n");
         typed.run().status(5).stdout_contains("42 times\r\n");
@@ -63,7 +64,7 @@ fn ctrl_c_at_a_confirmation_cancels_the_command() {
     sandbox.spawn(2);
     for words in ["evict local-2", "destroy local-2", "destroy --all"] {
         let (mut running, mut keys) = on_a_terminal(&sandbox, words).start_for_typing();
-        wait_until(LIMIT, "the question", || {
+        wait_until(LIMIT, "the prompt", || {
             if running.printed("? [y/N] ") { Ok(()) } else { Err("nothing yet") }
         });
         keys.write_all(b"\x03").unwrap();
@@ -112,11 +113,11 @@ fn terminal_has_colour_and_tables_that_fit_and_a_pipe_has_neither() {
 fn long_wait_says_once_what_it_waits_for_unless_quiet() {
     let sandbox = Sandbox::new();
     let socket = sandbox.path().join("silent");
-    let _never_answers = UnixListener::bind(&socket).unwrap();
+    let _unresponsive_agent = UnixListener::bind(&socket).unwrap();
     let words = format!("--connect unix:{} members", socket.display());
-    let told = on_a_terminal(&sandbox, &words).run().status(1);
-    assert_eq!(told.stdout.matches("waiting for ").count(), 1, "{told:?}");
-    told.stdout_contains(&format!("waiting for unix:{} to respond", socket.display()));
+    let normal = on_a_terminal(&sandbox, &words).run().status(1);
+    assert_eq!(normal.stdout.matches("waiting for ").count(), 1, "{normal:?}");
+    normal.stdout_contains(&format!("waiting for unix:{} to respond", socket.display()));
     let quiet = on_a_terminal(&sandbox, &format!("-q {words}")).run().status(1);
     assert!(!quiet.stdout.contains("waiting for "), "{quiet:?}");
 }
@@ -133,7 +134,7 @@ fn raptor_inside_exec_and_ssh_finds_that_local_member() {
         command.args(["raptor", "agent", "status"]).success().stdout_contains("local-2");
     }
 
-    // A machine that is created from there does not die with that member.
+    // A machine that is created from inside a member survives the destruction of that member.
     sandbox.raptor(["exec", "--on", "local-2", "--", "raptor", "spawn"]).success();
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
     sandbox.raptor(["ssh", "local-4", "--", "true"]).success();

@@ -1,4 +1,5 @@
-//! The owner's computer acts on nothing that only a member has written.
+//! Tests that the operator's host runs nothing from a setting that a member has written, until the
+//! operator trusts that setting.
 
 use std::io::Write;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Writes as a person who is logged in to the first machine, and has another home than the owner.
+/// Changes a setting as another user on the first machine, whose home directory is not the
+/// operator's.
 fn set_elsewhere(sandbox: &Sandbox, path: &str, value: &str) {
     let home = sandbox.path().join("elsewhere");
     let set = sandbox.raptor_at("local-1", ["config", "set", path, value]);
@@ -42,7 +44,7 @@ fn setting_of_a_member_runs_nothing_here_until_the_owner_has_seen_that_value() {
     for (answer, status) in [("\n", 1), ("y\n", 0)] {
         assert!(!mark("second").exists());
         let (mut running, mut keys) = on_a_terminal(&sandbox, "spawn --yes").start_for_typing();
-        wait_until(LIMIT, "the question", || {
+        wait_until(LIMIT, "the prompt", || {
             if running.printed("? [y/N] ") { Ok(()) } else { Err("nothing yet") }
         });
         keys.write_all(answer.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! The server of `raptor ui`, asked without a browser.
+//! Tests the HTTP server of `raptor ui` without a browser.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -27,6 +27,7 @@ const PAGE_ROUTES: [&str; 8] = [
     "POST /api/action",
 ];
 
+/// An HTTP client that sends the requests that the page would send.
 #[derive(Clone)]
 pub(super) struct Client {
     address: String,
@@ -35,19 +36,20 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Without a token. Also returns the link's secret.
-    fn of(link: &str) -> (Self, &str) {
+    /// Returns a client for the server in `link` that is not logged in, and the link's secret.
+    fn from_link(link: &str) -> (Self, &str) {
         let (address, secret) = link.strip_prefix("http://").unwrap().split_once("/#").unwrap();
         (Self { address: address.into(), host: address.into(), token: String::new() }, secret)
     }
 
     pub(super) fn log_in(link: &str) -> Self {
-        let (client, secret) = Self::of(link);
+        let (client, secret) = Self::from_link(link);
         let token = text(&client.json("POST /login", &json!({"secret": secret}), 200)["token"]);
         Self { token, ..client }
     }
 
-    /// The status, and the reader of the body. HTTP/1.0 has no chunks.
+    /// Sends a request such as `GET /`, and returns the status and a reader for the body. The
+    /// request uses HTTP/1.0, so that the body is not chunked.
     fn send(&self, request: &str, body: &Value) -> (u16, BufReader<TcpStream>) {
         let Self { address, host, token } = self;
         let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -59,7 +61,8 @@ impl Client {
         );
         stream.write_all(message.as_bytes()).unwrap();
         stream.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
-        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert!(reader.read_line(&mut head).unwrap() > 0, "{request}: {head}");
         }
@@ -68,22 +71,24 @@ impl Client {
         (head[9..12].parse().unwrap(), reader)
     }
 
+    /// Sends a request, asserts that the status is `expected`, and returns the parsed body.
     #[track_caller]
     pub(super) fn json(&self, request: &str, body: &Value, expected: u16) -> Value {
         let (status, mut reader) = self.send(request, body);
         assert!(expected == 200 || status != 200, "{request} {body} is not refused");
-        let mut answer = String::new();
-        reader.read_to_string(&mut answer).unwrap();
-        assert_eq!(status, expected, "{request} {body}: {answer}");
-        serde_json::from_str(&answer).unwrap()
+        let mut response = String::new();
+        reader.read_to_string(&mut response).unwrap();
+        assert_eq!(status, expected, "{request} {body}: {response}");
+        serde_json::from_str(&response).unwrap()
     }
 
+    /// Posts an action, asserts that the status is `expected`, and returns the message.
     #[track_caller]
     pub(super) fn act(&self, action: &Value, expected: u16) -> String {
         text(&self.json("POST /api/action", action, expected)["message"])
     }
 
-    /// Returns `action` with its current plan, as a dialog sends it when the user agrees.
+    /// Returns `action` with its current plan, as a dialog sends it when the user confirms.
     pub(super) fn planned(&self, action: &Value) -> Value {
         let mut dry_run = action.clone();
         dry_run["dry_run"] = json!(true);
@@ -93,6 +98,7 @@ impl Client {
         planned
     }
 
+    /// Opens a stream of JSON lines, and collects the lines in the background.
     pub(super) fn follow(&self, path: &str) -> Tab {
         let (status, reader) = self.send(&format!("GET {path}"), &Value::Null);
         assert_eq!(status, 200, "{path}");
@@ -108,6 +114,7 @@ impl Client {
     }
 }
 
+/// An open stream and the lines that it has received, like those of a browser tab.
 pub(super) struct Tab {
     stream: TcpStream,
     lines: Arc<Mutex<Vec<Value>>>,
@@ -119,7 +126,7 @@ impl Tab {
         lines.iter().filter(|line| line["type"] == topic).map(|line| line["data"].clone()).collect()
     }
 
-    /// Waits until the latest value of `topic` is as wanted.
+    /// Waits until `is_wanted` accepts the latest value of `topic`, and returns that value.
     fn wait(&self, topic: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
         wait_until(CONVERGENCE_LIMIT, topic, || match self.all(topic).pop() {
             Some(latest) if is_wanted(&latest) => Ok(latest),
@@ -127,13 +134,15 @@ impl Tab {
         })
     }
 
-    /// The member that answers.
+    /// Waits until the server is connected to a member other than `other_than`, and returns its
+    /// name.
     pub(super) fn wait_for_member(&self, other_than: &str) -> String {
-        let is_other = |now: &Value| now["state"] == "connected" && now["member"] != other_than;
+        let is_other =
+            |latest: &Value| latest["state"] == "connected" && latest["member"] != other_than;
         text(&self.wait("connection", is_other)["member"])
     }
 
-    /// The texts of all events, once one begins with `start`.
+    /// Waits for an event whose text begins with `start`, and returns the texts of all events.
     fn wait_for_event(&self, start: &str) -> Vec<String> {
         wait_until(CONVERGENCE_LIMIT, start, || {
             let batches = self.all("events");
@@ -151,7 +160,7 @@ impl Drop for Tab {
     }
 }
 
-/// Each as `METHOD PATH`.
+/// Returns all routes of the agent's API, each in the form `METHOD PATH`.
 fn agent_routes() -> Vec<String> {
     let table = fs::read_to_string(source::root().join("src/api/request.rs")).unwrap();
     let route = |line: &str| {
@@ -189,13 +198,14 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     let (mut ui, mut keys) = sandbox.raptor(["ui", "--port", "0"]).start_for_typing();
     let link = ui.lines(1).remove(0);
     Client::log_in(&link);
-    let (visitor, secret) = Client::of(&link);
+    let (visitor, secret) = Client::from_link(&link);
     visitor.json("POST /login", &json!({"secret": secret}), 401);
     keys.write_all(b"\n").unwrap();
     let user = Client::log_in(&ui.lines(2)[1]);
     let tab = user.follow("/api/watch");
-    tab.wait("connection", |now| now["state"] == "no_cluster");
-    // More than the server keeps. They push out neither the tab nor later requests.
+    tab.wait("connection", |latest| latest["state"] == "no_cluster");
+    // Open more idle connections than the server keeps. They must neither displace the tab nor
+    // block later requests.
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&user.address).unwrap()).collect();
     assert_eq!(
         user.json("POST /api/simulate", &json!({"hosts": 9}), 200)["statistics"]["nodes"],
@@ -207,9 +217,9 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     sandbox.spawn(3);
     let first = tab.wait_for_member("");
     assert_closed_to_strangers(&user);
-    tab.wait("overview", |now| now["summary"] == "3 members are running.");
-    tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 3);
-    tab.wait("presence", |now| now[0]["activity"] == "ui");
+    tab.wait("overview", |latest| latest["summary"] == "3 members are running.");
+    tab.wait("graph", |latest| latest["links"].as_array().unwrap().len() == 3);
+    tab.wait("presence", |latest| latest[0]["activity"] == "ui");
     user.follow("/api/watch?laps=true").wait("lap", |lap| lap["hops"][2].is_object());
     assert_eq!(user.json("GET /api/routes?from=local-2", &Value::Null, 200)["node"], "local-2");
     user.act(&json!({"action": "note", "text": "before"}), 200);
@@ -225,15 +235,15 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     let is_named = |problem: &Value| {
         text(&problem["message"]).contains(&format!("{first} has been unreachable"))
     };
-    tab.wait("overview", |now| now["problems"].as_array().unwrap().iter().any(is_named));
-    tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 1);
+    tab.wait("overview", |latest| latest["problems"].as_array().unwrap().iter().any(is_named));
+    tab.wait("graph", |latest| latest["links"].as_array().unwrap().len() == 1);
     let evict = |confirm: &str| json!({"action": "evict", "member": first, "confirm": confirm});
     assert!(user.act(&user.planned(&evict(&second)), 400).contains("to confirm"));
     assert!(user.act(&evict(&first), 400).contains("the plan has changed"));
     user.act(&user.planned(&evict(&first)), 200);
-    tab.wait("members", |now| now.as_array().unwrap().len() == 2);
+    tab.wait("members", |latest| latest.as_array().unwrap().len() == 2);
 
-    // Only the missing heartbeats show this.
+    // A stopped agent keeps its connection open, so only the missing heartbeats reveal the failure.
     sandbox.agent(&second, "run").unwrap().stop();
     tab.wait_for_member(&second);
     user.act(&json!({"action": "note", "text": "after"}), 200);
@@ -246,7 +256,8 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
         .stderr_contains(&format!("lost the connection to {first}"));
 }
 
-/// The file with which `raptor ui` starts a browser, and the link in it.
+/// Waits for the file that `raptor ui` passes to the browser. Returns its path and the login link
+/// in it.
 fn browser_file(sandbox: &Sandbox) -> (PathBuf, String) {
     let link = |path: PathBuf| {
         let page = fs::read_to_string(&path).ok()?;
@@ -278,7 +289,8 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     let sandbox = &shop.sandbox;
     let scale = |replicas| json!({"action": "scale", "app": "shop", "service": "web", "replicas": replicas});
 
-    // `true` stands for the browser, and the test reads its file.
+    // The command `true` stands in for the browser, and the test reads the file that the browser
+    // would open.
     let mut reading =
         sandbox.raptor(["ui", "--port", "0", "--read-only"]).env("BROWSER", "true").start();
     let (file, link) = browser_file(sandbox);
@@ -305,7 +317,7 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     user.follow("/api/watch").wait_for_member("");
     assert!(user.act(&scale(1_001), 400).contains("at most 1000"));
     user.act(&user.planned(&scale(2)), 200);
-    tab.wait("apps", |now| now[0]["services"][0]["ready"] == 2);
+    tab.wait("apps", |latest| latest[0]["services"][0]["ready"] == 2);
     user.act(&user.planned(&json!({"action": "restart", "app": "shop", "service": "web"})), 200);
 
     // A colleague deploys while the dialog is open. The old plan must not undo that deploy.
@@ -316,7 +328,7 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     assert!(user.act(&outdated, 400).contains("the plan has changed"));
     user.act(&user.planned(&rollback), 200);
 
-    // Open logs must not keep the graphs waiting.
+    // Open log streams must not block the requests for graphs.
     let _logs = [(); 3].map(|()| user.follow("/api/logs?app=shop&service=web"));
     user.json("GET /api/usage?app=shop&since_s=60", &Value::Null, 200);
 
@@ -331,7 +343,7 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     assert!(user.act(&evict, 400).contains("the last member"));
     for (action, is_paused) in [("pause", true), ("resume", false)] {
         user.act(&user.planned(&json!({"action": action})), 200);
-        tab.wait("overview", |now| now["paused"] == is_paused);
+        tab.wait("overview", |latest| latest["paused"] == is_paused);
     }
     assert_eq!(tab.all("lap"), [Value::Null; 0]);
 

@@ -1,4 +1,5 @@
-//! `raptor volume`, and the commands at the points of a service's life, with processes.
+//! Tests `raptor volume` and the `pre_start`, `post_start` and `pre_stop` commands, with tasks that
+//! are plain processes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +16,7 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Writes a word to its volume, unless there is one.
+/// A script that writes a word to its volume, unless the volume already contains one.
 const KEEPER: &str = "cd data
 [ -e inner/word ] || { mkdir inner; echo first > inner/word; chmod 640 inner/word; chmod 711 .; }
 echo \"has $(cat inner/word)\"
@@ -30,11 +31,11 @@ const COMPOSE: &str = "services:
 volumes: {data: }
 ";
 
-/// The volume `shop_data` of a member.
+/// Returns the row of `volume ls` for the volume `shop_data` on `node`.
 fn volume(sandbox: &Sandbox, node: &str) -> Option<Value> {
     let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
-    let is_it = |row: &&Value| row["name"] == "shop_data" && row["node"] == node;
-    rows.as_array().unwrap().iter().find(is_it).cloned()
+    let is_match = |row: &&Value| row["name"] == "shop_data" && row["node"] == node;
+    rows.as_array().unwrap().iter().find(is_match).cloned()
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
+fn second_copy_is_listed_and_only_an_operator_gives_up_the_first() {
     let shop = Shop::new(2);
     shop.write("keeper.sh", KEEPER);
     shop.write("compose.yaml", COMPOSE);
@@ -126,7 +127,7 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
         if row["ready"] == 1 && row["nodes"][0] == new { Ok(()) } else { Err(row.to_string()) }
     });
 
-    // The copy that was given up, and what a removed app leaves, still count as data.
+    // The abandoned copy and the volume of a removed app still count as data.
     sandbox.raptor(["service", "rm", "shop"]).success();
     for node in [old, new] {
         sandbox
@@ -153,11 +154,11 @@ fn volumes_go_with_their_app_if_asked() {
     let create = ["volume", "create", "other", "--driver", "directory", "-o", "json"];
     assert_eq!(sandbox.raptor(create).success().stdout_json()["created"], "other");
     let refused = sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).run().status(1);
-    refused.stderr_contains("the volume shop_data is used by shop");
+    refused.stderr_contains("the volume shop_data is used by shop; first deploy the app without");
     let planned = sandbox.raptor(["service", "rm", "shop", "--volumes", "--dry-run"]).success();
     planned.stdout_contains("remove app shop\ndelete its data: shop_data (");
-    let asked = sandbox.raptor(["service", "rm", "shop", "--volumes"]).run().status(1);
-    asked.stderr_contains("remove shop and delete its data: shop_data (");
+    let unconfirmed = sandbox.raptor(["service", "rm", "shop", "--volumes"]).run().status(1);
+    unconfirmed.stderr_contains("remove shop and delete its data: shop_data (");
     sandbox.raptor(["service", "rm", "shop", "--volumes", "--yes"]).success();
     let left = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
     let left: Vec<&Value> = left.as_array().unwrap().iter().map(|row| &row["name"]).collect();
@@ -218,14 +219,14 @@ fn killed_removal_is_named_by_status_and_completed_by_the_same_command() {
     shop.deploy(&[]).success();
 
     let remove = ["service", "rm", "shop", "--volumes", "--yes"];
-    let is_named = || sandbox.raptor(["status"]).run().stdout.contains("not deleted yet");
+    let is_reported = || sandbox.raptor(["status"]).run().stdout.contains("not deleted yet");
     let running = sandbox.raptor(remove).start();
-    wait_until(LIMIT, "the warning", || is_named().then_some(()).ok_or("no warning"));
+    wait_until(LIMIT, "the warning", || is_reported().then_some(()).ok_or("no warning"));
     running.signal(Signal::KILL);
     fs::write(&gate, "").unwrap();
 
     assert!(volume(sandbox, "local-1").is_some());
     sandbox.raptor(remove).success();
     assert!(volume(sandbox, "local-1").is_none());
-    assert!(!is_named());
+    assert!(!is_reported());
 }

@@ -1,4 +1,4 @@
-//! Binaries to upgrade to.
+//! Builds the binaries that the upgrade tests install.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +12,9 @@ pub struct NextBinary {
 }
 
 impl NextBinary {
-    /// The binary that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with
-    /// another byte in the padding of its header, which changes its SHA-256 and its build id.
+    /// Returns a working binary: a copy of `RAPTOR_TEST_NEXT`, which `just two-builds` sets, or
+    /// else of this build. One bit in the padding of the ELF header is flipped, which changes the
+    /// SHA-256 and the build id.
     pub fn healthy(directory: &Path) -> Self {
         let other = std::env::var_os("RAPTOR_TEST_NEXT");
         let mut bytes =
@@ -24,9 +25,10 @@ impl NextBinary {
         Self { path, sha256: digest_of(&bytes) }
     }
 
-    /// A binary that calls itself raptor 99.0.0, and only runs these statements of C.
+    /// Compiles a binary that claims to be raptor 99.0.0, but only runs the given C statements.
     pub fn broken(directory: &Path, statements: &str) -> Self {
-        let (source, path) = (directory.join("broken.c"), directory.join("raptor-broken"));
+        let source = directory.join("broken.c");
+        let path = directory.join("raptor-broken");
         let text = format!(
             "#include <stdio.h>\n#include <stdlib.h>\n#include <unistd.h>\n\
              char marks[] = \"<raptor-version>99.0.0</raptor-version><raptor-protocols>1-9</raptor-protocols>\";\n\

@@ -15,16 +15,16 @@ use crate::support::run::Running;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Keys without a character, as WebDriver names them.
+/// The WebDriver codes of keys that have no character.
 pub const ENTER: &str = "\u{e007}";
 pub const ESCAPE: &str = "\u{e00c}";
 pub const TAB: &str = "\u{e004}";
 pub const RIGHT: &str = "\u{e014}";
-/// Ctrl-A, and the release of Ctrl.
+/// Presses Ctrl-A, and then releases Ctrl.
 const SELECT_ALL: &str = "\u{e009}a\u{e000}";
 
-/// The key of an element's id in JSON.
-const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+/// The JSON key under which WebDriver returns the id of an element.
+const ELEMENT_ID_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(90);
 
@@ -38,38 +38,41 @@ const FLAGS: [&str; 11] = [
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
-    // Whatever it still wants from the internet fails before a name server or a proxy is asked.
+    // Make all remaining requests to the internet fail before they reach a DNS server or a proxy.
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--no-proxy-server",
 ];
 
-const TEXTS: &str = r#"
+const TEXTS_SCRIPT: &str = r#"
     const text = (element) => (element.innerText ?? element.textContent).replace(/\s+/g, " ").trim();
     return [...document.querySelectorAll(arguments[0])].map(text);"#;
 
-/// The enabled control with a name. While a dialog is open, nothing else can be used. The middle of a member
-/// on a map may be the gap between its shape and its name, so this gives the shape.
-const CONTROL: &str = r#"
-    const name = (it) =>
-        it.ariaLabel ?? (it.labels?.[0] ?? it.querySelector("title") ?? it).textContent.trim();
+/// Finds the enabled control with a given name, or else lists the names of all controls. While a
+/// dialog is open, only the dialog is searched. For a member on a map, the script returns the
+/// shape, because the centre of the whole element may be the gap between shape and name.
+const FIND_CONTROL_SCRIPT: &str = r#"
+    const name = (control) =>
+        control.ariaLabel ?? (control.labels?.[0] ?? control.querySelector("title") ?? control).textContent.trim();
     const controls = (document.querySelector("dialog[open]") ?? document)
         .querySelectorAll(":is(a, button, input, option):not(:disabled)");
-    const found = [...controls].find((it) => name(it) === arguments[0]);
+    const found = [...controls].find((control) => name(control) === arguments[0]);
     return found ? (found.querySelector("path") ?? found) : [...controls].map(name);"#;
 
-/// A browser with an empty profile. Dropping this ends all its processes.
+/// A browser with an empty profile. Dropping it kills all of its processes.
 pub struct Browser {
     runtime: Runtime,
     client: Client,
-    /// The address of the driver, and then that of its session.
+    /// The URL of chromedriver during startup, and the URL of the session afterwards.
     url: String,
     _driver: Running,
-    /// It finds the helpers that leave the driver's process group.
+    /// Finds and kills the helper processes that leave the process group of chromedriver.
     sandbox: Sandbox,
 }
 
-/// Chromium aborts all requests, also those to loopback, when it hears that an interface of the computer has
-/// changed. That happens whenever another test starts a container. It works without the socket for such news.
+/// Denies netlink sockets to the current thread and its child processes.
+///
+/// Chromium aborts all requests, including those to loopback, when it learns that a network
+/// interface has changed. That happens whenever another test starts a container.
 fn hide_network_changes() {
     let is_netlink = libc::AF_NETLINK.unsigned_abs().into();
     let is_netlink =
@@ -83,9 +86,10 @@ fn hide_network_changes() {
 
 impl Browser {
     pub fn start() -> Self {
-        let (sandbox, port) = (Sandbox::new(), free_port());
+        let sandbox = Sandbox::new();
+        let port = free_port();
         let driver = sandbox.program("chromedriver").arg(format!("--port={port}"));
-        // The filter holds for one thread and for the programs that it starts.
+        // The seccomp filter applies only to this new thread and the processes that it starts.
         let starting = std::thread::spawn(|| {
             hide_network_changes();
             driver.start()
@@ -117,12 +121,12 @@ impl Browser {
         if let Some(body) = body {
             request = request.json(body);
         }
-        let answer = self.runtime.block_on(async {
+        let reply = self.runtime.block_on(async {
             let response = request.send().await?;
             Ok::<_, reqwest::Error>((response.status(), response.json::<Value>().await?))
         });
-        let (status, mut answer) = answer.map_err(|error| format!("{path}: {error:?}"))?;
-        let value = answer["value"].take();
+        let (status, mut reply) = reply.map_err(|error| format!("{path}: {error:?}"))?;
+        let value = reply["value"].take();
         if status.is_success() { Ok(value) } else { Err(format!("{path}: {}", value["message"])) }
     }
 
@@ -131,7 +135,7 @@ impl Browser {
         self.send(Method::POST, path, Some(body)).unwrap()
     }
 
-    /// A command of Chromium's own protocol (DevTools), for what WebDriver lacks.
+    /// Sends a command of the Chrome DevTools protocol, for features that WebDriver lacks.
     #[track_caller]
     pub fn devtools(&self, command: &str, parameters: &Value) -> Value {
         self.post("goog/cdp/execute", &json!({"cmd": command, "params": parameters}))
@@ -142,7 +146,7 @@ impl Browser {
         self.post("url", &json!({ "url": url }));
     }
 
-    /// What the address bar shows.
+    /// Returns the URL in the address bar.
     pub fn address(&self) -> String {
         self.send(Method::GET, "url", None).unwrap().as_str().unwrap().to_owned()
     }
@@ -151,12 +155,12 @@ impl Browser {
         self.post("back", &json!({}));
     }
 
-    /// The id of the tab in front.
+    /// Returns the id of the active tab.
     pub fn tab(&self) -> Value {
         self.send(Method::GET, "window", None).unwrap()
     }
 
-    /// Opens `url` in a new tab in front.
+    /// Opens `url` in a new tab, and switches to that tab.
     pub fn open_tab(&self, url: &str) {
         self.switch_to(&self.post("window/new", &json!({"type": "tab"}))["handle"]);
         self.open(url);
@@ -166,7 +170,7 @@ impl Browser {
         self.post("window", &json!({ "handle": tab }));
     }
 
-    /// Closes all tabs but this one.
+    /// Closes all tabs except `tab`.
     pub fn keep_only(&self, tab: &Value) {
         let tabs = self.send(Method::GET, "window/handles", None).unwrap();
         for other in tabs.as_array().unwrap().iter().filter(|other| *other != tab) {
@@ -182,10 +186,10 @@ impl Browser {
         self.post("execute/sync", &json!({"script": body, "args": arguments}))
     }
 
-    /// The text of each element that matches, with single blanks.
+    /// Returns the text of each element that matches `selector`, with whitespace collapsed.
     #[track_caller]
     pub fn texts(&self, selector: &str) -> Vec<String> {
-        serde_json::from_value(self.script(TEXTS, &[json!(selector)])).unwrap()
+        serde_json::from_value(self.script(TEXTS_SCRIPT, &[json!(selector)])).unwrap()
     }
 
     /// Waits for an element that matches and contains `part`, and returns its text.
@@ -213,7 +217,7 @@ impl Browser {
         );
     }
 
-    /// Waits until an expression of JavaScript has this value.
+    /// Waits until a JavaScript expression has the expected value.
     pub fn wait_for_value(&self, expression: &str, expected: &Value) {
         wait_until(CONVERGENCE_LIMIT, &format!("{expression} = {expected}"), || {
             let found = self.script(&format!("return {expression};"), &[]);
@@ -233,8 +237,8 @@ impl Browser {
 
     fn use_control(&self, name: &str, command: &str, body: &Value) {
         wait_until(CONVERGENCE_LIMIT, &format!("the control {name:?}"), || {
-            let found = self.script(CONTROL, &[json!(name)]);
-            let id = found[ELEMENT].as_str().ok_or_else(|| format!("only {found}"))?;
+            let found = self.script(FIND_CONTROL_SCRIPT, &[json!(name)]);
+            let id = found[ELEMENT_ID_KEY].as_str().ok_or_else(|| format!("only {found}"))?;
             self.send(Method::POST, &format!("element/{id}/{command}"), Some(body))
         });
     }
@@ -249,7 +253,7 @@ impl Browser {
         self.post("actions", &json!({"actions": [keyboard]}));
     }
 
-    /// `scheme` is `light` or `dark`.
+    /// Sets the width of the viewport and the colour scheme, which is `light` or `dark`.
     pub fn set_screen(&self, width: u32, scheme: &str) {
         let size = json!({"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": false});
         self.devtools("Emulation.setDeviceMetricsOverride", &size);
@@ -257,8 +261,8 @@ impl Browser {
         self.devtools("Emulation.setEmulatedMedia", &features);
     }
 
-    /// The console's lines since the last call. Exceptions, failed requests and violations of the security
-    /// policy are among them.
+    /// Returns the console messages since the last call. They include exceptions, failed requests
+    /// and violations of the content security policy.
     pub fn console(&self) -> Vec<String> {
         let lines = self.post("se/log", &json!({"type": "browser"}));
         lines.as_array().unwrap().iter().map(|line| line["message"].to_string()).collect()

@@ -1,4 +1,4 @@
-//! A host: a container with a real sshd.
+//! Runs a container with a real sshd, which the tests use as a remote host.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -9,7 +9,8 @@ use crate::support::docker::{LABEL, Network, docker, image, image_with, run_name
 use crate::support::keys::KeyPair;
 use crate::support::wait::wait_until;
 
-/// Runs at each boot. Each host creates keys of its own; an RSA key is left out, because it takes a second.
+/// Creates the host keys at boot, so that each host has its own. There is no RSA key, because
+/// generating one takes a second.
 const CREATE_KEYS: &str = r#"mkdir -p /run/sshd /root/.ssh
 chmod 0700 /root/.ssh
 grep -qsF "$AUTHORIZED_KEY" /root/.ssh/authorized_keys || printf '%s\n' "$AUTHORIZED_KEY" >/root/.ssh/authorized_keys
@@ -45,8 +46,8 @@ pub const SYSTEMD_RIGHTS: [&str; 14] = [
     "/sys/fs/cgroup:/sys/fs/cgroup:ro",
 ];
 
-/// The permissions that a Docker engine in a container needs. `--privileged` would grant more, and is not
-/// available if the tests' computer is itself a container.
+/// The permissions that a Docker engine in a container needs. `--privileged` would grant more, and
+/// is not available if the tests themselves run in a container.
 pub const NESTING_RIGHTS: [&str; 12] = [
     "--cap-add",
     "ALL",
@@ -65,25 +66,25 @@ pub const NESTING_RIGHTS: [&str; 12] = [
 /// How an unprivileged user can become root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sudo {
-    /// Without a password.
+    /// The user may run `sudo` without a password.
     Free,
-    /// With this password.
+    /// The user may run `sudo` with this password.
     Password(&'static str),
-    /// Not allowed.
+    /// The user may not run `sudo`.
     Refused,
 }
 
 /// A running container. Dropping this removes it by its id.
 pub struct Container {
-    /// Docker's id.
+    /// The id that Docker assigned to the container.
     pub id: String,
-    /// Its host name.
+    /// The host name inside the container.
     pub name: String,
     key: KeyPair,
 }
 
 impl Container {
-    /// Starts a host on `network` that accepts root with `key`, and waits until its sshd answers.
+    /// Starts a host on `network` that accepts root with `key`, and waits until its sshd listens.
     pub fn start(name: &str, network: &Network, key: &KeyPair) -> Self {
         Self::start_with(name, network, key, &[])
     }
@@ -93,7 +94,7 @@ impl Container {
         Self::start_from(&image(), name, network, key, extra)
     }
 
-    /// The same as [`Self::start_with`], from an image that is based on the tests' own.
+    /// The same as [`Self::start_with`], from an image that is derived from the test image.
     pub fn start_from(
         image: &str,
         name: &str,
@@ -135,7 +136,8 @@ impl Container {
         container
     }
 
-    /// Starts a host for [`Self::cut_power`]. It keeps `/usr/local`, `/var/lib` and `/srv` on a loop device.
+    /// Starts a host for [`Self::cut_power`]. It keeps `/usr/local`, `/var/lib` and `/srv` on a
+    /// loop device.
     pub fn start_on_loop_disk(name: &str, network: &Network, key: &KeyPair) -> Self {
         let image = image_with(
             "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends e2fsprogs\n",
@@ -180,21 +182,21 @@ impl Container {
         });
     }
 
-    /// Lets its sshd read its settings and keys anew, and waits until it listens again. It refuses
-    /// connections in between, and writes the file with its id afterwards.
+    /// Makes sshd reload its configuration and keys, and waits until it listens again. sshd refuses
+    /// connections during the reload, and writes its PID file afterwards.
     pub fn reload_sshd(&self) {
-        let listening = || {
+        let wait_for_pid_file = || {
             wait_until(Duration::from_secs(60), "the id of sshd", || {
                 let id = self.try_input(&["cat", "/run/sshd.pid"], b"").stdout;
                 if id.is_empty() { Err("it has written none") } else { Ok(()) }
             });
         };
-        listening();
+        wait_for_pid_file();
         self.sh("id=$(cat /run/sshd.pid); rm /run/sshd.pid; kill -HUP \"$id\"");
-        listening();
+        wait_for_pid_file();
     }
 
-    /// Its address on `network`.
+    /// Returns the container's IP address on `network`.
     pub fn address(&self, network: &Network) -> String {
         let template = format!(
             "{{{{range .NetworkSettings.Networks}}}}\
@@ -206,17 +208,17 @@ impl Container {
         address
     }
 
-    /// `root@ADDRESS`.
+    /// Returns the SSH destination `root@ADDRESS`.
     pub fn destination(&self, network: &Network) -> String {
         format!("root@{}", self.address(network))
     }
 
-    /// The file with the secret key for its logins.
+    /// Returns the path of the private key that the host accepts.
     pub fn identity_file(&self) -> &Path {
         &self.key.secret
     }
 
-    /// Adds a user with the same key.
+    /// Adds a user who can log in with the same key as root.
     pub fn add_user(&self, user: &str, sudo: Sudo) {
         self.sh(&format!(
             "useradd --create-home --shell /bin/sh {user}
@@ -256,7 +258,7 @@ impl Container {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// The same as [`Self::input`], but with any exit status.
+    /// The same as [`Self::input`], but accepts any exit status.
     pub fn try_input(&self, command: &[&str], stdin: &[u8]) -> Output {
         let mut child = Command::new("docker")
             .args(["exec", "--interactive", &self.id])
@@ -271,7 +273,7 @@ impl Container {
         child.wait_with_output().unwrap()
     }
 
-    /// Runs `commands` on the packet filter of its network, as `nft -f` reads them. Returns the output.
+    /// Runs `commands` with `nft -f` in the container's network namespace. Returns the output.
     pub fn nft(&self, commands: &str) -> String {
         let process = docker(&["inspect", "--format", "{{.State.Pid}}", &self.id]);
         let mut nft = Command::new("nsenter")
@@ -286,14 +288,15 @@ impl Container {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Kills a host from [`Self::start_on_loop_disk`], and discards the writes that have not reached its disk.
+    /// Kills a host from [`Self::start_on_loop_disk`], and discards the writes that have not
+    /// reached its disk.
     pub fn cut_power(&self) {
         // The signal reaches only the processes of this container.
         self.sh("kill -STOP -1; cp --sparse=always /disk.img /disk.cut");
         self.kill();
     }
 
-    /// Shuts down a host with systemd in good order, and waits until it is off.
+    /// Shuts down a host with systemd gracefully, and waits until the container has exited.
     pub fn shut_down(&self) {
         // This signal asks systemd to power off.
         docker(&["kill", "--signal", "RTMIN+4", &self.id]);
@@ -303,12 +306,13 @@ impl Container {
         });
     }
 
-    /// Kills all its processes at once. Unlike after a power cut, even unsynced writes stay.
+    /// Kills all processes of the container at once. Unlike a power cut, this keeps unsynced
+    /// writes.
     pub fn kill(&self) {
         docker(&["kill", &self.id]);
     }
 
-    /// Starts it again after [`Self::kill`].
+    /// Starts the container again after [`Self::kill`].
     pub fn boot(&self) {
         docker(&["start", &self.id]);
         wait_until(Duration::from_secs(60), "sshd after the boot", || {
@@ -317,28 +321,28 @@ impl Container {
         });
     }
 
-    /// Pauses its processes. The kernel still answers.
+    /// Freezes the container's processes. The kernel still responds to network packets.
     pub fn pause(&self) {
         docker(&["pause", &self.id]);
     }
 
-    /// Resumes its processes.
+    /// Resumes the processes after [`Self::pause`].
     pub fn unpause(&self) {
         docker(&["unpause", &self.id]);
     }
 
-    /// Copies a file from this computer to it and makes it executable.
+    /// Copies a file into the container, and makes it executable.
     pub fn copy(&self, source: &Path, destination: &str) {
         docker(&["cp", &source.display().to_string(), &format!("{}:{destination}", self.id)]);
         self.sh(&format!("chmod 0755 '{destination}'"));
     }
 
-    /// Disconnects it from `network`.
+    /// Disconnects the container from `network`.
     pub fn disconnect(&self, network: &Network) {
         docker(&["network", "disconnect", &network.id, &self.id]);
     }
 
-    /// Connects it to `network`, optionally at `address`.
+    /// Connects the container to `network`, optionally at `address`.
     pub fn connect(&self, network: &Network, address: Option<&str>) {
         let mut arguments = vec!["network", "connect"];
         arguments.extend(address.iter().flat_map(|address| ["--ip", address]));

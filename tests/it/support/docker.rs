@@ -1,4 +1,4 @@
-//! The Docker command line, and networks for tests.
+//! Runs the Docker CLI, and creates images and networks for tests.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -9,22 +9,24 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The label on every container and network of a test run. Its value is the name of the run.
 pub const LABEL: &str = "raptor.test.run";
 
-/// The name of this run of `./runtests.sh`, which removes what a killed test has left.
+/// Returns the name of this run of `./runtests.sh`. The script uses it to clean up after killed
+/// tests.
 pub fn run_name() -> String {
     std::env::var("RAPTOR_TEST_RUN").unwrap_or_else(|_| format!("pid-{}", std::process::id()))
 }
 
-/// The image of the tests' hosts.
+/// Returns the image from which the test hosts are started.
 ///
-/// # Panics If `./runtests.sh` has not set it.
+/// # Panics
+/// If `./runtests.sh` has not set it.
 pub fn image() -> String {
     std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {
         panic!("RAPTOR_TEST_IMAGE is not set: run ./runtests.sh, which starts Docker and builds it")
     })
 }
 
-/// The id of the tests' image with further `steps` of a Dockerfile. The engine keeps it for other tests and
-/// later runs.
+/// Builds the test image with additional Dockerfile `steps`, and returns its id. Docker caches the
+/// image for other tests and later runs.
 pub fn image_with(steps: &str) -> String {
     // Otherwise two tests that start at the same time would both build it.
     let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("images.lock")).unwrap();
@@ -34,8 +36,8 @@ pub fn image_with(steps: &str) -> String {
     docker(&["build", "--quiet", directory.path().to_str().unwrap()])
 }
 
-/// The name of an image with shells, Perl and a few tools, for apps whose image travels between engines. It
-/// has a tenth of the size of [`image`].
+/// Builds an image with shells, Perl and a few tools, and returns its name. It has a tenth of the
+/// size of [`image`], which helps tests that copy an app's image between Docker engines.
 pub fn small_image() -> String {
     const STEPS: &str = r"RUN mkdir -p /small/tmp /small/usr/bin /small/usr/lib /small/usr/lib64 \
  && cd /usr/bin && ln -s usr/bin usr/lib usr/lib64 /small \
@@ -53,7 +55,7 @@ COPY --from=0 /small /
 /// Runs `docker`. Returns its standard output without the last line break.
 ///
 /// # Errors
-/// Its standard error.
+/// Returns the standard error of a failed command.
 pub fn try_docker(arguments: &[&str]) -> Result<String, String> {
     let output = Command::new("docker")
         .args(arguments)
@@ -70,24 +72,25 @@ pub fn try_docker(arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// The same as [`try_docker`].
+/// The same as [`try_docker`], for commands that must succeed.
 ///
-/// # Panics If the command fails.
+/// # Panics
+/// If the command fails.
 #[track_caller]
 pub fn docker(arguments: &[&str]) -> String {
     try_docker(arguments)
         .unwrap_or_else(|why| panic!("docker {}: {}", arguments.join(" "), why.trim_end()))
 }
 
-/// A separate bridge for a test. Dropping this removes it by its id.
+/// A bridge network that belongs to one test. Dropping this removes it by its id.
 pub struct Network {
-    /// Docker's id.
+    /// The id that Docker assigned to the network.
     pub id: String,
     /// The first three bytes of its addresses.
     prefix: [u8; 3],
 }
 
-/// The subnets of one process differ by this count, those of several processes by their ids.
+/// Keeps the subnets of one process apart. The process id keeps those of different processes apart.
 static NEXT_SUBNET: AtomicU32 = AtomicU32::new(0);
 
 impl Network {
@@ -104,7 +107,7 @@ impl Network {
         })
     }
 
-    /// As [`Self::create`]. Its containers reach this computer, and not each other.
+    /// The same as [`Self::create`], but the containers can reach only the host, not each other.
     pub fn create_isolated() -> Self {
         let option = "com.docker.network.bridge.enable_icc=false";
         Self::create_with(|_| vec!["--opt".to_owned(), option.to_owned()])
@@ -137,7 +140,7 @@ impl Network {
         panic!("no free subnet in 10.201.0.0 to 10.250.0.0");
     }
 
-    /// The address that ends with `host` (2 to 254).
+    /// Returns the address whose last byte is `host` (2 to 254).
     pub fn address(&self, host: u8) -> String {
         let [a, b, c] = self.prefix;
         format!("{a}.{b}.{c}.{host}")
@@ -146,9 +149,10 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // A container that is still connected would prevent the removal. Disconnect it; its owner removes it.
-        let inside = "{{range $id, $_ := .Containers}}{{$id}} {{end}}";
-        let attached = try_docker(&["network", "inspect", "-f", inside, &self.id]);
+        // A container that is still connected would prevent the removal. Only disconnect it here,
+        // because its owner removes it.
+        let template = "{{range $id, $_ := .Containers}}{{$id}} {{end}}";
+        let attached = try_docker(&["network", "inspect", "-f", template, &self.id]);
         for id in attached.unwrap_or_default().split_whitespace() {
             let _gone_meanwhile = try_docker(&["network", "disconnect", "-f", &self.id, id]);
         }

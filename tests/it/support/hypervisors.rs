@@ -1,5 +1,5 @@
-//! A simulated computer with libvirt, LXC and Vagrant. It is a container, so that their bridges, leases and
-//! firewall rules have no effect outside.
+//! Simulates a host with libvirt, LXC and Vagrant. The host is a container, so that their bridges,
+//! DHCP leases and firewall rules have no effect outside.
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +13,11 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Longest time for a daemon to answer.
+/// The timeout for the host or one of its daemons to start.
 const DAEMON_LIMIT: Duration = Duration::from_secs(60);
 
-/// Makes control groups writable and creates the device for tunnels. The shell stays as process 1 and waits,
-/// so that orphaned processes are reaped.
+/// Makes cgroups writable and creates the TUN device. The shell stays as process 1 and waits, so
+/// that orphaned processes are reaped.
 const BOOT: &str = "for place in /sys/fs/cgroup /sys/fs/cgroup/*; do
     mount -o remount,bind,rw \"$place\" 2>/dev/null || true
 done
@@ -27,14 +27,14 @@ sleep infinity &
 echo booted
 wait";
 
-/// A running computer with raptor, whose user root has the home `/root/r`. Dropping this removes it by its
-/// id, with everything on it.
+/// A running host with raptor installed, and `/root/r` as raptor's home directory. Dropping this
+/// removes the container with everything in it.
 pub struct Hypervisors {
     id: String,
     sandbox: Sandbox,
 }
 
-/// The image that `tests/support/hypervisors-image.sh` builds.
+/// Returns the image that `tests/support/hypervisors-image.sh` builds.
 fn image() -> String {
     std::env::var("RAPTOR_TEST_HYPERVISORS").unwrap_or_else(|_| {
         panic!("RAPTOR_TEST_HYPERVISORS is not set: run ./runtests.sh, which builds that image")
@@ -42,29 +42,31 @@ fn image() -> String {
 }
 
 impl Hypervisors {
-    /// Starts one without any daemon.
+    /// Starts the host, without any daemons.
     pub fn start() -> Self {
         let sandbox = Sandbox::new();
-        let (label, image) = (format!("{LABEL}={}", run_name()), image());
+        let label = format!("{LABEL}={}", run_name());
+        let image = image();
         let mut arguments = vec!["run", "--detach", "--label", &label];
         arguments.extend(["--sysctl", "net.ipv6.conf.all.disable_ipv6=0"]);
-        // Do not use the layers of an image: they are slow to write, and some kernels do not nest them
-        // correctly.
+        // Keep guest disks in volumes. Image layers are slow to write, and some kernels do not nest
+        // them correctly.
         arguments.extend(["--volume", "/var/lib/libvirt", "--volume", "/var/lib/lxc"]);
         arguments.extend(NESTING_RIGHTS);
         arguments.extend([image.as_str(), "/bin/sh", "-c", BOOT]);
-        let computer = Self { id: docker(&arguments), sandbox };
+        let host = Self { id: docker(&arguments), sandbox };
         wait_until(DAEMON_LIMIT, "the computer has booted", || {
-            let log = docker(&["logs", &computer.id]);
+            let log = docker(&["logs", &host.id]);
             if log == "booted" { Ok(()) } else { Err(log) }
         });
-        computer.sh("mkdir -p /root/r/drivers && chmod 0700 /root/r");
-        // Debug information is most of the program, and copying it through emulated processors is slow.
-        let stripped = computer.sandbox.path().join("raptor");
-        let strip = computer.sandbox.program("strip").arg("-o").arg(&stripped);
+        host.sh("mkdir -p /root/r/drivers && chmod 0700 /root/r");
+        // Debug information makes up most of the binary, and copying it into emulated guests is
+        // slow.
+        let stripped = host.sandbox.path().join("raptor");
+        let strip = host.sandbox.program("strip").arg("-o").arg(&stripped);
         strip.arg(env!("CARGO_BIN_EXE_raptor")).success();
-        computer.put(&stripped, "/usr/local/bin/raptor");
-        computer
+        host.put(&stripped, "/usr/local/bin/raptor");
+        host
     }
 
     /// Starts libvirt with its network `default`.
@@ -91,19 +93,19 @@ impl Hypervisors {
         try_docker(&["exec", &self.id, "sh", "-c", script]).unwrap_or_else(|error| error)
     }
 
-    /// Copies a file to it, including the file mode.
+    /// Copies a file to the host, including the file mode.
     pub fn put(&self, file: &Path, path: &str) {
         docker(&["cp", file.to_str().unwrap(), &format!("{}:{path}", self.id)]);
     }
 
-    /// Writes a JSON file on it.
+    /// Writes a JSON file on the host.
     pub fn put_json(&self, value: &Value, path: &str) {
         let file = self.sandbox.path().join("value.json");
         fs::write(&file, value.to_string()).unwrap();
         self.put(&file, path);
     }
 
-    /// Runs the tested binary on it with these arguments.
+    /// Prepares a `raptor` command that runs on the host.
     pub fn raptor(&self, arguments: &[&str]) -> Invocation {
         let exec = ["exec", "--env", "RAPTOR_HOME=/root/r", &self.id, "raptor"];
         self.sandbox.program("docker").args(exec).args(arguments)

@@ -1,5 +1,5 @@
-//! A simulated computer for local machines, with its own network and a small disk. Tests can break both
-//! without any effect on others.
+//! Simulates a host for local machines, with its own network and a small disk. A test can break
+//! both without affecting other tests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,22 +14,23 @@ use crate::support::run::{Invocation, Running};
 use crate::support::sandbox::{Sandbox, local_machines};
 use crate::support::wait::wait_until;
 
-/// Enough for the documents and logs of a dozen machines.
+/// The size of the disk, which is enough for the documents and logs of a dozen machines.
 const DISK_SIZE: &str = "64m";
 
 /// The file that fills the disk.
 const FILLER: &str = "filler";
 
-/// The simulated computer. It disappears when its sandbox is dropped.
+/// The simulated host. It disappears when its sandbox is dropped.
 pub struct Arena {
     pub sandbox: Sandbox,
     holder: Running,
 }
 
 impl Arena {
-    /// Creates a simulated computer.
+    /// Creates a simulated host with its own network and mount namespaces.
     ///
-    /// # Panics If the kernel does not allow it.
+    /// # Panics
+    /// If the kernel does not allow it.
     pub fn new() -> Self {
         let sandbox = Sandbox::new();
         let home = sandbox.home().display().to_string();
@@ -45,18 +46,19 @@ impl Arena {
         Self { sandbox, holder }
     }
 
-    /// Runs a program on it.
+    /// Prepares a command that runs on the simulated host.
     pub fn program(&self, program: &str) -> Invocation {
         let target = self.holder.pid().to_string();
         self.sandbox.program("nsenter").args(["-t", &target, "-n", "-m", "--", program])
     }
 
-    /// Runs `raptor` on it.
+    /// Prepares a `raptor` command that runs on the simulated host.
     pub fn raptor(&self, words: &[&str]) -> Invocation {
         self.program(env!("CARGO_BIN_EXE_raptor")).args(words)
     }
 
-    /// Runs `raptor` with the agent of one machine. Returns None if the machine does not exist.
+    /// Prepares a `raptor` command that connects to the agent of machine `name`. Returns `None` if
+    /// no cluster has been created.
     pub fn raptor_at(&self, name: &str, words: &[&str]) -> Option<Invocation> {
         let clusters = self.home().join("machines");
         let cluster = fs::read_dir(clusters).ok()?.next()?.ok()?.file_name();
@@ -66,27 +68,27 @@ impl Arena {
         Some(self.raptor(&["--connect", &connect]).args(words))
     }
 
-    /// The path of the home outside the simulated computer.
+    /// Returns the path under which the home directory is visible from outside the simulated host.
     fn home(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.pid()));
         root.join(self.sandbox.home().strip_prefix("/").unwrap())
     }
 
-    /// The names of all machines, running or not.
+    /// Returns the names of all machines, running or not.
     pub fn directories(&self) -> BTreeSet<String> {
         local_machines(&self.home())
     }
 
-    /// The running supervisor and agent of a machine.
+    /// Returns the running supervisor and agent of a machine.
     pub fn processes_of(&self, name: &str) -> Vec<Process> {
         let agents = self.sandbox.processes_with(&["--home ", &format!("/{name} agent ")]);
-        let runs = |process: &Process| {
+        let is_daemon = |process: &Process| {
             ["supervise", "run"].iter().any(|verb| process.command_line.ends_with(verb))
         };
-        agents.into_iter().filter(runs).collect()
+        agents.into_iter().filter(is_daemon).collect()
     }
 
-    /// The number of running agents.
+    /// Returns the number of running agents.
     pub fn agents(&self) -> usize {
         let agents = self.sandbox.processes_with(&["machines/", " agent run"]);
         agents.len()
@@ -99,21 +101,21 @@ impl Arena {
         }
     }
 
-    /// The living members according to one agent that answers.
+    /// Returns the members that are alive according to any reachable agent.
     pub fn alive(&self) -> BTreeSet<String> {
         self.members("alive").unwrap_or_default()
     }
 
-    /// The members with one status, according to an agent that answers.
+    /// Returns the members that have `status` according to any reachable agent.
     pub fn members(&self, status: &str) -> Option<BTreeSet<String>> {
         let run = self.raptor(&["members", "-o", "json"]).run();
-        named(&serde_json::from_str::<Vec<Value>>(&run.stdout).ok()?, status)
+        names_with_status(&serde_json::from_str::<Vec<Value>>(&run.stdout).ok()?, status)
     }
 
-    /// The members with one status, according to this agent.
+    /// Returns the members that have `status` according to the agent of machine `name`.
     pub fn members_at(&self, name: &str, status: &str) -> Option<BTreeSet<String>> {
         let run = self.raptor_at(name, &["members", "-o", "json"])?.run();
-        named(&serde_json::from_str::<Vec<Value>>(&run.stdout).ok()?, status)
+        names_with_status(&serde_json::from_str::<Vec<Value>>(&run.stdout).ok()?, status)
     }
 
     /// Blocks all UDP packets to and from the agents of these machines.
@@ -133,7 +135,7 @@ impl Arena {
         self.program("nft").args(["-f", "-"]).stdin(rules).success();
     }
 
-    /// Unblocks them.
+    /// Removes the block that [`Self::cut_off`] added.
     pub fn mend(&self) {
         self.program("nft").args(["delete", "table", "inet", "cut"]).success();
     }
@@ -151,7 +153,7 @@ impl Arena {
     }
 }
 
-fn named(members: &[Value], status: &str) -> Option<BTreeSet<String>> {
-    let such = members.iter().filter(|member| member["status"] == status);
-    such.map(|member| Some(member["name"].as_str()?.to_owned())).collect()
+fn names_with_status(members: &[Value], status: &str) -> Option<BTreeSet<String>> {
+    let matching = members.iter().filter(|member| member["status"] == status);
+    matching.map(|member| Some(member["name"].as_str()?.to_owned())).collect()
 }

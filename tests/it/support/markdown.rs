@@ -25,7 +25,8 @@ pub struct Page {
 #[derive(Debug)]
 pub enum Block {
     Code(CodeBlock),
-    /// The text of an HTML comment. Readers do not see comments, so they carry instructions for the tests.
+    /// The text of an HTML comment. Readers do not see comments, so they carry instructions for the
+    /// tests.
     Comment(String),
 }
 

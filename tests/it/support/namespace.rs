@@ -1,4 +1,4 @@
-//! Network namespaces that are connected by virtual cables. Creating them needs root.
+//! Creates network namespaces that are connected by virtual cables (veth pairs). This needs root.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use crate::support::run::{Invocation, Running};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// A network namespace, kept by a process that does nothing else.
+/// A network namespace. An idle process keeps it alive.
 pub struct Namespace {
     holder: Running,
-    /// Its address on the cable.
+    /// The namespace's IP address if it is part of a [`Pair`].
     pub address: &'static str,
 }
 
@@ -21,7 +21,7 @@ pub struct Pair {
     pub right: Namespace,
 }
 
-/// The command that keeps a namespace.
+/// The command that keeps a namespace alive.
 const HOLD: [&str; 3] = ["sh", "-c", "ip link set lo up && echo ready && exec tail -f /dev/null"];
 
 /// Namespaces in a row, each connected only to the next one.
@@ -30,10 +30,11 @@ pub struct Row {
 }
 
 impl Row {
-    /// Creates `count` namespaces. The cable between N and N + 1 is named `cableN` on both sides, with the
-    /// addresses 10.99.N.1 and 10.99.N.2.
+    /// Creates `count` namespaces. The cable between N and N + 1 is named `cableN` on both sides,
+    /// with the addresses 10.99.N.1 and 10.99.N.2.
     ///
-    /// # Panics If the kernel does not allow it.
+    /// # Panics
+    /// If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox, count: usize) -> Self {
         let places: Vec<_> = (0..count).map(|_| Namespace::new(sandbox, "")).collect();
         for (number, pair) in places.windows(2).enumerate() {
@@ -59,7 +60,8 @@ impl Row {
 impl Pair {
     /// Creates the pair.
     ///
-    /// # Panics If the kernel does not allow it.
+    /// # Panics
+    /// If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox) -> Self {
         let left = Namespace::new(sandbox, "10.99.0.1");
         let right = Namespace::new(sandbox, "10.99.0.2");
@@ -86,23 +88,24 @@ impl Pair {
 impl Namespace {
     /// Creates a namespace without a cable.
     ///
-    /// # Panics If the kernel does not allow it.
+    /// # Panics
+    /// If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox, address: &'static str) -> Self {
         let holder = sandbox.program("unshare").arg("-n").args(HOLD).start();
-        Self { holder: ready(holder), address }
+        Self { holder: wait_until_ready(holder), address }
     }
 
-    /// The process that keeps it.
+    /// Returns the id of the process that keeps the namespace alive.
     pub fn pid(&self) -> String {
         self.holder.pid().to_string()
     }
 
-    /// Runs `program` inside.
+    /// Prepares a command that runs `program` in the namespace.
     pub fn enter(&self, sandbox: &Sandbox, program: &str) -> Invocation {
         sandbox.program("nsenter").args(["-t", &self.pid(), "-n", "--", program])
     }
 
-    /// Runs `work` inside, in a separate thread.
+    /// Runs `work` on a separate thread that has entered the namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let path = format!("/proc/{}/ns/net", self.pid());
         thread::scope(|scope| {
@@ -116,7 +119,7 @@ impl Namespace {
         })
     }
 
-    /// Runs `ip WORDS` inside.
+    /// Runs `ip WORDS` in the namespace.
     pub fn ip(&self, sandbox: &Sandbox, words: &str) {
         self.enter(sandbox, "ip").args(words.split(' ')).success();
     }
@@ -130,11 +133,13 @@ pub struct Shape {
 impl Shape {
     /// Creates `count` namespaces with cables between these `pairs`.
     ///
-    /// # Panics If the kernel does not allow it.
+    /// # Panics
+    /// If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox, count: usize, pairs: &[(usize, usize)]) -> Self {
         let spaces: Vec<_> = (0..count).map(|_| Namespace::new(sandbox, "")).collect();
         for (number, (one, other)) in pairs.iter().enumerate() {
-            let (left, right) = (&spaces[*one], &spaces[*other]);
+            let left = &spaces[*one];
+            let right = &spaces[*other];
             let peer = right.pid();
             left.ip(
                 sandbox,
@@ -149,7 +154,7 @@ impl Shape {
         Self { spaces }
     }
 
-    /// The namespace with this index.
+    /// Returns the namespace with this index.
     pub fn space(&self, index: usize) -> &Namespace {
         &self.spaces[index]
     }
@@ -163,7 +168,7 @@ impl Shape {
         self.spaces[to].enter(sandbox, "nft").args(["-f", "-"]).stdin(rules).success();
     }
 
-    /// Stops dropping it.
+    /// Undoes [`Self::swallow`].
     pub fn restore(&self, sandbox: &Sandbox, from: usize, to: usize) {
         let table = format!("hole{from}");
         let nft = self.spaces[to].enter(sandbox, "nft");
@@ -171,7 +176,7 @@ impl Shape {
     }
 }
 
-fn ready(mut holder: Running) -> Running {
+fn wait_until_ready(mut holder: Running) -> Running {
     wait_until(Duration::from_secs(10), "a network namespace", || {
         assert!(holder.is_running(), "unshare failed: this test needs root");
         if holder.printed("ready\n") { Ok(()) } else { Err("not yet") }

@@ -1,5 +1,5 @@
-//! A simulated internet: a central network with public addresses, and NAT routers with private networks
-//! behind them. All private networks use the same addresses, as in most homes.
+//! A simulated internet: a central network with public addresses, and NAT routers with private
+//! networks behind them. All private networks use the same addresses, as in most homes.
 
 use std::cell::Cell;
 
@@ -10,20 +10,21 @@ use crate::support::sandbox::Sandbox;
 /// The four classic types of NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// One external port for all destinations, open to everybody.
+    /// Uses one external port for all destinations, and accepts packets from anyone.
     Full,
-    /// The same, but open only to addresses that were contacted.
+    /// Like `Full`, but accepts packets only from addresses that were contacted.
     Restricted,
-    /// The same, but open only to contacted addresses and ports, as Linux does by default.
+    /// Like `Full`, but accepts packets only from the addresses and ports that were contacted. This
+    /// is the default of Linux.
     PortRestricted,
-    /// A separate external port for each destination.
+    /// Uses a separate external port for each destination.
     Symmetric,
 }
 
-/// A router with its internal cables.
+/// A NAT router with a private network behind it.
 pub struct Router {
     space: Namespace,
-    /// Its external address.
+    /// The router's external address.
     pub outer: String,
     inner: &'static str,
 }
@@ -34,15 +35,16 @@ pub struct Internet {
     cables: Cell<u8>,
 }
 
-/// The private networks behind routers, and those between a carrier's router and home routers.
+/// The prefix of the private network behind a home router.
 const HOME: &str = "192.168.1";
+/// The prefix of the network between a carrier's router and a home router.
 const CARRIER: &str = "100.64.1";
 
 impl Internet {
     /// Creates the central network without machines.
     pub fn new(sandbox: &Sandbox) -> Self {
         let hub = Namespace::new(sandbox, "");
-        forwards(sandbox, &hub);
+        enable_forwarding(sandbox, &hub);
         Self { hub, cables: Cell::new(0) }
     }
 
@@ -50,28 +52,28 @@ impl Internet {
     pub fn plug(&self, sandbox: &Sandbox, space: &Namespace) -> String {
         let number = self.cables.get() + 1;
         self.cables.set(number);
-        // These are real public addresses, although nothing here reaches them: a router forwards no ports if
-        // its own address is in a range for tests.
+        // Use real public addresses, although no packet leaves the namespaces. A router forwards no
+        // ports if its own address is in a range that is reserved for tests.
         let network = format!("11.18.{number}");
-        cable(sandbox, &self.hub, &format!("down{number}"), space, &network);
+        add_cable(sandbox, &self.hub, &format!("down{number}"), space, &network);
         format!("{network}.2")
     }
 
-    /// A machine with a public address.
+    /// Creates a machine with a public address.
     pub fn public(&self, sandbox: &Sandbox) -> Namespace {
         let space = Namespace::new(sandbox, "");
         self.plug(sandbox, &space);
         space
     }
 
-    /// A home router with a public address.
+    /// Creates a home router with a public address.
     pub fn router(&self, sandbox: &Sandbox, kind: Kind) -> Router {
         let space = Namespace::new(sandbox, "");
         let outer = self.plug(sandbox, &space);
         Router::new(sandbox, space, outer, HOME, kind)
     }
 
-    /// A carrier's router, which can have home routers behind it.
+    /// Creates a carrier's router, which can have a home router behind it.
     pub fn carrier(&self, sandbox: &Sandbox, kind: Kind) -> Router {
         Router { inner: CARRIER, ..self.router(sandbox, kind) }
     }
@@ -85,7 +87,7 @@ impl Router {
         inner: &'static str,
         kind: Kind,
     ) -> Self {
-        forwards(sandbox, &space);
+        enable_forwarding(sandbox, &space);
         let rules = rules(kind, &outer);
         space.enter(sandbox, "nft").args(["-f", "-"]).stdin(rules).success();
         Self { space, outer, inner }
@@ -93,28 +95,28 @@ impl Router {
 
     /// Connects `space` to this router through a cable that is named `out0` there.
     pub fn plug(&self, sandbox: &Sandbox, space: &Namespace) {
-        cable(sandbox, &self.space, "inside", space, self.inner);
+        add_cable(sandbox, &self.space, "inside", space, self.inner);
     }
 
-    /// A machine behind it.
+    /// Creates a machine behind this router.
     pub fn machine(&self, sandbox: &Sandbox) -> Namespace {
         let space = Namespace::new(sandbox, "");
         self.plug(sandbox, &space);
         space
     }
 
-    /// A home router behind this one.
+    /// Creates a home router behind this router.
     pub fn router(&self, sandbox: &Sandbox, kind: Kind) -> Self {
         let space = self.machine(sandbox);
         Self::new(sandbox, space, format!("{CARRIER}.2"), HOME, kind)
     }
 
-    /// Runs `program` on it.
+    /// Prepares a command that runs `program` on the router.
     pub fn enter(&self, sandbox: &Sandbox, program: &str) -> Invocation {
         self.space.enter(sandbox, program)
     }
 
-    /// Number of datagrams from outside that it has refused.
+    /// Returns the number of inbound packets that the router has dropped.
     pub fn refused(&self, sandbox: &Sandbox) -> u64 {
         let list = ["list", "counter", "ip", "router", "refused"];
         let run = self.space.enter(sandbox, "nft").args(list).success();
@@ -128,13 +130,13 @@ pub fn unplug(sandbox: &Sandbox, space: &Namespace) {
     space.ip(sandbox, "link delete out0");
 }
 
-fn forwards(sandbox: &Sandbox, space: &Namespace) {
+fn enable_forwarding(sandbox: &Sandbox, space: &Namespace) {
     let write = ["-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"];
     space.enter(sandbox, "sh").args(write).success();
 }
 
-/// A cable between `upper` and `lower`, which is the default route of `lower`.
-fn cable(sandbox: &Sandbox, upper: &Namespace, device: &str, lower: &Namespace, network: &str) {
+/// Connects `upper` and `lower`, and makes `upper` the default gateway of `lower`.
+fn add_cable(sandbox: &Sandbox, upper: &Namespace, device: &str, lower: &Namespace, network: &str) {
     let pid = lower.pid();
     upper.ip(sandbox, &format!("link add {device} type veth peer name out0 netns {pid}"));
     for (space, device, host) in [(upper, device, 1), (lower, "out0", 2)] {
@@ -144,9 +146,9 @@ fn cable(sandbox: &Sandbox, upper: &Namespace, device: &str, lower: &Namespace, 
     lower.ip(sandbox, &format!("route add default via {network}.1"));
 }
 
-/// The packet filter rules of this type of router with the address `outer` on `out0`. Ports are kept if
-/// possible, so that each external port belongs to one internal port. Unrequested packets are dropped before
-/// they create any state.
+/// Returns the nftables rules for a router of type `kind` that has the address `outer` on `out0`.
+/// Port numbers are preserved if possible, so that each external port belongs to one internal port.
+/// Unsolicited packets are dropped before they create any state.
 fn rules(kind: Kind, outer: &str) -> String {
     let translation = match kind {
         Kind::Full | Kind::Restricted => format!("snat to {outer}"),

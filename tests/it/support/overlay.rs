@@ -1,5 +1,5 @@
-//! Three namespaces in a row, `a` - `b` - `c`, each with a member of the same cluster. `a` and `c` reach each
-//! other only through `b`.
+//! Three namespaces in a row, `a` - `b` - `c`, each with a member of the same cluster. `a` and `c`
+//! reach each other only through `b`.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,9 +20,9 @@ pub struct Member {
     pub home: PathBuf,
     /// Its mesh address.
     pub address: Ipv6Addr,
-    /// None until [`Member::read_ipv4`].
+    /// The IPv4 mesh address, which is `None` until [`Member::read_ipv4`] is called.
     ipv4: Option<Ipv4Addr>,
-    /// Its agent; None while it is not running.
+    /// The agent's process, or `None` while the agent is not running.
     pub agent: Option<Running>,
 }
 
@@ -39,14 +39,15 @@ pub fn require_root() {
 }
 
 impl Overlay {
-    /// Creates `mtus.len() + 1` members, with cables of these MTUs between them. All create a network
-    /// interface, except the member `unprivileged`, which lacks the permission.
+    /// Creates `mtus.len() + 1` members, with cables of these MTUs between them. All create a
+    /// network interface, except the member `unprivileged`, which lacks the permission.
     pub fn new(sandbox: &Sandbox, mtus: &[u16], unprivileged: Option<usize>) -> Self {
         let names = &NAMES[..=mtus.len()];
         let namespaces: Vec<Namespace> =
             names.iter().map(|_| Namespace::new(sandbox, "")).collect();
         for (index, mtu) in mtus.iter().enumerate() {
-            let (left, right) = (&namespaces[index], &namespaces[index + 1]);
+            let left = &namespaces[index];
+            let right = &namespaces[index + 1];
             let cable = format!("link add to{} mtu {mtu} type veth", index + 1);
             let other = format!("peer name to{index} mtu {mtu} netns {}", right.pid());
             left.ip(sandbox, &format!("{cable} {other}"));
@@ -77,8 +78,9 @@ impl Overlay {
 }
 
 impl Member {
-    /// Makes a machine a member: with a ticket from `before`, or as the first of a cluster. Its agent is not
-    /// started yet. `config` is its configuration file.
+    /// Creates a member that joins the cluster of `before` with a ticket, or founds a new cluster
+    /// if `before` is `None`. `config` becomes its configuration file. The agent is not left
+    /// running.
     pub fn enter(
         sandbox: &Sandbox,
         namespace: Namespace,
@@ -100,12 +102,14 @@ impl Member {
         member.address = reply["address"].as_str().unwrap().parse().unwrap();
         if let Some(before) = before {
             let ticket = before.raptor(sandbox).args(["ticket", "create"]).success().stdout;
-            // Use a separate UTS namespace too, because the cluster names a member after its host name.
-            let named = "echo \"$0\" > /proc/sys/kernel/hostname && exec \"$@\"";
+            // Use a separate UTS namespace too, because the cluster names a member after its host
+            // name.
+            let set_host_name = "echo \"$0\" > /proc/sys/kernel/hostname && exec \"$@\"";
             let raptor = env!("CARGO_BIN_EXE_raptor");
             let join = member.namespace.enter(sandbox, "unshare");
-            let join =
-                join.args(["-u", "sh", "-c", named, name, raptor, "--home"]).arg(&member.home);
+            let join = join
+                .args(["-u", "sh", "-c", set_host_name, name, raptor, "--home"])
+                .arg(&member.home);
             join.args(["join", "-"]).stdin(ticket).success();
             member.raptor(sandbox).args(["agent", "stop"]).success();
         }
@@ -118,7 +122,7 @@ impl Member {
         self.namespace.enter(sandbox, raptor).arg("--home").arg(&self.home)
     }
 
-    /// Starts its agent as a child of this test.
+    /// Starts the member's agent as a child of this test.
     pub fn run(&mut self, sandbox: &Sandbox, unprivileged: bool) {
         let raptor = env!("CARGO_BIN_EXE_raptor");
         let program = if unprivileged { "setpriv" } else { raptor };
@@ -135,7 +139,7 @@ impl Member {
         });
     }
 
-    /// Waits until it reports `count` members as alive.
+    /// Waits until this member reports `count` members as alive.
     pub fn wait_for(&self, sandbox: &Sandbox, count: usize) {
         wait_until(CONVERGENCE_LIMIT, &format!("{count} alive"), || {
             let run = self.raptor(sandbox).args(["members"]).run();
@@ -144,34 +148,37 @@ impl Member {
         });
     }
 
-    /// Waits until it lists an IPv4 address for itself that `fits`.
+    /// Waits until this member lists an IPv4 address for itself that `fits` accepts, and stores it.
     pub fn read_ipv4(&mut self, sandbox: &Sandbox, fits: impl Fn(&Ipv4Addr) -> bool) {
         self.ipv4 = Some(wait_until(CONVERGENCE_LIMIT, "an IPv4 address", || {
             let all = self.raptor(sandbox).args(["members", "-o", "json"]).success().stdout_json();
-            let own =
-                all.as_array().unwrap().iter().find(|it| it["address"] == json!(self.address));
+            let own = all
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|member| member["address"] == json!(self.address));
             let address = own.and_then(|own| own["ipv4"].as_str()?.parse().ok());
             address.filter(&fits).ok_or_else(|| all.to_string())
         }));
     }
 
-    /// Its mesh addresses, IPv6 first.
+    /// Returns the member's mesh addresses, IPv6 first.
     pub fn addresses(&self) -> Vec<IpAddr> {
         [self.address.into()].into_iter().chain(self.ipv4.map(IpAddr::V4)).collect()
     }
 
-    /// The network interface in the output of `raptor status`.
+    /// Returns the `interface` field of `raptor status`.
     pub fn interface(&self, sandbox: &Sandbox) -> String {
         let status = self.raptor(sandbox).args(["status", "-o", "json"]).run().stdout_json();
         status["interface"].as_str().unwrap().to_owned()
     }
 
-    /// Whether its namespace has the network interface.
+    /// Returns whether the interface `raptor0` exists in the member's namespace.
     pub fn has_device(&self, sandbox: &Sandbox) -> bool {
         self.namespace.enter(sandbox, "ip").args(["link", "show", "raptor0"]).run().code() == 0
     }
 
-    /// Runs `work` in its namespace, in a separate thread.
+    /// Runs `work` on a separate thread in the member's namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.namespace.inside(work)
     }

@@ -1,5 +1,5 @@
-//! Finds the processes that a sandbox has started, by a mark in their environment, and stops them by their
-//! ids.
+//! Finds the processes that a sandbox has started, by a mark in their environment, and stops them
+//! by their ids.
 
 use std::time::Duration;
 use std::{fmt, fs};
@@ -8,14 +8,15 @@ use rustix::process::{Pid, Signal};
 
 use crate::support::wait::{try_wait_until, wait_until};
 
-/// The environment variable that marks every process of a sandbox. Children inherit it, even if they detach.
+/// The environment variable that marks every process of a sandbox. Children inherit it, even if
+/// they detach.
 pub const MARK: &str = "RAPTOR_TEST_SANDBOX";
 
 /// One running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Process {
     pub pid: i32,
-    /// When it started, in ticks since boot. This detects reused ids.
+    /// The start time in ticks since boot, which detects a reused process id.
     pub start_ticks: u64,
     pub command_line: String,
 }
@@ -27,7 +28,7 @@ impl fmt::Display for Process {
 }
 
 impl Process {
-    /// The process `pid`; None if it does not exist or is a zombie.
+    /// Returns the process `pid`, or `None` if it does not exist or is a zombie.
     pub fn find(pid: i32) -> Option<Self> {
         let stat = Stat::read(pid)?;
         if stat.state == 'Z' {
@@ -42,7 +43,7 @@ impl Process {
         Some(Self { pid, start_ticks: stat.start_ticks, command_line: words.join(" ") })
     }
 
-    /// Whether exactly this process is still running.
+    /// Returns whether this process is still running, and not just another one with the same id.
     pub fn is_running(&self) -> bool {
         Self::find(self.pid).is_some_and(|found| found.start_ticks == self.start_ticks)
     }
@@ -54,9 +55,10 @@ impl Process {
         }
     }
 
-    /// Kills it with `kill -9` and waits until it is gone.
+    /// Kills the process with `SIGKILL`, and waits until it is gone.
     ///
-    /// # Panics If it is still running after that.
+    /// # Panics
+    /// If it is still running after that.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
         let gone = try_wait_until(Duration::from_secs(10), || {
@@ -65,7 +67,7 @@ impl Process {
         assert!(gone.is_ok(), "{self} outlives SIGKILL");
     }
 
-    /// Stops it with `SIGSTOP` and waits until it has stopped. `SIGCONT` lets it go on.
+    /// Sends `SIGSTOP`, and waits until the process has stopped. `SIGCONT` resumes it.
     pub fn stop(&self) {
         self.signal(Signal::STOP);
         wait_until(Duration::from_secs(10), &format!("{self} stopped"), || {
@@ -74,7 +76,7 @@ impl Process {
         });
     }
 
-    /// Resident memory in bytes.
+    /// Returns the resident memory in bytes.
     pub fn resident_bytes(&self) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -102,14 +104,14 @@ impl Stat {
     }
 }
 
-/// The ids of all running processes.
+/// Returns the ids of all processes.
 fn pids() -> Vec<i32> {
     let entries = fs::read_dir("/proc").unwrap();
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// All processes with `mark` in their environment or command line. The latter finds those that clear their
-/// environment but have the home folder as an argument. Does not include this process.
+/// Returns all other processes that have `mark` in their environment or command line. The command
+/// line reveals processes that clear their environment but take the home directory as an argument.
 pub fn marked(mark: &str) -> Vec<Process> {
     let wanted = format!("{MARK}={mark}");
     let own = i32::try_from(std::process::id()).unwrap();
@@ -126,15 +128,16 @@ pub fn marked(mark: &str) -> Vec<Process> {
         .collect()
 }
 
-/// All descendants of `pid`.
+/// Returns all descendants of `pid`.
 pub fn descendants(pid: i32) -> Vec<Process> {
     let parents: Vec<(i32, i32)> =
         pids().into_iter().filter_map(|child| Some((child, Stat::read(child)?.parent))).collect();
     let mut found = Vec::new();
-    let mut open = vec![pid];
-    while let Some(parent) = open.pop() {
-        let children = parents.iter().filter(|(_, of)| *of == parent).map(|(child, _)| *child);
-        open.extend(children.clone());
+    let mut pending = vec![pid];
+    while let Some(parent) = pending.pop() {
+        let children =
+            parents.iter().filter(|(_, parent_id)| *parent_id == parent).map(|(child, _)| *child);
+        pending.extend(children.clone());
         found.extend(children.filter_map(Process::find));
     }
     found
@@ -143,7 +146,7 @@ pub fn descendants(pid: i32) -> Vec<Process> {
 /// Kills everything that `list` returns, until it returns nothing.
 ///
 /// # Errors
-/// The processes that remain after ten seconds.
+/// Returns the processes that remain after ten seconds.
 pub fn reap(list: impl Fn() -> Vec<Process>) -> Result<(), Vec<Process>> {
     try_wait_until(Duration::from_secs(10), || {
         let left = list();

@@ -1,4 +1,4 @@
-//! Runs a program and checks its result.
+//! Runs a command and checks its result.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use crate::support::wait::{try_wait_until, wait_until};
 
-/// Default timeout of a command.
+/// The default timeout of a command.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(60);
-/// How long the output may stay open after the program has ended. If it takes longer, a process that it has
-/// left behind keeps it open.
+/// How long the output may stay open after the process has exited. If it stays open longer, a
+/// leftover child process must be holding it.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(3);
 
 /// A command to run.
@@ -28,7 +28,7 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// A command that runs `program` with only the given environment.
+    /// Creates a command that runs `program` with only the given environment.
     pub fn new(program: impl AsRef<OsStr>, environment: &[(OsString, OsString)]) -> Self {
         let mut command = Command::new(program);
         command.env_clear().envs(environment.iter().map(|(key, value)| (key, value)));
@@ -53,42 +53,43 @@ impl Invocation {
         self
     }
 
-    /// Sets the folder in which it runs.
+    /// Sets the working directory.
     pub fn current_dir(mut self, directory: impl AsRef<std::path::Path>) -> Self {
         self.command.current_dir(directory);
         self
     }
 
-    /// Sets its standard input.
+    /// Sets the standard input.
     pub fn stdin(mut self, text: impl Into<Vec<u8>>) -> Self {
         self.stdin = text.into();
         self
     }
 
-    /// Sets its timeout.
+    /// Sets the timeout.
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
 
-    /// Runs it until it ends.
+    /// Runs the command, and waits for it to exit.
     ///
-    /// # Panics If it does not end in time, or if a process that it has left behind keeps its output open.
+    /// # Panics
+    /// If the command times out, or if a leftover child process keeps its output open.
     pub fn run(self) -> Run {
         let limit = self.limit;
         self.start().finish(limit)
     }
 
-    /// Runs it, and expects exit status 0.
+    /// Runs the command, and expects exit status 0.
     pub fn success(self) -> Run {
         self.run().success()
     }
 
-    /// Starts it and returns at once.
+    /// Starts the command without waiting for it.
     pub fn start(mut self) -> Running {
         let text = std::mem::take(&mut self.stdin);
         let (running, mut stdin) = self.start_for_typing();
-        // A program that does not read its input closes it, which is not an error.
+        // A process that does not read its input closes it, which is not an error.
         thread::spawn(move || drop(stdin.write_all(&text)));
         running
     }
@@ -108,7 +109,8 @@ impl Invocation {
         let stdin = child.stdin.take().unwrap();
         let stdout = collect(child.stdout.take().unwrap());
         let stderr = collect(child.stderr.take().unwrap());
-        let (seen, seen_errors) = (String::new(), String::new());
+        let seen = String::new();
+        let seen_errors = String::new();
         (Running { child, line, started, stdout, stderr, seen, seen_errors }, stdin)
     }
 }
@@ -121,7 +123,8 @@ fn command_line(command: &Command) -> String {
     line
 }
 
-/// Reads the output and sends each piece at once, so that a hanging program hides nothing.
+/// Reads `source` on a thread and forwards each chunk at once, so that the output of a hanging
+/// process is available too.
 fn collect(mut source: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -135,7 +138,7 @@ fn collect(mut source: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
     receiver
 }
 
-/// Collects all pieces until the writer closes. The flag tells whether it did so before `deadline`.
+/// Collects the output until the writer closes it. The flag is `false` if `deadline` passed first.
 fn drain(pieces: &mpsc::Receiver<Vec<u8>>, deadline: Instant) -> (String, bool) {
     let mut bytes = Vec::new();
     let closed = loop {
@@ -155,14 +158,14 @@ pub struct Running {
     started: Instant,
     stdout: mpsc::Receiver<Vec<u8>>,
     stderr: mpsc::Receiver<Vec<u8>>,
-    /// Standard output that was already checked.
+    /// The standard output that has been received so far.
     seen: String,
-    /// The same for standard error.
+    /// The standard error that has been received so far.
     seen_errors: String,
 }
 
 impl Running {
-    /// Whether it has written `part` to standard output.
+    /// Returns whether the process has written `part` to standard output.
     pub fn printed(&mut self, part: &str) -> bool {
         self.seen.extend(
             self.stdout.try_iter().map(|piece| String::from_utf8_lossy(&piece).into_owned()),
@@ -181,7 +184,7 @@ impl Running {
         })
     }
 
-    /// Returns the moment that it has written `part` to standard error.
+    /// Returns as soon as the process has written `part` to standard error.
     pub fn wait_for_stderr(&mut self, part: &str) {
         while !self.seen_errors.contains(part) {
             let Ok(piece) = self.stderr.recv_timeout(DEFAULT_LIMIT) else {
@@ -191,7 +194,7 @@ impl Running {
         }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn pid(&self) -> i32 {
         i32::try_from(self.child.id()).unwrap()
     }
@@ -203,22 +206,23 @@ impl Running {
         }
     }
 
-    /// Whether it is still running.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Waits until it ends.
+    /// Waits for the process to exit.
     ///
-    /// # Panics The same as [`Invocation::run`].
+    /// # Panics
+    /// In the same cases as [`Invocation::run`].
     pub fn finish(mut self, limit: Duration) -> Run {
-        let ended = try_wait_until(limit, || match self.child.try_wait() {
+        let exited = try_wait_until(limit, || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("still running".to_owned()),
             Err(why) => Err(why.to_string()),
         });
         let took = self.started.elapsed();
-        if ended.is_err() {
+        if exited.is_err() {
             self.kill_group();
         }
         let deadline = Instant::now() + OUTPUT_LIMIT;
@@ -228,7 +232,7 @@ impl Running {
         let stderr = std::mem::take(&mut self.seen_errors) + &rest;
         let line = std::mem::take(&mut self.line);
         let text = format!("{line}\n--- stdout\n{stdout}\n--- stderr\n{stderr}");
-        match ended {
+        match exited {
             Ok(_) if !(stdout_closed && stderr_closed) => {
                 panic!("ended, and what it left behind holds its output open: {text}")
             }
@@ -253,14 +257,15 @@ impl Drop for Running {
     }
 }
 
-/// The result of a command. Its checks can be chained, and each prints the whole output if it fails.
+/// The result of a command. Its checks can be chained, and each prints the whole output if it
+/// fails.
 #[derive(Debug)]
 pub struct Run {
     line: String,
     status: ExitStatus,
     pub stdout: String,
     pub stderr: String,
-    /// The duration.
+    /// How long the command ran.
     pub took: Duration,
 }
 
@@ -270,7 +275,7 @@ impl Run {
         format!("{line}: {status}\n--- stdout\n{stdout}\n--- stderr\n{stderr}")
     }
 
-    /// The exit status, or minus the signal's number if a signal has ended it.
+    /// Returns the exit status, or the negated signal number if a signal terminated the process.
     pub fn code(&self) -> i32 {
         self.status.code().unwrap_or_else(|| -self.status.signal().unwrap_or_default())
     }
@@ -309,14 +314,14 @@ impl Run {
         self
     }
 
-    /// Standard output as one JSON document.
+    /// Parses standard output as one JSON document.
     #[track_caller]
     pub fn stdout_json(&self) -> Value {
         serde_json::from_str(&self.stdout)
             .unwrap_or_else(|why| panic!("{why}: {}", self.describe()))
     }
 
-    /// Standard output as one JSON object for each line.
+    /// Parses each line of standard output as JSON.
     #[track_caller]
     pub fn stdout_json_lines(&self) -> Vec<Value> {
         let parse = |line| {

@@ -1,4 +1,4 @@
-//! A separate user with their own home, state and runtime folders.
+//! Isolates a test as if it were a separate user, with its own home, state and runtime directories.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -17,10 +17,10 @@ use crate::support::process::Process;
 use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
-/// Longest time for a whole cluster to agree in a test, on a busy computer.
+/// The timeout for a whole cluster to converge, with a margin for a busy host.
 pub const CONVERGENCE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The inherited environment variables: the program path and how to reach Docker.
+/// The environment variables that a sandbox inherits, to find binaries and to use Docker.
 const INHERITED: [&str; 4] = ["PATH", "DOCKER_HOST", "RAPTOR_TEST_IMAGE", "RAPTOR_TEST_RUN"];
 
 /// An environment for `raptor`. Dropping this stops all processes that were started in it.
@@ -30,7 +30,7 @@ pub struct Sandbox {
     destroys: AtomicBool,
 }
 
-/// The machines of the driver `local` for the user with this home.
+/// Returns the names of the machines that the `local` driver has created under `home`.
 pub fn local_machines(home: &Path) -> BTreeSet<String> {
     let clusters = fs::read_dir(home.join("machines")).into_iter().flatten();
     let machines = clusters.filter_map(|cluster| fs::read_dir(cluster.ok()?.path()).ok()).flatten();
@@ -39,7 +39,8 @@ pub fn local_machines(home: &Path) -> BTreeSet<String> {
 }
 
 impl Sandbox {
-    /// Creates a sandbox in a folder that is short enough for unix sockets (108 bytes, unix(7)).
+    /// Creates a sandbox in a directory whose path is short enough for Unix sockets (108 bytes,
+    /// unix(7)).
     pub fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("rt").tempdir_in("/tmp").unwrap();
         let mut environment: Vec<(OsString, OsString)> = INHERITED
@@ -69,45 +70,45 @@ impl Sandbox {
         Self { directory, environment, destroys: AtomicBool::new(false) }
     }
 
-    /// Its folder.
+    /// Returns the root directory of the sandbox.
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// `RAPTOR_HOME`.
+    /// Returns the sandbox's `RAPTOR_HOME`.
     pub fn home(&self) -> PathBuf {
         self.path().join("r")
     }
 
-    /// Call this if the test creates machines outside this computer's processes, such as containers. Dropping
-    /// the sandbox then runs `raptor destroy --all`.
+    /// Makes the sandbox run `raptor destroy --all` when it is dropped. Call this if the test
+    /// creates machines that are not local processes, such as containers.
     pub fn destroys_on_drop(&self) {
         self.destroys.store(true, Ordering::Relaxed);
     }
 
-    /// The tested binary with these arguments.
+    /// Prepares a command that runs the binary under test with these arguments.
     pub fn raptor<S: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = S>) -> Invocation {
         Invocation::new(env!("CARGO_BIN_EXE_raptor"), &self.environment).args(arguments)
     }
 
-    /// Another program in this sandbox's environment.
+    /// Prepares a command that runs another binary in the sandbox's environment.
     pub fn program(&self, program: impl AsRef<OsStr>) -> Invocation {
         Invocation::new(program, &self.environment)
     }
 
-    /// All processes in it, including children of the test.
+    /// Returns all processes of the sandbox, including children of the test.
     pub fn processes(&self) -> Vec<Process> {
         process::marked(&self.path().to_string_lossy())
     }
 
-    /// Processes whose command line contains all `parts`.
+    /// Returns the processes whose command line contains all `parts`.
     pub fn processes_with(&self, parts: &[&str]) -> Vec<Process> {
-        let holds =
+        let has_all_parts =
             |process: &Process| parts.iter().all(|part| process.command_line.contains(part));
-        self.processes().into_iter().filter(holds).collect()
+        self.processes().into_iter().filter(has_all_parts).collect()
     }
 
-    /// The output of `members -o json`.
+    /// Returns the output of `members -o json`.
     pub fn members(&self) -> Vec<Value> {
         let document = self.raptor(["members", "-o", "json"]).success().stdout_json();
         document.as_array().unwrap_or_else(|| panic!("no array: {document}")).clone()
@@ -128,8 +129,8 @@ impl Sandbox {
         })
     }
 
-    /// Creates a cluster of local machines, and waits until all are alive and know each other. Returns the
-    /// members.
+    /// Creates a cluster of local machines, and waits until all are alive and know each other.
+    /// Returns the members.
     pub fn spawn(&self, count: usize) -> Vec<Value> {
         self.raptor(["spawn", "--count", &count.to_string()]).success();
         let members = self.wait_for_alive(count);
@@ -139,7 +140,8 @@ impl Sandbox {
         members
     }
 
-    /// The home folder of the local machine `name`: `machines/CLUSTER_ID/NAME` in the user's home.
+    /// Returns the home directory of the local machine `name`, which is `machines/CLUSTER_ID/NAME`
+    /// under [`Self::home`].
     pub fn machine(&self, name: &str) -> PathBuf {
         let clusters = fs::read_dir(self.home().join("machines")).unwrap();
         let homes = clusters.map(|cluster| cluster.unwrap().path().join(name));
@@ -148,7 +150,7 @@ impl Sandbox {
         found[0].clone()
     }
 
-    /// The same as [`Self::machine`]; None if the machine does not exist.
+    /// The same as [`Self::machine`], but returns `None` if the machine does not exist.
     pub fn machine_if_any(&self, name: &str) -> Option<PathBuf> {
         let mut clusters = fs::read_dir(self.home().join("machines")).ok()?;
         clusters.find_map(|cluster| {
@@ -157,25 +159,26 @@ impl Sandbox {
         })
     }
 
-    /// The names of all local machines, running or not.
+    /// Returns the names of all local machines, running or not.
     pub fn directories(&self) -> BTreeSet<String> {
         local_machines(&self.home())
     }
 
-    /// The address of the agent of the local machine `name`; None if the machine does not exist.
+    /// Returns the agent address of the local machine `name`, or `None` if the machine does not
+    /// exist.
     pub fn socket(&self, name: &str) -> Option<String> {
         let home = self.machine_if_any(name)?;
         Some(format!("unix:{}", home.join("agent/agent.sock").display()))
     }
 
-    /// The document as the local machine `name` has it.
+    /// Returns the copy of the document that the local machine `name` holds.
     pub fn document_at(&self, name: &str) -> Value {
         let client =
             raptor_api::ApiClient::new(&self.machine(name).join("agent/agent.sock")).unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(client.document()).unwrap()
     }
 
-    /// The tested binary, which uses only the agent of the local machine `name`.
+    /// Prepares a `raptor` command that connects only to the agent of the local machine `name`.
     pub fn raptor_at<S: AsRef<OsStr>>(
         &self,
         name: &str,
@@ -185,11 +188,13 @@ impl Sandbox {
         self.raptor(["--connect", &format!("unix:{}", socket.display())]).args(arguments)
     }
 
-    /// The process of the agent (`run`) or the supervisor (`supervise`) of the local machine `name`.
+    /// Returns the agent process (`run`) or the supervisor process (`supervise`) of the local
+    /// machine `name`.
     pub fn agent(&self, name: &str, verb: &str) -> Option<Process> {
         let home = self.machine(name).display().to_string();
         let line = format!("--home {home} agent {verb}");
-        // A child has the same command line until it runs its own program.
+        // A forked child has the same command line until it calls `exec`, so take the oldest
+        // process.
         let found = self.processes_with(&[&line]).into_iter();
         found.min_by_key(|process| process.start_ticks)
     }
@@ -209,13 +214,13 @@ impl Sandbox {
         wait_until(CONVERGENCE_LIMIT, &format!("{other} {status} on {name}"), || {
             let run = self.raptor_at(name, ["members", "-o", "json"]).run();
             let members: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
-            let is_so = |member: &Value| member["name"] == other && member["status"] == status;
-            if members.iter().any(is_so) { Ok(()) } else { Err(format!("{run:?}")) }
+            let has_status = |member: &Value| member["name"] == other && member["status"] == status;
+            if members.iter().any(has_status) { Ok(()) } else { Err(format!("{run:?}")) }
         });
     }
 
-    /// Waits until the agent of the local machine `name` reports `count` members as alive and knows their
-    /// addresses.
+    /// Waits until the agent of the local machine `name` reports `count` members as alive and knows
+    /// their addresses.
     pub fn wait_for_view(&self, name: &str, count: usize) {
         wait_until(CONVERGENCE_LIMIT, &format!("{count} alive by the word of {name}"), || {
             let run = self.raptor_at(name, ["members", "-o", "json"]).run();
@@ -225,8 +230,8 @@ impl Sandbox {
         });
     }
 
-    /// Waits until the local machine `name` has `expected` at `path` of its configuration; `null` means that
-    /// there is no value.
+    /// Waits until the local machine `name` has `expected` at `path` of its configuration; `null`
+    /// means that there is no value.
     pub fn wait_for_value(&self, name: &str, path: &str, expected: &Value) {
         wait_until(CONVERGENCE_LIMIT, &format!("{path} = {expected} on {name}"), || {
             let run = self.raptor_at(name, ["config", "get", path, "--layer", "document"]).run();
@@ -240,7 +245,7 @@ impl Sandbox {
         });
     }
 
-    /// Waits until no process is running in it.
+    /// Waits until no process of the sandbox is running.
     pub fn wait_for_silence(&self) {
         wait_until(Duration::from_secs(10), "no process left", || {
             let left: Vec<String> = self.processes().iter().map(ToString::to_string).collect();
@@ -248,7 +253,7 @@ impl Sandbox {
         });
     }
 
-    /// Every file and socket below [`Self::home`], relative to it.
+    /// Returns every file and socket below [`Self::home`], as relative paths.
     pub fn files(&self) -> BTreeSet<PathBuf> {
         walkdir::WalkDir::new(self.home())
             .into_iter()
@@ -292,7 +297,8 @@ fn sandbox_kills_detached_processes() {
     assert!(!found.is_running(), "{found} outlived its sandbox");
 }
 
-/// Counts the members that are alive and have a known address. The status may arrive a moment before the addresses.
+/// Counts the members that are alive and have a known address. The status may arrive a moment
+/// before the addresses.
 fn count_alive_with_address(members: &[Value]) -> usize {
     let is_known =
         |member: &&Value| member["status"] == "alive" && member["endpoints"][0].is_string();

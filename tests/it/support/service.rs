@@ -1,11 +1,11 @@
-//! Services on this computer's loopback, for connections through the mesh.
+//! Runs small TCP and HTTP servers on loopback, as targets for connections through the mesh.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::{fs, thread};
 
-/// A service with a thread for each connection. It runs until the test ends.
+/// A server with a thread for each connection. It runs until the test process exits.
 pub struct Service {
     pub port: u16,
 }
@@ -24,7 +24,7 @@ impl Service {
         Self { port }
     }
 
-    /// Reads all input, and then answers with `before` and the input.
+    /// Reads all input, and then responds with `before` followed by the input.
     pub fn after_the_end(before: &'static str) -> Self {
         Self::new(move |mut connection| {
             let mut bytes = before.as_bytes().to_vec();
@@ -42,7 +42,7 @@ impl Service {
         })
     }
 
-    /// Answers every HTTP request with this text.
+    /// Responds to every HTTP request with this text.
     pub fn http(text: &'static str) -> Self {
         Self::web(move |_| Some(text.into()))
     }
@@ -52,7 +52,7 @@ impl Service {
         Self::web(move |name| fs::read(directory.join(name)).ok())
     }
 
-    /// Answers HTTP requests with the content of the requested path, or with status 404.
+    /// Responds to HTTP requests with the content of the requested path, or with status 404.
     fn web(content: impl Fn(&str) -> Option<Vec<u8>> + Send + Sync + Clone + 'static) -> Self {
         Self::new(move |mut connection| {
             let lines = BufReader::new(connection.try_clone().unwrap()).lines();
@@ -70,7 +70,7 @@ impl Service {
     }
 }
 
-/// A port on loopback without a listener.
+/// Returns a loopback port on which nothing listens.
 pub fn closed_port() -> u16 {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
 }

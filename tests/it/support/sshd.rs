@@ -1,4 +1,4 @@
-//! A real sshd on a free loopback port of this computer.
+//! Runs a real sshd on a free loopback port.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,10 +13,11 @@ use crate::support::keys::KeyPair;
 use crate::support::process;
 use crate::support::wait::try_wait_until;
 
-/// Number of attempts: another process may take a port after it was found free and before sshd binds to it.
+/// How many ports to try. Another process may take a free port before sshd binds to it.
 const PORT_TRIES: usize = 5;
 
-/// A running sshd that accepts the current user with one key. Dropping this stops it with all its sessions.
+/// A running sshd that accepts the current user with one key. Dropping this stops it with all its
+/// sessions.
 pub struct Sshd {
     directory: TempDir,
     child: Child,
@@ -55,37 +56,37 @@ impl Sshd {
         panic!("sshd does not listen: {}", log(directory.path()));
     }
 
-    /// `USER@127.0.0.1:PORT`.
+    /// Returns the SSH destination `USER@127.0.0.1:PORT`.
     pub fn destination(&self) -> String {
         format!("{}@{}", self.user, self.address)
     }
 
-    /// The file with the accepted secret key.
+    /// Returns the path of the private key that sshd accepts.
     pub fn identity_file(&self) -> &Path {
         &self.client_key.secret
     }
 
-    /// Its log.
+    /// Returns the log of sshd.
     pub fn log(&self) -> String {
         log(self.directory.path())
     }
 
-    /// Restarts it at the same address with another host key, as an impostor would.
+    /// Restarts sshd at the same address with another host key, so that it looks like an impostor.
     pub fn change_host_key(&mut self) {
-        self.end();
+        self.stop();
         self.host_key = KeyPair::create(self.directory.path(), "host");
         self.child = listen(self.directory.path(), self.address, &self.extra)
             .unwrap_or_else(|why| panic!("sshd does not listen again: {why}"));
     }
 
-    /// Accepts no more logins.
+    /// Removes the authorized key, so that all further logins fail.
     pub fn forget_client_key(&self) {
         fs::write(self.directory.path().join("authorized_keys"), "").unwrap();
     }
 
-    fn end(&mut self) {
+    fn stop(&mut self) {
         let pid = i32::try_from(self.child.id()).unwrap();
-        // Find the sessions first: they are its children only while it is running.
+        // Find the sessions first, because they are descendants of sshd only while it is running.
         let sessions = process::descendants(pid);
         let _already_gone = self.child.kill();
         let _already_waited_for = self.child.wait();
@@ -95,11 +96,11 @@ impl Sshd {
 
 impl Drop for Sshd {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 
-/// A loopback address without a listener.
+/// Returns a loopback address on which nothing listens.
 pub fn free_address() -> SocketAddr {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap()
 }
@@ -113,7 +114,7 @@ fn log(directory: &Path) -> String {
     fs::read_to_string(directory.join("sshd.log")).unwrap_or_default()
 }
 
-fn program() -> PathBuf {
+fn sshd_binary() -> PathBuf {
     ["/usr/sbin/sshd", "/usr/local/sbin/sshd", "/usr/bin/sshd"]
         .into_iter()
         .map(PathBuf::from)
@@ -121,9 +122,9 @@ fn program() -> PathBuf {
         .expect("sshd is missing: run ./runtests.sh, which installs openssh-server")
 }
 
-/// Starts sshd and waits until it answers. The error is its log.
+/// Starts sshd, and waits until it accepts connections. Returns its log as the error.
 fn listen(directory: &Path, address: SocketAddr, extra: &str) -> Result<Child, String> {
-    // The privilege separation of sshd needs this folder, which usually the package's service creates.
+    // sshd needs this directory for privilege separation. Normally its service unit creates it.
     let _exists_or_not_root = fs::create_dir("/run/sshd");
     let mut config = String::new();
     let lines = [
@@ -145,7 +146,7 @@ fn listen(directory: &Path, address: SocketAddr, extra: &str) -> Result<Child, S
     fs::write(directory.join("sshd_config"), config).unwrap();
     // Delete the old log: its lines could be mistaken for new ones.
     let _absent = fs::remove_file(directory.join("sshd.log"));
-    let mut child = Command::new(program())
+    let mut child = Command::new(sshd_binary())
         .arg("-D")
         .arg("-f")
         .arg(directory.join("sshd_config"))
@@ -156,12 +157,13 @@ fn listen(directory: &Path, address: SocketAddr, extra: &str) -> Result<Child, S
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let ours = format!("Server listening on {}", address.ip());
+    let listening_line = format!("Server listening on {}", address.ip());
     let ready = try_wait_until(Duration::from_secs(20), || {
-        let ended = child.try_wait().unwrap().is_some();
-        let answers =
-            !ended && log(directory).contains(&ours) && TcpStream::connect(address).is_ok();
-        match (answers, ended) {
+        let has_exited = child.try_wait().unwrap().is_some();
+        let is_listening = !has_exited
+            && log(directory).contains(&listening_line)
+            && TcpStream::connect(address).is_ok();
+        match (is_listening, has_exited) {
             (true, _) => Ok(Ok(())),
             (false, true) => Ok(Err(log(directory))),
             (false, false) => Err(log(directory)),

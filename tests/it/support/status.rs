@@ -7,13 +7,15 @@ use serde_json::{Value, json};
 use crate::support::run::Invocation;
 use crate::support::wait::{enforces_time_limits, wait_until};
 
-/// The longest time in which raptor may not have noticed a fault.
+/// The longest time that raptor may take to notice a fault.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 
-/// Like [`wait_until`], after a fault. `probe` must not rely on `status`, which is `raptor status -o json`.
+/// Waits for recovery from a fault like [`wait_until`], and checks that raptor reports a problem in
+/// the meantime. `status` must run `raptor status -o json`, and `probe` must not rely on it.
 ///
-/// # Panics If `status` has no problems although the probe fails before and after it, and has done so for
-/// longer than raptor may take to notice.
+/// # Panics
+/// If `status` reports no problems between two failed probes, after raptor has had time to notice
+/// the fault.
 pub fn wait_until_mended<T>(
     limit: Duration,
     what: &str,
@@ -27,13 +29,16 @@ pub fn wait_until_mended<T>(
             Err(before) if began.elapsed() > detection_time => before,
             found => return found,
         };
-        let said = status().run();
+        let status_run = status().run();
         let after = probe();
-        let json: Value = serde_json::from_str(&said.stdout).unwrap_or_default();
-        let is_content = json["problems"] == json!([]);
-        assert_eq!(said.code() == 0, is_content, "{what}: {said:?}");
+        let json: Value = serde_json::from_str(&status_run.stdout).unwrap_or_default();
+        let reports_healthy = json["problems"] == json!([]);
+        assert_eq!(status_run.code() == 0, reports_healthy, "{what}: {status_run:?}");
         if let Err(after) = &after {
-            assert!(!is_content, "{what}: no problems between {before:?} and {after:?}: {json}");
+            assert!(
+                !reports_healthy,
+                "{what}: no problems between {before:?} and {after:?}: {json}"
+            );
         }
         after
     })

@@ -1,4 +1,4 @@
-//! Tasks for tests of the runtimes, which the agent's part is played by.
+//! Drives a task runtime directly, in place of an agent, for the tests of the runtimes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use raptor_runtime::{TaskError, TaskRuntime};
 
 use crate::support::wait::wait_until;
 
-/// Longest time for a task to change on a busy computer.
+/// The timeout for a task to change its state, with a margin for a busy host.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A process task that runs `command`.
+/// Returns the specification of a process task that runs `command`.
 pub fn task(id: &str, command: &[&str]) -> TaskSpec {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     let service =
@@ -36,7 +36,8 @@ pub fn task(id: &str, command: &[&str]) -> TaskSpec {
     }
 }
 
-/// The part of an agent that has a runtime. Dropping it is the death of the agent: nothing is cleaned up.
+/// The part of an agent that owns a runtime. Dropping it simulates a crash of the agent, because
+/// nothing is cleaned up.
 pub struct TaskAgent<R> {
     pub runtime: R,
     tokio: tokio::runtime::Runtime,
@@ -78,19 +79,24 @@ impl<R: TaskRuntime> TaskAgent<R> {
         self.run(self.runtime.list()).unwrap()
     }
 
-    /// Waits until the task's status is as wanted.
+    /// Waits until `is_wanted` accepts the task's status.
     #[track_caller]
-    pub fn wait(&self, id: &TaskId, what: &str, is_it: impl Fn(&TaskStatus) -> bool) -> TaskStatus {
+    pub fn wait(
+        &self,
+        id: &TaskId,
+        what: &str,
+        is_wanted: impl Fn(&TaskStatus) -> bool,
+    ) -> TaskStatus {
         wait_until(LIMIT, &format!("{id} is {what}"), || {
             let found = self.list().into_iter().find(|status| status.id == *id);
             match found {
-                Some(status) if is_it(&status) => Ok(status),
+                Some(status) if is_wanted(&status) => Ok(status),
                 other => Err(format!("{other:?}")),
             }
         })
     }
 
-    /// Waits until the task has ended for good.
+    /// Waits until the task has exited, and will not be restarted.
     #[track_caller]
     pub fn wait_for_exit(&self, id: &TaskId) -> TaskExit {
         let status =
@@ -99,7 +105,7 @@ impl<R: TaskRuntime> TaskAgent<R> {
         exit
     }
 
-    /// All lines of a task that `query` gives.
+    /// Returns all log lines of a task that match `query`.
     pub fn logs(&self, id: &TaskId, query: LogQuery) -> Vec<String> {
         let _context = self.tokio.enter();
         let mut lines = self.runtime.logs(id, query);

@@ -1,4 +1,4 @@
-//! Waits until a condition is true. Only this file of the tests sleeps.
+//! Waits until a condition is true. This is the only file of the tests that sleeps.
 
 use std::fmt::Display;
 use std::fs::OpenOptions;
@@ -9,16 +9,18 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 
-/// Most checks start a program. Several tests that did so without a break would take the processor from
-/// the agents that they wait for. So a check rests three times as long as it took, but never for more than a
-/// fifth of the wait so far, so that what comes soon is seen soon.
-fn rest(wait_began: Instant, check_began: Instant) {
+/// Sleeps between two checks.
+///
+/// Most checks start a process. If several tests did that without a pause, they would take the CPU
+/// from the agents that they wait for. The pause is therefore three times as long as the check. It
+/// is capped at a fifth of the wait so far, so that an early result is noticed quickly.
+fn pause_between_checks(wait_began: Instant, check_began: Instant) {
     let interval = (check_began.elapsed() * 3).min(wait_began.elapsed() / 5);
     thread::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
 }
 
-/// Adds a line to the file in `RAPTOR_TEST_CLOSE_CALLS` if a wait took over half of its `limit`. Such a test
-/// fails on a slower computer, or raptor has stalled.
+/// Adds a line to the file in `RAPTOR_TEST_CLOSE_CALLS` if a wait took over half of its `limit`.
+/// Either the test would fail on a slower host, or raptor has stalled.
 fn record_close_call(took: Duration, limit: Duration) {
     let is_close = took * 2 > limit && limit >= Duration::from_secs(5);
     if let Some(path) = std::env::var_os("RAPTOR_TEST_CLOSE_CALLS").filter(|_| is_close) {
@@ -28,9 +30,11 @@ fn record_close_call(took: Duration, limit: Duration) {
     }
 }
 
-/// Repeats `check` until it returns a value. The last `Err` describes what is wrong if `limit` has passed.
+/// Repeats `check` until it returns a value. The last `Err` describes what is wrong if `limit` has
+/// passed.
 ///
-/// # Panics If `limit` has passed.
+/// # Panics
+/// If `limit` has passed.
 pub fn wait_until<T, E: Display>(
     limit: Duration,
     what: &str,
@@ -54,14 +58,15 @@ pub fn try_wait_until<T, E>(
                 return Ok(value);
             }
             Err(last) if began.elapsed() >= limit => return Err(last),
-            Err(_) => rest(began, check_began),
+            Err(_) => pause_between_checks(began, check_began),
         }
     }
 }
 
 /// Repeats `check` for `time`. All calls must succeed.
 ///
-/// # Panics With the first `Err`.
+/// # Panics
+/// If a call returns `Err`.
 pub fn stays<E: Display>(time: Duration, what: &str, mut check: impl FnMut() -> Result<(), E>) {
     let began = Instant::now();
     while began.elapsed() < time {
@@ -69,17 +74,18 @@ pub fn stays<E: Display>(time: Duration, what: &str, mut check: impl FnMut() -> 
         if let Err(seen) = check() {
             panic!("not for all of {time:?}: {what}; seen: {seen}");
         }
-        rest(began, check_began);
+        pause_between_checks(began, check_began);
     }
 }
 
-/// Whether limits on real time apply. Only `./runtests.sh --all` enforces them, because the other tiers must
-/// pass on a slow or busy host.
+/// Whether limits on real time apply. Only `./runtests.sh --all` enforces them, because the other
+/// tiers must pass on a slow or busy host.
 pub fn enforces_time_limits() -> bool {
     std::env::var_os("RAPTOR_TEST_TIME_LIMITS").is_some()
 }
 
-/// Prints how long `what` took. If [`enforces_time_limits`], also asserts that it took less than `limit`.
+/// Prints how long `what` took. If [`enforces_time_limits`], also asserts that it took less than
+/// `limit`.
 #[track_caller]
 pub fn check_duration(what: &str, took: Duration, limit: Duration) {
     eprintln!("{what} took {took:.1?} (limit: {limit:?})");
@@ -88,7 +94,7 @@ pub fn check_duration(what: &str, took: Duration, limit: Duration) {
     }
 }
 
-/// Waits for a fixed time, for tests that need a certain or random moment.
+/// Sleeps for a fixed time, for tests that must act at a specific or random moment.
 pub fn pass(time: Duration) {
     thread::sleep(time);
 }

@@ -1,4 +1,5 @@
-//! Follows a page of the documentation as a reader would: runs its commands, and compares their output.
+//! Follows a page of the documentation as a reader would: runs its commands, and compares their
+//! output.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,8 @@ use crate::support::wait::wait_until;
 /// The longest time for one command, and for the cluster to reach a state that the page shows.
 const STEP_LIMIT: Duration = Duration::from_secs(360);
 
-/// Commands that only look at the cluster. A reader repeats them until the cluster has reacted, and so does
-/// the test. Every other command must succeed at once.
+/// Commands that only look at the cluster. A reader repeats them until the cluster has reacted, and
+/// so does the test. Every other command must succeed at once.
 const OBSERVING_COMMANDS: [&str; 4] = [
     "curl http",
     "raptor members",
@@ -69,8 +70,8 @@ impl<'a> Walkthrough<'a> {
         self.replacements.push(Replacement { shown: shown.to_owned(), actual: actual.to_owned() });
     }
 
-    /// Runs the page from top to bottom. For a comment such as "The test of this page boots web-3.", it calls
-    /// `perform` with "boots web-3.".
+    /// Runs the page from top to bottom. For a comment such as "The test of this page boots
+    /// web-3.", it calls `perform` with "boots web-3.".
     pub fn follow(mut self, mut perform: impl FnMut(&str)) {
         fs::create_dir(&self.directory).unwrap();
         if let Some(example) = &self.example {
@@ -164,7 +165,8 @@ impl<'a> Walkthrough<'a> {
     }
 }
 
-/// Returns whether `line` matches a line of the page, in which `...` stands for the rest of the line.
+/// Returns whether `line` matches a line of the page, in which `...` stands for the rest of the
+/// line.
 fn is_shown_as(line: &str, shown: &str) -> bool {
     match shown.strip_suffix("...") {
         Some(start) => stable_words(line).starts_with(&stable_words(start)),
@@ -172,7 +174,8 @@ fn is_shown_as(line: &str, shown: &str) -> bool {
     }
 }
 
-/// Returns the words of a line, without those that differ between runs: ids, IPv6 addresses, task names and ages.
+/// Returns the words of a line, without those that differ between runs: ids, IPv6 addresses, task
+/// names and ages.
 fn stable_words(line: &str) -> Vec<&str> {
     line.split_whitespace()
         .filter(|word| !is_id(word) && !is_task_name(word) && !is_age(word))

@@ -9,7 +9,7 @@ use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, Operation, version_of};
 use crate::world::{Command, InjectedFault, Server, World};
 
-/// How an agent says that its disk has rejected a write.
+/// The message with which an agent reports that it could not write a change to its disk.
 pub const REJECTED: &str = "cannot save the change";
 /// How long a new agent may take to find the other members.
 const RECONNECT_TIME: Duration = Duration::from_secs(3);
@@ -71,7 +71,8 @@ fn has_rival(world: &World, command: &Command, app: App) -> bool {
             return false;
         }
         for injected in &world.faults {
-            // The mesh routes around a link that stays cut, and a dead machine never delivers its write.
+            // The mesh routes around a link that stays cut, and a dead machine never delivers its
+            // write.
             let end =
                 if injected.time.end < FOREVER { injected.time.end } else { injected.time.start };
             if injected.fault.may_delay_writes()
@@ -98,7 +99,8 @@ fn has_evicted(world: &World, command: &Command, machine: usize) -> bool {
 }
 
 fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) -> Verdict {
-    // A command may succeed without a member if it says so. It does not speak for former members.
+    // A command may succeed without a member if it warns about that member. It promises nothing
+    // about former members.
     let is_vouched_for = |server: &&Server| {
         if world.commands.iter().any(|other| has_evicted(world, other, server.machine)) {
             return false;
@@ -117,7 +119,8 @@ fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) ->
     let may_lack_tasks = is_stopped || tasks.has_recent_kill(world, app);
 
     let holds = match &command.operation {
-        // Only an update is watched after it has become ready, and a deploy after a removal is no update.
+        // Only an update is watched after it has become ready, and a deploy after a removal is no
+        // update.
         Operation::Deploy { crashes: true, .. } => {
             is_stopped || follows_removal(world, command, app)
         }
@@ -179,10 +182,12 @@ fn check_no_effect(tasks: &TaskLog, command: &Command, app: App) -> Verdict {
     Ok(())
 }
 
-/// An idle runtime is listed once a minute, and gets 30 s to respond.
+/// How long raptor may take to notice a hanging runtime. An idle runtime is listed once a minute,
+/// and gets 30 s to respond.
 const HANG_DETECTION_TIME: Duration = Duration::from_secs(90);
 
-/// `status` has said "no problems", so nothing may have been wrong for longer than it takes to notice.
+/// Checks a `status` that has reported no problems. Nothing may have been wrong for longer than
+/// raptor takes to notice.
 fn check_healthy(world: &World, tasks: &TaskLog, command: &Command) -> Verdict {
     let since = command.time.start.saturating_sub(DETECTION_TIME);
 

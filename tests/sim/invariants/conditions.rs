@@ -1,4 +1,5 @@
-//! The conditions with which a written history says what it expects, beyond the invariants.
+//! Evaluates the conditions of `expect` and `await` steps, with which a handwritten history checks
+//! more than the invariants.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, JOB, SERVER, version_of};
 use crate::world::World;
 
-/// Returns what is the case instead, if `condition` does not hold.
+/// Checks `condition`. The error describes what was found instead.
 pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
     let words: Vec<&str> = condition.split_whitespace().collect();
     let last_command = || world.commands.last().unwrap_or_else(|| reject("no command has run"));

@@ -1,4 +1,4 @@
-//! Plays the clients of the apps with volumes, and checks what becomes of their writes.
+//! Simulates the clients of the apps with volumes, and checks that their writes are not lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,10 +21,10 @@ use crate::workload::{App, Operation, Removal, SERVER};
 use crate::world::{Command, Server, World};
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// The apps ask for a copy every ten seconds.
+/// How many writes a standby may lack. The apps ask for a copy every ten seconds.
 const UNCOPIED_WRITES_MAX: usize = 30;
 
-/// The numbers of writes.
+/// A set of writes, identified by their sequence numbers.
 type Writes = BTreeSet<u64>;
 
 /// The writes that tasks have acknowledged.
@@ -112,10 +112,11 @@ impl Ledger {
     pub fn missing_from_server(&self, world: &World, app: App) -> Writes {
         let Some(server) = world.servers(app).pop() else { return Writes::new() };
         &self.acknowledged.get(&app).cloned().unwrap_or_default()
-            - &parse(&read_volume(&volume(&world.machines[server.machine], app)))
+            - &parse_writes(&read_volume(&volume(&world.machines[server.machine], app)))
     }
 
-    /// Checks that every write is in a volume of one of `members`, or in a snapshot that does not expire.
+    /// Checks that every write is in a volume of one of `members`, or in a snapshot that does not
+    /// expire.
     pub fn check_kept(&self, world: &World, members: &[usize]) -> Verdict {
         let mut kept = Writes::new();
         for index in members {
@@ -132,7 +133,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Replication is asynchronous, so a machine that never returns, or that is given up, may take writes with it.
+    /// Returns the writes of `app` that must survive. Replication is asynchronous, so a machine
+    /// that never returns, or that is given up, may take writes with it.
     pub fn expected(&self, world: &World, app: App) -> Writes {
         let mut expected = self.acknowledged.get(&app).cloned().unwrap_or_default();
         for (index, machine) in world.machines.iter().enumerate() {
@@ -147,8 +149,8 @@ impl Ledger {
     }
 }
 
-/// An eviction cannot know what the other side of a partition has recovered. That data must stay on the
-/// disk of the evicted machine.
+/// Whether `machine` was evicted from the other side of a partition. Such an eviction cannot know
+/// what was recovered there, so that data must stay on the disk of the evicted machine.
 fn was_evicted_during_partition(world: &World, machine: usize) -> bool {
     let is_partitioned = |machine: usize, at: Duration| {
         world.faults.iter().any(|injected| {
@@ -176,7 +178,7 @@ fn was_evicted_during_partition(world: &World, machine: usize) -> bool {
         && world.commands.iter().any(is_blind_eviction)
 }
 
-/// Does what an operator does who is told to copy the files out of a volume.
+/// Copies the data out of a volume, as an operator would who is told to save its files.
 pub fn copy_by_hand(machine: &Machine, volume: &str) {
     let volumes = machine.home.volumes_directory();
     let copy = volumes.join(format!("{volume}_by_hand"));
@@ -190,7 +192,7 @@ fn writes_on(machine: &Machine) -> Writes {
     for directory in entries(&machine.home.volumes_directory()) {
         // The agent deletes these by itself.
         if directory.extension().is_none_or(|extension| extension != "raptor-unpacking") {
-            writes.extend(parse(&read_volume(&directory)));
+            writes.extend(parse_writes(&read_volume(&directory)));
         }
     }
 
@@ -225,7 +227,7 @@ fn copies_on(machine: &Machine) -> Vec<StoredCopy> {
             for (volume, text) in archive.volumes {
                 copies.push(StoredCopy {
                     volume,
-                    writes: parse(&text),
+                    writes: parse_writes(&text),
                     expires: snapshot.kind.expires(),
                 });
             }
@@ -248,7 +250,7 @@ fn check_recovered(world: &World, index: usize, app: App) -> Verdict {
         return Ok(());
     }
 
-    let recovered = parse(&read_volume(&volume(&world.machines[index], app)));
+    let recovered = parse_writes(&read_volume(&volume(&world.machines[index], app)));
     for holder in world.survivors().into_iter().filter(is_healthy) {
         let is_newer = |copy: &StoredCopy| {
             copy.expires
@@ -265,7 +267,7 @@ fn check_recovered(world: &World, index: usize, app: App) -> Verdict {
 
 /// Whether another member has a recent copy of the volume on `owner`.
 pub fn is_copied(world: &World, app: App, owner: usize) -> bool {
-    let writes = parse(&read_volume(&volume(&world.machines[owner], app)));
+    let writes = parse_writes(&read_volume(&volume(&world.machines[owner], app)));
     let others = world.survivors().into_iter().filter(|index| *index != owner);
     let mut copies = others.flat_map(|index| copies_on(&world.machines[index]));
     copies.any(|copy| {
@@ -282,11 +284,12 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path())
 }
 
-fn parse(text: &str) -> Writes {
+fn parse_writes(text: &str) -> Writes {
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
-/// Whether the two sides of a partition have each created `app`. A new app has no lease until it has grantors.
+/// Whether the two sides of a partition have each created `app`. A new app has no lease until it
+/// has grantors.
 fn is_created_twice(world: &World, app: App, servers: &[Server]) -> bool {
     let created_at = |server: &Server| {
         let records = world.members[server.machine].agent.as_ref()?.apps()?;

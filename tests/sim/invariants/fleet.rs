@@ -1,4 +1,4 @@
-//! Checks the rented machines and the secrets of a cluster that has come to rest.
+//! Checks the rented machines and the secrets of a cluster that has settled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,7 +61,8 @@ fn secret(document: &Value) -> Option<SecretRecord> {
     serde_json::from_value(document["secrets"][SECRET].clone()).expect("the secret is unreadable")
 }
 
-/// Checks that the outsider never had a key, and that a value must be rotated if an evicted member had its key.
+/// Checks that the outsider never had a key, and that a value must be rotated if an evicted member
+/// had its key.
 fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) -> Verdict {
     for (machine, member) in world.machines.iter().zip(&world.members) {
         let state = machine.state();

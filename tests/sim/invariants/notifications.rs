@@ -11,18 +11,20 @@ use crate::world::{InjectedFault, World};
 /// An outage of this length must cause a message, if the sender and the target work meanwhile.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(90);
 
-/// The problems of a fault are gone this long after its end.
-const AFTERMATH: Duration = Duration::from_secs(60);
+/// How long the problems that a fault causes may outlast the fault.
+const SETTLING_TIME: Duration = Duration::from_secs(60);
 
-/// The least time that a problem must last, less the time by which a fast clock can shorten it.
-const LASTING: Duration = Duration::from_secs(55);
+/// How long a problem must last to cause a message, minus the time by which a fast clock can
+/// shorten it.
+const MIN_PROBLEM_DURATION: Duration = Duration::from_secs(55);
 
 pub struct Message {
     pub at: Duration,
     pub notification: Notification,
 }
 
-/// Checks a history whose faults have all ended long ago, and whose commands cause no problems.
+/// Checks the messages of a history whose faults have all healed long ago, and whose commands cause
+/// no problems.
 pub fn check_messages(world: &World) -> Result<(), String> {
     for injected in &world.faults {
         check_outage_is_reported(world, injected)?;
@@ -44,7 +46,7 @@ pub fn check_messages(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a message has reported the end of each problem that a message has announced.
+/// Checks that every problem that a message has announced was also reported as resolved.
 pub fn check_all_resolved(world: &World) -> Result<(), String> {
     let notifications = || world.checker.messages.iter().map(|message| &message.notification);
     let resolved: BTreeSet<&String> = notifications()
@@ -71,7 +73,7 @@ fn check_outage_is_reported(world: &World, outage: &InjectedFault) -> Result<(),
 
     // A member without faults must be there to see the outage.
     let others: Vec<&InjectedFault> = world
-        .faults_since(outage.time.start.saturating_sub(AFTERMATH))
+        .faults_since(outage.time.start.saturating_sub(SETTLING_TIME))
         .filter(|other| other.time.start < deadline && !std::ptr::eq(*other, outage))
         .collect();
     let is_witness =
@@ -89,7 +91,8 @@ fn check_outage_is_reported(world: &World, outage: &InjectedFault) -> Result<(),
     };
     let mut reports = world.checker.messages.iter().filter(mentions).map(|message| message.at);
 
-    // Other faults can delay the message, or make this outage part of an outage that is already reported.
+    // Other faults can delay the message, or make this outage part of an outage that is already
+    // reported.
     let is_alone = world.faults.iter().all(|other| {
         std::ptr::eq(other, outage)
             || other.time.start > deadline
@@ -103,7 +106,8 @@ fn check_outage_is_reported(world: &World, outage: &InjectedFault) -> Result<(),
     Err(format!("no message in time about the outage of {name} at {:?}", outage.time.start))
 }
 
-/// A problem must have been caused by faults that have lasted, together with their aftermath.
+/// Checks that a message about a problem is no false alarm: a fault must have begun long enough
+/// ago, and a fault must be recent.
 fn check_message_has_cause(world: &World, message: &Message) -> Result<(), String> {
     if message.notification.problems.is_empty() {
         return Ok(());
@@ -114,9 +118,10 @@ fn check_message_has_cause(world: &World, message: &Message) -> Result<(), Strin
     };
     let harmful = || world.faults.iter().filter(is_harmful);
     let is_recent = harmful().any(|injected| {
-        injected.time.start < message.at && message.at < injected.time.end + AFTERMATH
+        injected.time.start < message.at && message.at < injected.time.end + SETTLING_TIME
     });
-    let has_lasted = harmful().any(|injected| injected.time.start + LASTING < message.at);
+    let has_lasted =
+        harmful().any(|injected| injected.time.start + MIN_PROBLEM_DURATION < message.at);
     if is_recent && has_lasted {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! The end of every history: the faults heal, the cluster must converge, and an operator follows the remedies
-//! that `status` prints.
+//! Runs the final phase of every history: the faults heal, the cluster must converge, and an
+//! operator follows the remedies that `status` prints.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::world::{Command, World};
 
 /// After the loss of a member, the coordinator waits for a minute before it lets a deploy fail.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
-/// A rule waits for ten minutes for a member that has announced a reboot, or for the machine of a killed `spawn`.
+/// A rule waits for ten minutes for a member that has announced a reboot, or for the machine of a
+/// killed `spawn`.
 const FLEET_CONVERGENCE_TIME: Duration = Duration::from_mins(15);
 /// The coordinator replaces a standby that has been unreachable for this long.
 const STANDBY_REPLACEMENT_TIME: Duration = Duration::from_mins(10);
@@ -64,7 +65,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
             check_secret(world, &document)?;
         }
 
-        problems.retain(|problem| !problem.is_warning() && !is_lasting(world, problem));
+        problems.retain(|problem| !problem.is_warning() && !is_expected_to_remain(world, problem));
         if problems.is_empty() {
             return Ok(());
         }
@@ -90,7 +91,8 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     Invariant::RemediesWork.violated(format!("this problem stays: {}", problems[0]))
 }
 
-/// Returns whether two running members have evicted each other. They are separate clusters from then on.
+/// Returns whether two running members have evicted each other. They are separate clusters from
+/// then on.
 fn have_evicted_each_other(world: &World) -> bool {
     let has_evicted = |operator: usize, victim: usize| {
         world.commands.iter().any(|command| {
@@ -142,7 +144,7 @@ fn converge(world: &mut World) -> Verdict<Value> {
             retire_unadmitted(world, &members, &documents);
         }
 
-        let unrest = match documents.first() {
+        let mismatch = match documents.first() {
             None => None,
             Some(Some(document))
                 if documents.iter().all(|other| other.as_ref() == Some(document)) =>
@@ -158,8 +160,8 @@ fn converge(world: &mut World) -> Verdict<Value> {
                 "the documents differ, or an agent is unreachable".to_owned(),
             )),
         };
-        if let Some(unrest) = unrest {
-            if matches!(unrest, Discrepancy::NotCopied(_)) && has_dead_standby(world, &last) {
+        if let Some(mismatch) = mismatch {
+            if matches!(mismatch, Discrepancy::NotCopied(_)) && has_dead_standby(world, &last) {
                 deadline = deadline.max(start + STANDBY_REPLACEMENT_TIME + CONVERGENCE_TIME);
             }
             if world.now > deadline {
@@ -168,7 +170,7 @@ fn converge(world: &mut World) -> Verdict<Value> {
                     world.survivors().first().unwrap_or(&0) + 1
                 ))?;
                 world.await_commands()?;
-                return Invariant::Convergence.violated(unrest.describe());
+                return Invariant::Convergence.violated(mismatch.describe());
             }
             quiet_since = world.now;
         }
@@ -177,8 +179,9 @@ fn converge(world: &mut World) -> Verdict<Value> {
     Ok(last)
 }
 
-/// Stops counting the machines that never became members, because the member that admitted them had been evicted.
-/// They have no document, and no document lists them. `documents` has one entry for each of `members`.
+/// Stops counting the machines that never became members, because the member that admitted them had
+/// been evicted. They have no document, and no document lists them. `documents` has one entry for
+/// each of `members`.
 fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<Value>]) {
     let is_empty = |document: &Value| document["members"].is_null();
     let received: Vec<&Value> =
@@ -272,7 +275,8 @@ fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
     None
 }
 
-/// A deploy cannot notice a crashing revision while its service is stopped, and does not watch a first revision.
+/// A deploy cannot notice a crashing revision while its service is stopped, and does not watch a
+/// first revision.
 fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
     let may_be_unwatched =
         world.has_run(&Operation::Stop(app)) || world.has_run(&Operation::Remove(app));
@@ -398,8 +402,9 @@ fn status(world: &mut World, machine: usize) -> Verdict<Vec<Problem>> {
     Ok(problems)
 }
 
-/// Whether a problem rightly stays, because its fault stays or because it reports the last minutes.
-fn is_lasting(world: &World, problem: &Problem) -> bool {
+/// Whether a problem is expected to remain, because its fault is permanent or because it reports on
+/// the last few minutes.
+fn is_expected_to_remain(world: &World, problem: &Problem) -> bool {
     // Only another Compose file helps if the only member that an app allows is gone.
     if says_app_is_down(problem, App::Tool) && !world.survivors().contains(&0) {
         return true;
@@ -420,7 +425,8 @@ fn says_app_is_down(problem: &Problem, app: App) -> bool {
     })
 }
 
-/// Returns what an operator does who reads `problem`, and wants to keep all data that still exists.
+/// Returns the commands that an operator would run after reading `problem`, if they want to keep
+/// all data that still exists.
 fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     let serial = world.commands.len();
     let text = problem.to_string();

@@ -19,10 +19,11 @@ const ORDER_TIME: Duration = Duration::from_secs(4);
 const REPLACEMENT_TIME: Duration = Duration::from_secs(30);
 /// How long members may take to notice that a fault has begun or ended.
 pub const DETECTION_TIME: Duration = Duration::from_secs(15);
-/// A deploy waits for a slow or lost member for a minute, including the time that it takes to notice its return.
-const DEPLOY_PATIENCE: Duration = Duration::from_secs(45);
+/// A deploy waits for a slow or lost member for a minute, including the time that it takes to
+/// notice its return.
+const DEPLOY_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// What a document asks of an app's main service.
+/// The desired state of an app's main service, according to one document.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wish {
     /// Zero if the app is stopped or removed.
@@ -59,11 +60,11 @@ impl Wish {
     }
 }
 
-/// What one member's document has asked for.
+/// The desired state of all apps, according to one member's document.
 #[derive(Default)]
 struct Knowledge {
     records: Arc<AppRecords>,
-    /// When the wish for each app has last changed.
+    /// When the desired state of each app last changed.
     changed_at: BTreeMap<App, Duration>,
 }
 
@@ -82,7 +83,7 @@ pub struct LoggedEvent {
 #[derive(Default)]
 pub struct TaskLog {
     events: Vec<LoggedEvent>,
-    /// By machine.
+    /// What each machine knows, by the index of the machine.
     knowledge: BTreeMap<usize, Knowledge>,
     failures: BTreeSet<Attempt>,
 }
@@ -122,7 +123,8 @@ impl TaskLog {
             .any(|logged| logged.event.kind == TaskEventKind::Killed)
     }
 
-    /// Returns the wish that a machine's document has had without a change since `since`.
+    /// Returns the desired state of `app` in a machine's document, if it has not changed since
+    /// `since`.
     pub fn steady_wish(&self, machine: usize, app: App, since: Duration) -> Option<Wish> {
         let knowledge = self.knowledge.get(&machine)?;
         (*knowledge.changed_at.get(&app)? < since).then(|| knowledge.wish(app))
@@ -168,9 +170,10 @@ impl TaskLog {
         Ok(())
     }
 
-    /// A revision may fail if it has no member, if its tasks are killed, or if faults use up its time.
+    /// A revision may fail if it has no member, if its tasks are killed, or if faults use up its
+    /// time.
     fn may_fail_good_revision(&self, world: &World, app: App) -> bool {
-        let since = world.now.saturating_sub(2 * DEPLOY_PATIENCE);
+        let since = world.now.saturating_sub(2 * DEPLOY_TIMEOUT);
         let faults: Vec<_> = world.faults_since(since).collect();
         let faulty_time: Duration = faults
             .iter()
@@ -185,7 +188,7 @@ impl TaskLog {
 
         may_lack_member
             || world.has_patched(app)
-            || faulty_time >= DEPLOY_PATIENCE
+            || faulty_time >= DEPLOY_TIMEOUT
             || faults.iter().any(|injected| injected.fault == Fault::FullDisk)
             || self
                 .events_since(since, app)
@@ -213,7 +216,7 @@ impl TaskLog {
         });
         let Some(first_start) = first_start else { return Ok(()) };
 
-        // Each side of a partition runs all that it can, and an operator may end or repeat a job.
+        // Each side of a partition runs all that it can, and an operator may stop or repeat a job.
         let was_split = world
             .faults_since(first_start.at.saturating_sub(DETECTION_TIME))
             .any(|injected| injected.fault.may_split_cluster());
@@ -281,7 +284,8 @@ impl TaskLog {
                 .violated(format!("{} is stopped on the owner of its volume", spec.id));
         }
 
-        // Without data, a successor starts first, so nothing justifies a stop that leaves too few replicas.
+        // Without data, a successor starts first, so nothing justifies a stop that leaves too few
+        // replicas.
         if is_retired && !app.has_volume() && wish.revision.is_some() && !is_outdated {
             let remaining = count_other_replicas(world, machine, spec);
             let has_lost_machine =
@@ -304,7 +308,8 @@ impl TaskLog {
     }
 }
 
-/// Whether data may have been moving since `since`. The owner stops its task for a move before it writes anything.
+/// Whether data may have been moving since `since`. The owner stops its task for a move before it
+/// writes anything.
 fn may_be_moving(world: &World, since: Duration) -> bool {
     world.commands.iter().any(|command| {
         // The agent may continue the move of a command that has given up.
@@ -314,9 +319,11 @@ fn may_be_moving(world: &World, since: Duration) -> bool {
     })
 }
 
-/// Counts the other tasks with the service and revision of `spec`, including those that are between two restarts.
+/// Counts the other tasks with the service and revision of `spec`, including those that are between
+/// two restarts.
 fn count_other_replicas(world: &World, host: usize, spec: &TaskSpec) -> usize {
-    // A restart makes all tasks outdated, so a task of any revision may serve until its successor is ready.
+    // A restart makes all tasks outdated, so a task of any revision may serve until its successor
+    // is ready.
     let app = App::of(spec);
     let was_restarted = world.has_run(&Operation::Restart(app));
 

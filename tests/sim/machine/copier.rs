@@ -1,5 +1,5 @@
-//! The fake copier. A volume has a single file, and a snapshot is a JSON file with the text of each volume. The
-//! snapshot travels through the agent's real sessions and stores.
+//! The fake copier. A volume has a single file, and a snapshot is a JSON file with the text of each
+//! volume. The snapshot travels through the agent's real sessions and stores.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -137,7 +137,7 @@ impl Copier<'_> {
         content: Bytes,
     ) -> Result<Bytes, SnapshotError> {
         self.work().await?;
-        Ok(self.handler.answer(request, content).await.map_err(failed)?.1)
+        Ok(self.handler.handle(request, content).await.map_err(failed)?.1)
     }
 
     /// Takes some time, during which the copier may be killed.
@@ -150,7 +150,7 @@ impl Copier<'_> {
     }
 }
 
-/// Returns an empty text for a volume that has no writes.
+/// Returns the content of a volume's data file, which is empty if the volume has no writes.
 pub fn read_volume(directory: &Path) -> String {
     fs::read_to_string(directory.join(DATA_FILE)).unwrap_or_default()
 }

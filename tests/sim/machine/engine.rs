@@ -1,8 +1,9 @@
-//! The fake runtime of process tasks. A call only records what is requested, and [`Engine::advance`] carries it
-//! out later, so a start or a stop completes even if the agent dies meanwhile.
+//! The fake runtime of process tasks. A call only records what is requested, and
+//! [`Engine::advance`] carries it out later, so a start or a stop completes even if the agent dies
+//! meanwhile.
 //!
-//! A task's command says how it behaves: `sleep N` exits with status 0 after N seconds, `false` fails after a
-//! moment, and any other command runs until it is stopped.
+//! A task's command says how it behaves: `sleep N` exits with status 0 after N seconds, `false`
+//! fails after a moment, and any other command runs until it is stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,9 @@ const READY_AFTER: Duration = Duration::from_millis(200);
 /// A crashing task looks healthy at first.
 const CRASH_AFTER: Duration = Duration::from_millis(600);
 const SHUTDOWN_TIME: Duration = Duration::from_millis(300);
-/// The exit statuses after `SIGKILL` and `SIGTERM`.
+/// The exit status after `SIGKILL`.
 const KILLED: i32 = 137;
+/// The exit status after `SIGTERM`.
 const TERMINATED: i32 = 143;
 
 #[derive(Default)]
@@ -41,7 +43,7 @@ pub struct Task {
     pub spec: TaskSpec,
     status: TaskStatus,
     restarts: RestartCounter,
-    /// When the program has started, or will start again.
+    /// When the process has started, or will start again.
     starts_at: Duration,
     stops_at: Option<Duration>,
 }
@@ -57,12 +59,12 @@ pub enum TaskEventKind {
     Created,
     Started,
     Ready,
-    /// The gateway has been told to send no more requests to a running program.
+    /// The gateway has been told to send no more requests to a running task.
     Draining,
-    /// The agent has asked a running program to stop.
+    /// The agent has asked a running task to stop.
     Stopping,
     Exited,
-    /// A fault or a fence has killed the program.
+    /// A fault or a fence has killed the task's process.
     Killed,
 }
 
@@ -71,7 +73,7 @@ impl Engine {
         self.tasks.values().filter(|task| task.is_running())
     }
 
-    /// The tasks that are running, or that will be restarted.
+    /// Returns the tasks that are running, or that will be restarted.
     pub fn supervised(&self) -> impl Iterator<Item = &Task> {
         self.tasks.values().filter(|task| {
             matches!(task.status.phase, TaskPhase::Running | TaskPhase::Restarting { .. })

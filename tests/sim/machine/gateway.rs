@@ -16,7 +16,7 @@ use crate::history::Fault;
 
 /// Stands for the port that the real gateway chooses if a listener names none.
 const ANY_PORT: u16 = 40_000;
-/// The same limit as in the real client.
+/// The same timeout as in the real client.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Machine {

@@ -1,4 +1,5 @@
-//! The fake UDP socket. [`crate::network`] carries datagrams from a machine's outbox to another machine's inbox.
+//! The fake UDP socket. [`crate::network`] carries datagrams from a machine's outbox to another
+//! machine's inbox.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -45,7 +45,7 @@ struct Wording {
     names_members: bool,
     remedy: Remedy,
     is_warning: bool,
-    /// The subjects other than the members.
+    /// What the problem is about besides the members, such as a volume or a snapshot.
     subjects: Vec<Subject>,
 }
 

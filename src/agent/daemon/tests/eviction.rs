@@ -1,7 +1,7 @@
 //! Evictions of members that are unreachable, or that have data.
 
 use raptor_api::request::{DeliverEviction, Evict};
-use raptor_api::snapshots::{GetDataRefusal, RefuseData, RestoreMode, RestoreSnapshots};
+use raptor_api::snapshots::{GetDataRejection, RejectData, RestoreMode, RestoreSnapshots};
 use raptor_model::{RequestId, Timestamp};
 
 use super::*;
@@ -81,7 +81,7 @@ async fn agent_evicts_the_owner_of_a_volume_only_by_force() {
         client.send_eviction(Evict { node: node.to_string(), force, destroys_machine: false })
     };
 
-    for response in [evict(false).await, client.call(&RefuseData { node }).await] {
+    for response in [evict(false).await, client.call(&RejectData { node }).await] {
         let error = AgentError::from(response.unwrap_err());
         assert!(matches!(&error, AgentError::Conflict(why) if why.contains("shop_db")), "{error}");
     }
@@ -105,10 +105,11 @@ async fn guests_refuse_data_before_a_rule_evicts_their_host() {
     }
 
     let request = Evict { node: host.node.to_string(), force: false, destroys_machine: true };
-    // Whether the eviction succeeds depends on the volumes in this host's Docker, but the guest's refusal does not.
+    // Whether the eviction succeeds depends on the volumes in this host's Docker, but the guest's rejection does
+    // not.
     drop(clients[0].send_eviction(request).await);
 
-    assert!(clients[2].call(&GetDataRefusal).await.unwrap());
+    assert!(clients[2].call(&GetDataRejection).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,7 +131,7 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
     let node = machines[1].node;
     let _socket = machines[1].serve();
     let client = machines[0].serve();
-    client.call(&RefuseData { node }).await.unwrap();
+    client.call(&RejectData { node }).await.unwrap();
 
     let handover = RestoreSnapshots {
         node,
@@ -142,9 +143,9 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
     let error = client.call(&handover).await.unwrap_err();
     assert!(error.to_string().contains("is being removed"), "{error}");
 
-    assert!(!client.call(&GetDataRefusal).await.unwrap());
-    client.call(&RefuseData { node: machines[0].node }).await.unwrap();
-    assert!(client.call(&GetDataRefusal).await.unwrap());
+    assert!(!client.call(&GetDataRejection).await.unwrap());
+    client.call(&RejectData { node: machines[0].node }).await.unwrap();
+    assert!(client.call(&GetDataRejection).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -67,8 +67,8 @@ async fn open_ports_and_terminals_count_against_the_limits_of_their_member() {
         streams.push(client.upgrade(&port).await.unwrap());
         accepted.push(listener.accept().await.unwrap());
     }
-    let refusal = client.upgrade(&port).await.err().unwrap();
-    assert!(refusal.to_string().contains("it already serves 96 connections"), "{refusal}");
+    let rejection = client.upgrade(&port).await.err().unwrap();
+    assert!(rejection.to_string().contains("it already serves 96 connections"), "{rejection}");
     client.call(&GetOwnMesh).await.unwrap();
 
     // The member may have 128 requests in total, and its agent sends some of its own.

@@ -39,7 +39,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
     let program = RunCommand { argv: argv.clone(), timeout_ms: 10_000, input: String::new() };
 
-    // The caller's own agent reports the refusal in the form that the command expects.
+    // The caller's own agent reports the rejection in the form that the command expects.
     let own = caller.context.as_ref().unwrap().api().client(caller.node);
     let exec = ExecRequest {
         on: node.to_string().parse().unwrap(),
@@ -60,8 +60,8 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     socket.upgrade(&request).await.unwrap().read_to_end(&mut said).await.unwrap();
     assert!(String::from_utf8_lossy(&said).contains(reason));
 
-    let refusal = socket.upgrade(&OpenPort { node: node.to_string(), port: 22 }).await.err();
-    assert!(refusal.unwrap().to_string().contains(reason));
+    let rejection = socket.upgrade(&OpenPort { node: node.to_string(), port: 22 }).await.err();
+    assert!(rejection.unwrap().to_string().contains(reason));
 
     let api = peers.api(node);
     let change = FieldChange::Set { path: "config.user.a".parse().unwrap(), value: json!(1) };
@@ -191,7 +191,7 @@ async fn worker_redirects_no_command_by_its_name_or_its_addresses() {
     let id = full.node.to_string();
 
     Machine::new("impostor", false).join_as(Role::Worker, &full, &id).await.unwrap();
-    let found = full.handle().ask(|reply| Command::Find(id, reply)).await.unwrap();
+    let found = full.handle().ask(|reply| Command::FindMember(id, reply)).await.unwrap();
     assert_eq!(found.id, full.node);
 
     let login = full.serve().call(&GetSshInfo { node: "vps".to_owned() }).await.unwrap();

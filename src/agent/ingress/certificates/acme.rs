@@ -77,7 +77,8 @@ pub(crate) struct RegisteredAccount {
     pub(crate) credentials: Zeroizing<String>,
 }
 
-/// Returns the thumbprint with which gateways respond to challenges, or `None` if the account is missing or stolen.
+/// Returns the thumbprint of the ACME account key, with which gateways respond to challenges.
+/// Returns `None` if there is no account, or if a stolen member knows its key.
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
     let account = AccountId::stored_in(secrets)?;
 

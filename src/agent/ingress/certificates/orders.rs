@@ -84,7 +84,8 @@ const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) struct CertificateOrderController {
     cluster: Cluster,
     sources: CertificateSources,
-    /// When this member first saw that the recovery key's proof secret is stolen. `None` if it is not stolen.
+    /// When this member first saw that a stolen member knows the key that signs backups. `None` if
+    /// that key is not marked as stolen.
     theft_since: Option<Instant>,
 }
 
@@ -368,7 +369,7 @@ impl CertificateOrderController {
             // An unexpected response at this member's address may come from the router, or from a gateway that does
             // not have the account yet.
             let is_unclear = responses.iter().any(|(address, response)| {
-                *response == HttpProbeResult::Other && addresses.own.contains(address)
+                *response == HttpProbeResult::OtherServer && addresses.own.contains(address)
             });
             let has_timed_out = Instant::now() > deadline;
             match reachability_problem(host, &responses, &addresses) {

@@ -56,7 +56,7 @@ pub(super) async fn send_test_challenge(
     let addresses = addresses_of(host).await?;
     let requests = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
         let response = send_challenge(host, address, thumbprint).await;
-        (address, response.unwrap_or_else(|error| HttpProbeResult::Nobody(error.to_string())))
+        (address, response.unwrap_or_else(|error| HttpProbeResult::NoResponse(error.to_string())))
     });
     Ok(join_all(requests).await.into_iter().collect())
 }
@@ -107,7 +107,7 @@ async fn send_challenge(
     let url = format!("http://{host}{ACME_CHALLENGE_PATH}{token}");
     let response = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
     let is_ours = read_body(response).await == format!("{token}.{thumbprint}").as_bytes();
-    Ok(if is_ours { HttpProbeResult::Gateway } else { HttpProbeResult::Other })
+    Ok(if is_ours { HttpProbeResult::Gateway } else { HttpProbeResult::OtherServer })
 }
 
 /// Reads the response body, and stops once it exceeds [`RESPONSE_BYTES_MAX`] or an error occurs.

@@ -82,7 +82,7 @@ pub(crate) enum DnsAction {
     /// Send this encoded response.
     Answer(Vec<u8>),
     /// The name is outside the zone. Forward the query, or send this `REFUSED` response if forwarding fails.
-    Foreign(Vec<u8>),
+    Forward(Vec<u8>),
     /// Ignore the message, because it is not a query.
     Drop,
 }
@@ -125,7 +125,7 @@ pub(crate) fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsA
         _ => response.metadata.response_code = ResponseCode::NotImp,
     }
     let bytes = encode(&response, &request, transport);
-    if not_in_zone.is_some() { DnsAction::Foreign(bytes) } else { DnsAction::Answer(bytes) }
+    if not_in_zone.is_some() { DnsAction::Forward(bytes) } else { DnsAction::Answer(bytes) }
 }
 
 /// The label `svc` in the DNS name of a service, `SERVICE.APP.svc.raptor`.
@@ -303,8 +303,8 @@ fn malformed(bytes: &[u8]) -> DnsAction {
         return DnsAction::Drop;
     }
     let id = u16::from_be_bytes([high, low]);
-    let refusal = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
-    refusal.to_vec().map_or(DnsAction::Drop, DnsAction::Answer)
+    let rejection = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
+    rejection.to_vec().map_or(DnsAction::Drop, DnsAction::Answer)
 }
 
 /// A DNS zone that is shared between threads and replaced atomically.

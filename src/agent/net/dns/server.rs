@@ -90,14 +90,14 @@ async fn serve_datagrams(socket: Arc<UdpSocket>, shared: Arc<DnsServerState>) {
         match shared.zone.with(|zone| answer(zone, query, Transport::Udp)) {
             DnsAction::Answer(bytes) => drop(socket.send_to(&bytes, source).await),
             DnsAction::Drop => {}
-            DnsAction::Foreign(refusal) => {
+            DnsAction::Forward(rejection) => {
                 let Ok(permit) = Arc::clone(&shared.permits).try_acquire_owned() else { continue };
                 let socket = Arc::clone(&socket);
                 let shared = Arc::clone(&shared);
                 let query = query.to_vec();
                 spawn(async move {
                     let response = shared.upstreams.query_udp(&query).await;
-                    let _ = socket.send_to(&response.unwrap_or(refusal), source).await;
+                    let _ = socket.send_to(&response.unwrap_or(rejection), source).await;
                     drop(permit);
                 });
             }
@@ -128,8 +128,8 @@ async fn serve_connection(mut stream: TcpStream, shared: &DnsServerState) -> io:
         let response = match shared.zone.with(|zone| answer(zone, &query, Transport::Tcp)) {
             DnsAction::Answer(bytes) => bytes,
             DnsAction::Drop => return Ok(()),
-            DnsAction::Foreign(refusal) => {
-                shared.upstreams.query_tcp(&query).await.unwrap_or(refusal)
+            DnsAction::Forward(rejection) => {
+                shared.upstreams.query_tcp(&query).await.unwrap_or(rejection)
             }
         };
         write_message(&mut stream, &response).await?;

@@ -12,8 +12,9 @@ use super::*;
 /// The timeout after which a hanging test fails.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The mapped port. Nothing listens on it, and nothing is sent to it.
-const INNER: NonZeroU16 = NonZeroU16::new(4_863).unwrap();
+/// The local port that the tests ask the router to map. Nothing listens on it, and nothing is sent
+/// to it.
+const LOCAL_PORT_TO_MAP: NonZeroU16 = NonZeroU16::new(4_863).unwrap();
 
 /// A NAT-PMP request: the lifetime and the external port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +88,8 @@ async fn port_mapping_is_renewed_before_it_expires_and_removed_at_the_end() {
     let mut router = Router::new([203, 0, 113, 7].into(), 2);
     let (report, mut reports) = mpsc::channel(4);
     let route = router.route;
-    let mapping = PortMapping::through(move || Some(route), INNER, Arc::default(), report);
+    let mapping =
+        PortMapping::through(move || Some(route), LOCAL_PORT_TO_MAP, Arc::default(), report);
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.7:4863".parse().unwrap()));
     let first = router.asked().await;
     assert_eq!(first.outer, 4_863);
@@ -107,7 +109,7 @@ async fn port_mapping_is_requested_again_after_a_change_of_router() {
     let moved = Arc::<Notify>::default();
     let seen = Arc::clone(&route);
     let find = move || *seen.lock().unwrap();
-    let mapping = PortMapping::through(find, INNER, Arc::clone(&moved), report);
+    let mapping = PortMapping::through(find, LOCAL_PORT_TO_MAP, Arc::clone(&moved), report);
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.7:4863".parse().unwrap()));
     home.asked().await;
     // If the router is the same, there is no request.
@@ -128,7 +130,8 @@ async fn external_address_that_others_cannot_reach_is_not_announced() {
     let router = Router::new([127, 0, 0, 1].into(), 600);
     let (report, mut reports) = mpsc::channel(4);
     let route = router.route;
-    let mapping = PortMapping::through(move || Some(route), INNER, Arc::default(), report);
+    let mapping =
+        PortMapping::through(move || Some(route), LOCAL_PORT_TO_MAP, Arc::default(), report);
     let why = next_report(&mut reports).await.unwrap_err();
     assert!(why.contains("127.0.0.1:4863 is not public"), "{why}");
     mapping.stop().await;

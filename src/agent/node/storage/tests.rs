@@ -80,7 +80,7 @@ fn what_waits_around_a_rewrite_is_there_afterwards() {
 }
 
 #[test]
-fn each_append_in_a_group_gets_its_own_answer() {
+fn each_append_in_a_group_gets_its_own_response() {
     let directory = tempfile::tempdir().unwrap();
     let mut document = Document::new(genesis(&key(1)), key(1).node_id());
     let jobs = (0..=GROUP_COMMIT_MAX * 2)

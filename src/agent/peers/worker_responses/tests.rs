@@ -69,8 +69,8 @@ fn request_that_is_not_listed_is_never_sent_to_a_worker() {
         RawRequest::new(&RenewPresence { entry_id: String::new(), presence: None }),
         RawRequest::new(&ExportImage { image: "web".to_owned(), layers: Vec::new() }),
     ] {
-        let refusal = ResponseFilter::new(worker(), &request.unwrap()).err();
-        assert!(matches!(refusal, Some(AgentError::Forbidden(_))));
+        let rejection = ResponseFilter::new(worker(), &request.unwrap()).err();
+        assert!(matches!(rejection, Some(AgentError::Forbidden(_))));
     }
 }
 

@@ -49,7 +49,7 @@ async fn full_member_gets_no_new_tasks_and_keeps_its_own() {
     cluster.deploy("shop", web("one"));
     pass(1).await;
     let full = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
-    full.is_full.store(true, Ordering::Relaxed);
+    full.is_disk_full.store(true, Ordering::Relaxed);
     pass(20).await;
     assert_eq!(full.states(), ["shop.main.1.1 ready"]);
     cluster.deploy("shop", web("two"));

@@ -44,7 +44,8 @@ pub(crate) enum PinObstacle {
     RuntimePlugin,
     /// The engine mounts the `device` of a volume by itself.
     VolumeDevice,
-    /// The source leads through a link, which the next pin could not tell from a planted link.
+    /// The source's path contains a symbolic link. When the mount is pinned again at a later start,
+    /// that link could not be told from a link that a task has planted.
     Link {
         real_path: PathBuf,
     },
@@ -69,8 +70,9 @@ pub(crate) struct MountConflict {
 }
 
 impl MountClaim {
-    /// Returns the mounts that this task could redirect or have redirected, given the `others` on the host. Returns
-    /// `None` if the task can start safely.
+    /// Checks this task's claim against the claims of the `others` on the host. Returns a conflict
+    /// if any task could redirect a mount of this task with a symbolic link, or the reverse.
+    /// Returns `None` if the task can start safely.
     pub(crate) fn conflict(&self, others: &[Self], table: &MountTable) -> Option<MountConflict> {
         let mut exposed = self.mounts_exposed_to(self, table);
         for other in others {

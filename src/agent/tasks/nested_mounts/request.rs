@@ -150,7 +150,9 @@ impl ClaimRequest {
         Ok(None)
     }
 
-    /// Builds the task's claim. `paths` has the resolved source of each mount.
+    /// Builds the task's [`MountClaim`], which lists the directories that it writes, the mounts to
+    /// pin, and the directories that its other mounts depend on. `paths` has the resolved source of
+    /// each mount.
     fn claim(
         &self,
         access: WriteAccess,

@@ -100,7 +100,9 @@ impl PathSelection {
         applied.write(old)
     }
 
-    /// Lists the largest entries below `directory` that are taken as a whole, and creates their parents.
+    /// Lists the files and directories below `directory` that are restored from the snapshot as a
+    /// whole. It descends into a directory only if some of its content is restored and some is
+    /// kept. Also creates their parent directories in both `roots`.
     fn entries_to_exchange(&self, roots: [&Path; 2], directory: &Path) -> io::Result<Vec<PathBuf>> {
         let mut names = BTreeSet::new();
         for root in roots {

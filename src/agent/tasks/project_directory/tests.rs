@@ -126,7 +126,7 @@ fn equal_files_of_two_apps_are_two_files() {
 }
 
 #[test]
-fn changes_of_the_person_arrive_unless_a_service_has_changed_the_file() {
+fn changes_of_the_operator_arrive_unless_a_service_has_changed_the_file() {
     let mut member = Member::new();
     let first = ["both", "gone", "kept", "mine", "theirs"].map(|name| (name, "1"));
     member.deploy(&[&first[..], &[("old", "/"), ("old/a", "1")]].concat());
@@ -224,7 +224,7 @@ fn directory_that_was_made_for_a_missing_file_gives_way_to_it() {
 }
 
 #[test]
-fn lost_path_stops_the_start_until_a_person_creates_it() {
+fn lost_path_stops_the_start_until_an_operator_creates_it() {
     let mut member = Member::new();
     member.deploy(&[("a", "1")]);
     fs::remove_dir_all(member.path("")).unwrap();

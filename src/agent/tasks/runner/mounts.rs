@@ -26,7 +26,9 @@ const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 impl TaskRunner {
-    /// Waits until the task can neither redirect the mount of another task, nor have a mount redirected.
+    /// Registers the host paths that the task mounts and writes. Fails if a task could use a
+    /// symbolic link to redirect a mount of this task, or the reverse. A conflict that the current
+    /// deploy may resolve is first waited out, for up to [`CONFLICT_TIMEOUT`].
     pub(crate) async fn claim_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StepAbort> {
         let Some(request) = self.unless_stopped(self.claim_request(revision)).await?? else {
             return Ok(());

@@ -58,8 +58,9 @@ struct GrantedLease {
     record: Option<GrantorRecord>,
     /// When the lease was last granted, or when this agent read it from disk.
     granted_at: Instant,
-    /// Roughly the same time as `granted_at`, but saved as the file's modification time so that it survives a restart.
-    /// It is only used to judge how fresh a copy is.
+    /// When the lease was last granted, by the wall clock. Unlike `granted_at`, this survives a
+    /// restart, because it is saved as the file's modification time. It is only used to judge how
+    /// fresh the standby's snapshots are.
     heard_at: Timestamp,
 }
 
@@ -377,7 +378,7 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
             continue;
         }
 
-        let owner = silent_owner(&seen, terms.grantors.standby, known);
+        let owner = describe_unreachable_owner(&seen, terms.grantors.standby, known);
         let error = match plan_failover(terms, owner) {
             Ok(Some(lease)) => match fail_over(&agent, &id, lease).await {
                 Ok(()) => None,
@@ -397,7 +398,7 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
 }
 
 /// Collects what the planner needs to know about an unreachable owner and its standby.
-fn silent_owner(
+fn describe_unreachable_owner(
     seen: &FleetObservation,
     standby: NodeId,
     known: Option<GrantedLease>,

@@ -37,7 +37,8 @@ use crate::tasks::task_spec::with_memory_directory;
 use crate::volumes::restore::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
-/// How often a keeper without a lease checks whether a lease can begin, and whether the fence is running.
+/// How often a [`LeaseKeeper`] without a lease checks whether a lease can begin, and whether the
+/// fence is running.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -375,8 +376,11 @@ impl LeaseKeeper {
         }
 
         let expiry = holder.expiry(uptime());
-        let fence_update =
-            if self.has_deposed_tasks(record) { Ok(()) } else { self.update_fence(expiry).await };
+        let fence_update = if self.has_stale_fenced_tasks(record) {
+            Ok(())
+        } else {
+            self.update_fence(expiry).await
+        };
         // Without a fence nothing may fail over.
         let request = holder.request(if fence_update.is_ok() { wanted } else { None });
         if is_due || (request.is_some() && request != self.last_request) {
@@ -401,8 +405,8 @@ impl LeaseKeeper {
         own.tasks.values().filter(|task| task.id.app() == self.app).find_map(fencing_obstacle)
     }
 
-    /// Writes the holder's record to disk if it has changed. If the holder has no lease and `wanted` has terms, a new
-    /// lease on those terms begins once the write has succeeded.
+    /// Writes the lease record of `holder` to disk if it has changed. If `holder` has no lease and
+    /// `wanted` gives the terms for one, the new lease begins once the write has succeeded.
     async fn save_record(
         &mut self,
         holder: &mut LeaseHolder,
@@ -437,9 +441,10 @@ impl LeaseKeeper {
             || (own.version == 0 && self.path.exists())
     }
 
-    /// Returns whether tasks that a fence has killed are still here, although another member has their data or their
-    /// app was removed. Those tasks would start again if the lease file came back.
-    fn has_deposed_tasks(&self, record: &AppRecord) -> bool {
+    /// Returns whether this member may still have tasks that must never start again, because the
+    /// app was removed or another member now owns their volumes. A fence has killed those tasks,
+    /// but they would restart if the lease file came back.
+    fn has_stale_fenced_tasks(&self, record: &AppRecord) -> bool {
         if self.path.exists() {
             return false;
         }
@@ -531,7 +536,8 @@ fn fencing_obstacle(task: &KnownTask) -> Option<String> {
     None
 }
 
-/// Returns whether all grantors in `terms` are reachable. A lease that nobody renews would only stop the tasks.
+/// Returns whether a lease with `terms` may begin, which needs both its standby and its witness to
+/// be reachable. A lease that nobody renews would only stop the tasks.
 fn can_begin(terms: &LeaseTerms, seen: &Membership) -> bool {
     terms
         .grantors

@@ -55,16 +55,18 @@ pub(crate) struct MirrorFile {
 }
 
 impl Mirror {
-    /// Returns whether `repository` has lost data that this copy may still have. The repository must then be
-    /// copied to a new directory.
+    /// Returns whether `repository` has a damaged snapshot that this copy does not list. The
+    /// repository may then have lost data that this copy still has, and must be copied to a new
+    /// directory.
     pub(crate) fn may_have_data_lost_by(&self, repository: &RepositoryReport) -> bool {
         let known = &self.report.snapshots;
         let mut damaged = repository.snapshots.iter().filter(|snapshot| snapshot.is_damaged);
         !known.is_empty() && damaged.any(|new| known.iter().all(|old| old.id != new.id))
     }
 
-    /// Adds the files of the earlier copy `old` that the repository has lost. Files that were pruned are not added. A
-    /// prune is recognised by the fact that it removes both packs and index files.
+    /// Adds to this file list the files of the earlier list `old` that the repository has lost, so
+    /// that the backup target keeps them. Files that a prune has removed are not added. A prune is
+    /// recognised by index files that were rewritten, or removed together with packs.
     pub(crate) fn keep_lost_files(&mut self, old: &Self) {
         let packs = self.files_missing_since(old, FileKind::Pack);
         let index = self.files_missing_since(old, FileKind::Index);

@@ -93,7 +93,7 @@ impl BackedUpRepository {
 
 #[async_trait]
 impl CopierHandler for BackedUpRepository {
-    async fn answer(&mut self, call: CopierRequest, _: Bytes) -> CopierResponse {
+    async fn handle(&mut self, call: CopierRequest, _: Bytes) -> CopierResponse {
         match call {
             CopierRequest::List(kind) => {
                 let files: Vec<_> = self.mirror.files.get(&kind).into_iter().flatten().collect();

@@ -92,7 +92,9 @@ impl Repositories {
         Ok(Some(RepositorySpace { free_bytes, ..disk }))
     }
 
-    /// Enforces [`Self::upload_allowance`] on one file, because the owner's own check may be wrong or missing.
+    /// Counts a new file of `file_bytes` against the repository's [`Self::upload_allowance`], and
+    /// fails if the file does not fit. The owner checks the allowance too, but its check may be
+    /// wrong or missing.
     pub(crate) async fn claim_space(
         &self,
         repository: &RepositoryId,

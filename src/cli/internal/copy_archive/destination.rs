@@ -62,7 +62,8 @@ impl Destination {
         })
     }
 
-    /// Lets `write` fill a new file, and gives that file this name if `write` succeeds.
+    /// Creates or replaces the destination file. `write` fills a temporary file, which is renamed
+    /// to the destination if `write` succeeds. A mounted file is overwritten in place instead.
     pub(super) fn replace_with_file(
         &self,
         mode: Mode,
@@ -97,7 +98,8 @@ impl Destination {
         }
     }
 
-    /// Runs `work` with an unused name in the directory, and removes whatever has that name afterwards.
+    /// Calls `work` with an unused temporary file name in the directory. Afterwards, removes the
+    /// file with that name if it still exists.
     fn replace(&self, work: impl FnOnce(&OsStr) -> io::Result<()>) -> io::Result<()> {
         let number = u64::from_le_bytes(clock::random_bytes().map_err(io::Error::other)?);
         let temporary = OsString::from(format!("{TEMPORARY_PREFIX}{number:016x}"));

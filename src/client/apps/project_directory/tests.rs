@@ -189,7 +189,7 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         symlink(project.path(target), project.path(link)).unwrap();
     }
     let directory = project.path("repo/app").display().to_string();
-    let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
+    let rejections = |(service, rest): (&str, &str), env_files: &[String]| {
         project.write(
             "repo/app/compose.yaml",
             &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
@@ -217,21 +217,21 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         ("build: {secrets: [s]}", "secrets: {s: {file: key}}"),
     ] {
         assert!(
-            refusals(case, &[]).contains("points outside"),
+            rejections(case, &[]).contains("points outside"),
             "{case:?}: {}",
-            refusals(case, &[])
+            rejections(case, &[])
         );
     }
     for service in ["build: in", "env_file: ../../private/key", "env_file: ../../own"] {
-        assert_eq!(refusals((service, ""), &[]), "[]");
+        assert_eq!(rejections((service, ""), &[]), "[]");
     }
     for link in ["repo/app/Dockerfile", "repo/app/.env"] {
         symlink(project.path("private/key"), project.path(link)).unwrap();
     }
-    assert!(refusals(("", ""), &[]).contains("points outside"));
+    assert!(rejections(("", ""), &[]).contains("points outside"));
     let named = [format!("{directory}/.env")];
-    assert_eq!(refusals(("", ""), &named), "[]");
-    assert!(refusals(("build: .", ""), &named).contains("points outside"));
+    assert_eq!(rejections(("", ""), &named), "[]");
+    assert!(rejections(("build: .", ""), &named).contains("points outside"));
 }
 
 #[test]

@@ -82,7 +82,7 @@ async fn local_agent_is_used_unless_another_cluster_is_requested() {
 }
 
 #[tokio::test]
-async fn unreachable_members_are_skipped_and_the_one_that_answers_moves_first() {
+async fn unreachable_members_are_skipped_and_the_reachable_one_moves_first() {
     let home = tempfile::tempdir().unwrap();
     let dead = home.path().join("dead.sock");
     let alive = home.path().join("alive.sock");
@@ -217,7 +217,7 @@ fn new_computer_remembers_the_cluster_that_the_user_connects_to() {
 }
 
 #[tokio::test]
-async fn member_that_is_cut_off_is_not_used_if_another_answers() {
+async fn member_that_is_cut_off_is_not_used_if_another_is_reachable() {
     let home = tempfile::tempdir().unwrap();
     let genesis = genesis("lab");
     let mut contexts = Contexts::default();

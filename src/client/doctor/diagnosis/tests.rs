@@ -269,7 +269,7 @@ fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
 }
 
 #[test]
-fn slow_answer_is_no_wrong_clock_and_the_odd_one_is_blamed() {
+fn slow_response_is_no_wrong_clock_and_the_odd_one_is_blamed() {
     let offset = |first: u64, last: u64| {
         let mut machine = MachineEvidence::default();
         let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";

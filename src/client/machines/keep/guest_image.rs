@@ -24,7 +24,8 @@ use crate::machines::keep::makes_guests;
 use crate::remote_program;
 use crate::session::Session;
 
-/// An emulated virtual machine needs several minutes to copy a gigabyte.
+/// The timeout for copying the first machine's system into an image. An emulated virtual machine
+/// needs several minutes to copy a gigabyte.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// The Docker image for the members that run as containers inside the first machine.

@@ -36,8 +36,8 @@ pub struct Finding {
     /// The action that raptor proposes.
     #[serde(skip)]
     pub remedy: Remedy,
-    /// Whether the record could let the thief back in or destroy a machine. Such a record is quick to write again
-    /// if it was the owner's.
+    /// Whether the record could let the thief back in or destroy a machine. If the rightful owner
+    /// wrote such a record, it is quick to write again after its removal.
     #[serde(skip)]
     pub is_way_in: bool,
     /// The ids of the writes.
@@ -90,9 +90,10 @@ pub(crate) fn reviewed_write_ids(
     serde_json::from_value(document[MEMBERS_SECTION][&id]["reviewed"].clone()).unwrap_or_default()
 }
 
-/// If `path` lies in a record that makes members run a command, send data away, pin a volume or destroy a
-/// machine, returns the number of keys in the path of that record.
-fn removable_depth(path: &[&str]) -> Option<usize> {
+/// Returns how many leading keys of `path` name a dangerous record, or `None` if `path` is not
+/// inside such a record. A record is dangerous if it makes members run a command, send data away,
+/// pin a volume or destroy a machine.
+fn dangerous_record_depth(path: &[&str]) -> Option<usize> {
     match path {
         [CONFIG_SECTION, "hooks" | "modules" | "artefacts", _, ..] => Some(3),
         [CONFIG_SECTION, "backup" | "notify", "targets", _, ..] => Some(4),
@@ -168,7 +169,7 @@ impl Review<'_> {
             [CONFIG_SECTION, ..] => 3,
             _ => 2,
         };
-        path.truncate(removable_depth(&path).unwrap_or(depth));
+        path.truncate(dangerous_record_depth(&path).unwrap_or(depth));
         Some(path)
     }
 
@@ -178,8 +179,9 @@ impl Review<'_> {
         certificates.any(|(host, _)| private_key_secret_name(host) == secret)
     }
 
-    /// Returns whether `path` lies in a generation that blocks its volume, or in a check, which could hide a
-    /// fork.
+    /// Returns whether `path` lies in a harmful entry of a volume's ownership history. An ownership
+    /// period (generation) is harmful if it is invalid or its epoch exceeds [`MAX_EPOCH`], which
+    /// blocks the volume. A fork check is always harmful, because it could hide a fork.
     fn is_harmful_history(&self, path: &[&str]) -> bool {
         let [VOLUME_HISTORIES_SECTION, app, "histories", key, section, id, ..] = *path else {
             return false;
@@ -251,7 +253,7 @@ impl Review<'_> {
         if changes.iter().all(|change| change.is_removal && change.path == record) {
             return Remedy::Check;
         }
-        if removable_depth(record).is_some() {
+        if dangerous_record_depth(record).is_some() {
             return Remedy::Remove;
         }
 

@@ -160,7 +160,8 @@ impl SshKeyCache {
                 Ok(id) if !id.is_empty() => id,
                 Ok(_) => return Err(missing_field_error("the registration of an SSH key", "id")),
                 Err(cause)
-                    if cause.may_have_succeeded() || matches!(cause, CloudCause::Taken { .. }) =>
+                    if cause.may_have_succeeded()
+                        || matches!(cause, CloudCause::NameTaken { .. }) =>
                 {
                     let listed = api.registered().await?;
                     let mut listed = listed.into_iter();

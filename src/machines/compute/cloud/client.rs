@@ -184,7 +184,7 @@ impl ApiClient {
     ) -> Result<Option<Value>, CloudCause> {
         match self.send_json(request).await {
             Ok(response) => Ok(Some(response)),
-            Err(CloudCause::Absent { .. }) => Ok(None),
+            Err(CloudCause::NotFound { .. }) => Ok(None),
             Err(cause) => Err(cause),
         }
     }
@@ -263,7 +263,7 @@ impl ApiClient {
         if (200..300).contains(&status) {
             return body.map_err(|error| {
                 let why = error.to_string();
-                let cause = CloudCause::Unanswered { request: title.to_owned(), why };
+                let cause = CloudCause::NoResponse { request: title.to_owned(), why };
                 FailedAttempt { reason: RetryReason::Unknown, cause }
             });
         }
@@ -278,14 +278,14 @@ impl ApiClient {
             let host = Url::parse(&self.base).ok();
             let host = host.and_then(|url| url.host_str().map(str::to_owned)).unwrap_or_default();
             let reason = if error.is_builder() {
-                RetryReason::Refused
+                RetryReason::Rejected
             } else {
-                RetryReason::NotDone { wait: None }
+                RetryReason::NoEffect { wait: None }
             };
             return FailedAttempt { reason, cause: CloudCause::Unreachable { host, why } };
         }
 
-        let cause = CloudCause::Unanswered { request: title.to_owned(), why };
+        let cause = CloudCause::NoResponse { request: title.to_owned(), why };
         FailedAttempt { reason: RetryReason::Unknown, cause }
     }
 
@@ -325,18 +325,18 @@ fn classify_error_response(
     let (reason, cause) = match kind {
         ErrorKind::Busy => {
             let after = wait.unwrap_or_default();
-            (RetryReason::NotDone { wait }, CloudCause::RateLimited { after })
+            (RetryReason::NoEffect { wait }, CloudCause::RateLimited { after })
         }
-        ErrorKind::Broken => {
-            (RetryReason::Unknown, CloudCause::Broken { request, status, message })
+        ErrorKind::ServerError => {
+            (RetryReason::Unknown, CloudCause::ServerError { request, status, message })
         }
-        ErrorKind::Unauthorized => (RetryReason::Refused, CloudCause::Unauthorized { message }),
-        ErrorKind::Quota => (RetryReason::Refused, CloudCause::Quota { message }),
-        ErrorKind::SoldOut => (RetryReason::Refused, CloudCause::SoldOut { message }),
-        ErrorKind::Absent => (RetryReason::Refused, CloudCause::Absent { request, message }),
-        ErrorKind::Taken => (RetryReason::Refused, CloudCause::Taken { message }),
-        ErrorKind::Refused => {
-            (RetryReason::Refused, CloudCause::Refused { request, status, message })
+        ErrorKind::Unauthorized => (RetryReason::Rejected, CloudCause::Unauthorized { message }),
+        ErrorKind::Quota => (RetryReason::Rejected, CloudCause::Quota { message }),
+        ErrorKind::SoldOut => (RetryReason::Rejected, CloudCause::SoldOut { message }),
+        ErrorKind::NotFound => (RetryReason::Rejected, CloudCause::NotFound { request, message }),
+        ErrorKind::NameTaken => (RetryReason::Rejected, CloudCause::NameTaken { message }),
+        ErrorKind::Rejected => {
+            (RetryReason::Rejected, CloudCause::Rejected { request, status, message })
         }
     };
     FailedAttempt { reason, cause }
@@ -380,15 +380,15 @@ fn redacted(cause: CloudCause, token: &SecretString) -> CloudCause {
         }
         CloudCause::Quota { message } => CloudCause::Quota { message: clean(message) },
         CloudCause::SoldOut { message } => CloudCause::SoldOut { message: clean(message) },
-        CloudCause::Taken { message } => CloudCause::Taken { message: clean(message) },
-        CloudCause::Absent { request, message } => {
-            CloudCause::Absent { request, message: clean(message) }
+        CloudCause::NameTaken { message } => CloudCause::NameTaken { message: clean(message) },
+        CloudCause::NotFound { request, message } => {
+            CloudCause::NotFound { request, message: clean(message) }
         }
-        CloudCause::Broken { request, status, message } => {
-            CloudCause::Broken { request, status, message: clean(message) }
+        CloudCause::ServerError { request, status, message } => {
+            CloudCause::ServerError { request, status, message: clean(message) }
         }
-        CloudCause::Refused { request, status, message } => {
-            CloudCause::Refused { request, status, message: clean(message) }
+        CloudCause::Rejected { request, status, message } => {
+            CloudCause::Rejected { request, status, message: clean(message) }
         }
         other => other,
     }
@@ -521,14 +521,14 @@ impl RetryPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryReason {
     /// The request had no effect, because the provider did not receive it or rejected it temporarily.
-    NotDone {
+    NoEffect {
         /// The delay that the provider asks for before a retry, if it names one.
         wait: Option<Duration>,
     },
     /// The request may have had an effect, because there was no response or the provider failed.
     Unknown,
     /// The request was rejected, and a retry would be rejected too.
-    Refused,
+    Rejected,
 }
 
 /// Returns the delay before the next attempt, or `None` if the request must not be retried.
@@ -549,9 +549,9 @@ pub(super) fn retry_delay(
         return None;
     }
     let requested = match reason {
-        RetryReason::NotDone { wait } => wait,
+        RetryReason::NoEffect { wait } => wait,
         RetryReason::Unknown if is_repeatable => None,
-        RetryReason::Unknown | RetryReason::Refused => return None,
+        RetryReason::Unknown | RetryReason::Rejected => return None,
     };
     let span = backoff(policy.backoff, policy.wait_max, attempt - 1);
     let drawn = span.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
@@ -662,10 +662,13 @@ mod tests {
         assert!(retry_delay(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
         assert_eq!(retry_delay(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
         assert!(
-            retry_delay(&policy(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some()
+            retry_delay(&policy(), RetryReason::NoEffect { wait: None }, false, 1, 0.5).is_some()
         );
-        assert_eq!(retry_delay(&policy(), RetryReason::Refused, true, 1, 0.5), None);
-        assert_eq!(retry_delay(&policy(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
+        assert_eq!(retry_delay(&policy(), RetryReason::Rejected, true, 1, 0.5), None);
+        assert_eq!(
+            retry_delay(&policy(), RetryReason::NoEffect { wait: None }, true, 6, 0.5),
+            None
+        );
     }
 
     #[test]
@@ -684,7 +687,7 @@ mod tests {
     #[test]
     fn retry_delay_of_the_provider_is_respected_unless_it_is_too_long() {
         let asks_to_wait =
-            |seconds| RetryReason::NotDone { wait: Some(Duration::from_secs(seconds)) };
+            |seconds| RetryReason::NoEffect { wait: Some(Duration::from_secs(seconds)) };
         let wait = retry_delay(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
         assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
         assert_eq!(retry_delay(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);

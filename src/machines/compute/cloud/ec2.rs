@@ -81,7 +81,7 @@ impl Ec2 {
         )?;
         let mut words = text.reveal().split_ascii_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
-            return Err(CloudCause::NoPair);
+            return Err(CloudCause::IncompleteAccessKey);
         };
         let session_token = words.next().map(SecretString::new);
         Ok(Credentials {
@@ -178,7 +178,7 @@ impl Ec2 {
                 .collect()
         });
         let newest = images.await?.into_iter().max();
-        newest.map(|(_, id)| id).ok_or_else(|| CloudCause::Absent {
+        newest.map(|(_, id)| id).ok_or_else(|| CloudCause::NotFound {
             request: "DescribeImages".to_owned(),
             message: format!("Debian has no image {name:?}"),
         })
@@ -254,7 +254,7 @@ impl CloudApi for Ec2 {
                 Ok(response) => response,
                 Err(cause) => {
                     // An earlier call has used the token. Its instance will appear soon, or was destroyed.
-                    if matches!(cause, CloudCause::Taken { .. }) {
+                    if matches!(cause, CloudCause::NameTaken { .. }) {
                         self.advance_token(request_id);
                     }
                     return Err(cause);
@@ -275,7 +275,7 @@ impl CloudApi for Ec2 {
             self.fetch_pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), instances);
         match lookup.await {
             Ok(mut found) => Ok(found.pop()),
-            Err(CloudCause::Absent { .. }) => Ok(None),
+            Err(CloudCause::NotFound { .. }) => Ok(None),
             Err(cause) => Err(cause),
         }
     }
@@ -293,7 +293,7 @@ impl CloudApi for Ec2 {
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
         match self.send_action("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
             Ok(_) => Ok(true),
-            Err(CloudCause::Absent { .. }) => Ok(false),
+            Err(CloudCause::NotFound { .. }) => Ok(false),
             Err(cause) => Err(cause),
         }
     }

@@ -96,7 +96,7 @@ pub enum CloudCause {
     TokenVariable { variable: String, why: TokenError },
     /// The stored EC2 credentials lack the access key id or the secret key.
     #[error("expected an access key id and a secret key")]
-    NoPair,
+    IncompleteAccessKey,
     #[error("the provider does not accept the token: {message}")]
     Unauthorized { message: String },
     #[error("the account's quota is used up: {message}")]
@@ -110,17 +110,17 @@ pub enum CloudCause {
     Unreachable { host: String, why: String },
     /// There was no response. The provider may nevertheless have performed the request.
     #[error("no response to {request}: {why}")]
-    Unanswered { request: String, why: String },
+    NoResponse { request: String, why: String },
     /// The provider reported an internal error. It may nevertheless have performed the request.
     #[error("{request} failed at the provider: {message} (HTTP {status})")]
-    Broken { request: String, status: u16, message: String },
+    ServerError { request: String, status: u16, message: String },
     #[error("the provider rejected {request}: {message} (HTTP {status})")]
-    Refused { request: String, status: u16, message: String },
+    Rejected { request: String, status: u16, message: String },
     /// The name or the client token of the new object is already in use at the provider.
     #[error("the name is already in use at the provider: {message}")]
-    Taken { message: String },
+    NameTaken { message: String },
     #[error("{request}: not found at the provider: {message}")]
-    Absent { request: String, message: String },
+    NotFound { request: String, message: String },
     /// The response does not match the provider's documentation.
     #[error("cannot read the response to {request}: {why}")]
     InvalidResponse { request: String, why: String },
@@ -135,7 +135,10 @@ pub enum CloudCause {
 impl CloudCause {
     /// Returns whether the request may have succeeded despite this error.
     pub(super) fn may_have_succeeded(&self) -> bool {
-        matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::InvalidResponse { .. })
+        matches!(
+            self,
+            Self::NoResponse { .. } | Self::ServerError { .. } | Self::InvalidResponse { .. }
+        )
     }
 
     /// Returns advice for the user on how to fix the problem.
@@ -155,7 +158,9 @@ impl CloudCause {
             Self::TokenVariable { variable, .. } => {
                 format!("set {variable} to only the token, as the provider shows it")
             }
-            Self::NoPair => "put both into the secret or the file, separated by a space".to_owned(),
+            Self::IncompleteAccessKey => {
+                "put both into the secret or the file, separated by a space".to_owned()
+            }
             Self::TokenFile { path, .. } => {
                 format!("put only the token into {}, and run `chmod 600` on it", path.display())
             }
@@ -174,17 +179,17 @@ impl CloudCause {
             Self::Unreachable { .. } => {
                 "check this computer's Internet connection and HTTPS_PROXY".to_owned()
             }
-            Self::Unanswered { .. } | Self::Broken { .. } | Self::Lost { .. } => {
+            Self::NoResponse { .. } | Self::ServerError { .. } | Self::Lost { .. } => {
                 "check the provider's status page, then try again: no machine is created twice"
                     .to_owned()
             }
-            Self::Refused { .. } => {
+            Self::Rejected { .. } => {
                 "check that region, size and image exist: `raptor compute catalog`".to_owned()
             }
-            Self::Taken { .. } => {
+            Self::NameTaken { .. } => {
                 "remove the resource that has the machine's name at the provider".to_owned()
             }
-            Self::Absent { .. } => {
+            Self::NotFound { .. } => {
                 "check that region, size, image, network and firewall exist at the provider"
                     .to_owned()
             }
@@ -204,15 +209,15 @@ pub(super) enum ErrorKind {
     /// The provider has no capacity for the requested size in the region.
     SoldOut,
     /// The object that the request names does not exist.
-    Absent,
+    NotFound,
     /// The name or the client token is already in use.
-    Taken,
+    NameTaken,
     /// The request had no effect, and may succeed if it is repeated later.
     Busy,
     /// The provider had an internal error, and may nevertheless have performed the request.
-    Broken,
+    ServerError,
     /// The provider has rejected the request for any other reason.
-    Refused,
+    Rejected,
 }
 
 /// A provider's error response, reduced to a category and a message.
@@ -239,15 +244,15 @@ pub(super) fn parse_error_body(status: u16, body: &[u8]) -> CloudError {
         401 => ErrorKind::Unauthorized,
         429 => ErrorKind::Busy,
         _ if mentions(&UNAUTHORIZED) => ErrorKind::Unauthorized,
-        _ if mentions(&TAKEN) => ErrorKind::Taken,
+        _ if mentions(&TAKEN) => ErrorKind::NameTaken,
         _ if mentions(&SOLD_OUT) => ErrorKind::SoldOut,
         _ if mentions(&QUOTA) => ErrorKind::Quota,
         400..=499 | 503 if mentions(&BUSY) => ErrorKind::Busy,
         403 => ErrorKind::Unauthorized,
-        404 | 410 => ErrorKind::Absent,
-        400 if code.starts_with("Invalid") && code.ends_with(".NotFound") => ErrorKind::Absent,
-        408 | 500..=599 => ErrorKind::Broken,
-        _ => ErrorKind::Refused,
+        404 | 410 => ErrorKind::NotFound,
+        400 if code.starts_with("Invalid") && code.ends_with(".NotFound") => ErrorKind::NotFound,
+        408 | 500..=599 => ErrorKind::ServerError,
+        _ => ErrorKind::Rejected,
     };
     CloudError { kind, message: one_line(&message) }
 }
@@ -340,7 +345,7 @@ mod tests {
         (
             409,
             r#"{"error":{"code":"uniqueness_error","message":"server name is already used","details":{"fields":[{"name":"name"}]}}}"#,
-            ErrorKind::Taken,
+            ErrorKind::NameTaken,
             "server name is already used (uniqueness_error)",
         ),
         (
@@ -358,21 +363,21 @@ mod tests {
         (
             400,
             r#"{"errors":[{"reason":"Label must be unique among your linodes","field":"label"}]}"#,
-            ErrorKind::Taken,
+            ErrorKind::NameTaken,
             "label: Label must be unique among your linodes",
         ),
         (400, r#"{"errors":[{"reason":"Linode busy."}]}"#, ErrorKind::Busy, "Linode busy."),
-        (404, r#"{"errors":[{"reason":"Not found"}]}"#, ErrorKind::Absent, "Not found"),
+        (404, r#"{"errors":[{"reason":"Not found"}]}"#, ErrorKind::NotFound, "Not found"),
         (
             400,
             r#"{"error":"Server add failed: Invalid region.","status":400}"#,
-            ErrorKind::Refused,
+            ErrorKind::Rejected,
             "Server add failed: Invalid region.",
         ),
         (
             400,
             "<?xml version=\"1.0\"?><Response><Errors><Error><Code>InvalidInstanceID.NotFound</Code><Message>The instance ID 'i-1' does not exist</Message></Error></Errors><RequestID>x</RequestID></Response>",
-            ErrorKind::Absent,
+            ErrorKind::NotFound,
             "The instance ID 'i-1' does not exist (InvalidInstanceID.NotFound)",
         ),
         (
@@ -384,17 +389,17 @@ mod tests {
         (
             502,
             "<html><head><title>502 Bad Gateway</title></head><body>nginx",
-            ErrorKind::Broken,
+            ErrorKind::ServerError,
             "502 Bad Gateway",
         ),
-        (500, "", ErrorKind::Broken, "no reason given"),
+        (500, "", ErrorKind::ServerError, "no reason given"),
     ];
 
     #[test]
-    fn error_answers_of_every_provider_are_understood() {
+    fn error_responses_of_every_provider_are_understood() {
         for (status, body, expected, message) in RESPONSES {
-            let refusal = parse_error_body(status, body.as_bytes());
-            assert_eq!((refusal.kind, refusal.message.as_str()), (expected, message), "{body}");
+            let rejection = parse_error_body(status, body.as_bytes());
+            assert_eq!((rejection.kind, rejection.message.as_str()), (expected, message), "{body}");
         }
     }
 
@@ -403,12 +408,12 @@ mod tests {
         for (status, expected) in [
             (401, ErrorKind::Unauthorized),
             (403, ErrorKind::Unauthorized),
-            (404, ErrorKind::Absent),
-            (408, ErrorKind::Broken),
-            (409, ErrorKind::Refused),
-            (422, ErrorKind::Refused),
+            (404, ErrorKind::NotFound),
+            (408, ErrorKind::ServerError),
+            (409, ErrorKind::Rejected),
+            (422, ErrorKind::Rejected),
             (429, ErrorKind::Busy),
-            (503, ErrorKind::Broken),
+            (503, ErrorKind::ServerError),
         ] {
             assert_eq!(kind(status, "{}"), expected, "{status}");
         }

@@ -43,13 +43,15 @@ fn assert_size(size: &MachineSize, name: &str, numbers: [u64; 3], monthly: f64) 
 }
 
 fn assert_error_is_absent(fixture: &Value) {
-    let refusal = error::parse_error_body(404, fixture["error"].to_string().as_bytes());
-    assert_eq!(refusal.kind, ErrorKind::Absent);
-    assert!(refusal.message.to_lowercase().contains("not") || refusal.message.contains("Invalid"));
+    let rejection = error::parse_error_body(404, fixture["error"].to_string().as_bytes());
+    assert_eq!(rejection.kind, ErrorKind::NotFound);
+    assert!(
+        rejection.message.to_lowercase().contains("not") || rejection.message.contains("Invalid")
+    );
 }
 
 #[test]
-fn digitalocean_answers_are_parsed() {
+fn digitalocean_responses_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/digitalocean.json"));
     assert_eq!(digitalocean::parse_server(&fixture["server"]), None, "it has none of our tags");
     let server = digitalocean::parse_server(&tagged(&fixture)).unwrap();
@@ -62,7 +64,7 @@ fn digitalocean_answers_are_parsed() {
 }
 
 #[test]
-fn hetzner_answers_are_parsed() {
+fn hetzner_responses_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/hetzner.json"));
     let mut labelled = fixture["server"].clone();
     for (key, value) in example_tags().to_pairs() {
@@ -78,7 +80,7 @@ fn hetzner_answers_are_parsed() {
 }
 
 #[test]
-fn linode_answers_are_parsed() {
+fn linode_responses_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/linode.json"));
     let server = linode::parse_server(&tagged(&fixture)).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("123", ServerState::Running));
@@ -89,7 +91,7 @@ fn linode_answers_are_parsed() {
 }
 
 #[test]
-fn vultr_answers_are_parsed() {
+fn vultr_responses_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/vultr.json"));
     let server = vultr::parse_server(&tagged(&fixture)).unwrap();
     assert_eq!(server.state, ServerState::Starting);

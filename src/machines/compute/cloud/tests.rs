@@ -21,7 +21,7 @@ use crate::compute::no_secrets;
 const SCHEDULES: u64 = 200;
 
 /// The number of fault sequences to run concurrently. They spend most of their time waiting.
-const AT_ONCE: usize = 16;
+const CONCURRENT_SCHEDULES: usize = 16;
 
 const PROVIDERS: [(&str, Dialect); 5] = [
     ("digitalocean", Dialect::DigitalOcean),
@@ -151,7 +151,7 @@ async fn run_fault_schedules(driver: &'static str) {
     let (_, dialect) = PROVIDERS.into_iter().find(|(name, _)| *name == driver).unwrap();
     let runs = futures_util::stream::iter(0..SCHEDULES)
         .map(|seed| tokio::spawn(run_fault_schedule(driver, dialect, seed)));
-    let ended: Vec<_> = runs.buffer_unordered(AT_ONCE).collect().await;
+    let ended: Vec<_> = runs.buffer_unordered(CONCURRENT_SCHEDULES).collect().await;
     let failed = ended.iter().filter(|ended| ended.is_err()).count();
     assert_eq!(failed, 0, "{driver}: of {SCHEDULES} courses");
 }

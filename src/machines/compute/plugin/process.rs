@@ -100,19 +100,19 @@ impl PluginCall<'_> {
         };
         match output.reply_reader.finish() {
             Some(Ok(result)) if status.success() => Ok(result),
-            Some(Err(refusal)) => Err(self.to_cause(refusal).into()),
+            Some(Err(rejection)) => Err(self.to_cause(rejection).into()),
             _ => {
                 let message = self.secrets.redact(&last_lines(&output.log));
                 let ending = status.to_string();
-                Err(PluginCause::Silent { call: self.command_line(), ending, message }.into())
+                Err(PluginCause::NoResponse { call: self.command_line(), ending, message }.into())
             }
         }
     }
 
-    fn to_cause(&self, refusal: PluginRefusal) -> PluginCause {
-        let PluginRefusal { code, message, retryable, retry_after_ms } = refusal;
+    fn to_cause(&self, rejection: PluginRefusal) -> PluginCause {
+        let PluginRefusal { code, message, retryable, retry_after_ms } = rejection;
         let wait = retry_after_ms.map_or(RETRY_DEFAULT, Duration::from_millis);
-        PluginCause::Refused {
+        PluginCause::Rejected {
             call: self.command_line(),
             code,
             message: last_lines(self.secrets.redact(&message).as_bytes()),
@@ -290,7 +290,7 @@ pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
 /// Rejects a file that is not executable, is writable by every user, or does not have the `pinned` SHA-256 digest.
 /// This check runs before every call.
 pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(), PluginCause> {
-    let reject = |why: String| PluginCause::Distrusted { path: path.to_owned(), why };
+    let reject = |why: String| PluginCause::UnsafeExecutable { path: path.to_owned(), why };
     let metadata = fs::metadata(path).map_err(|error| reject(error.to_string()))?;
     let mode = metadata.permissions().mode();
     if !metadata.is_file() || mode & 0o111 == 0 {
@@ -305,7 +305,7 @@ pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(),
         return Ok(());
     }
     let expected = pinned.to_ascii_lowercase();
-    Err(PluginCause::Digest { path: path.to_owned(), expected, found })
+    Err(PluginCause::DigestMismatch { path: path.to_owned(), expected, found })
 }
 
 /// Returns the SHA-256 digest of the file at `path`, in hexadecimal.
@@ -316,7 +316,7 @@ pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(),
 pub fn digest(path: &Path) -> Result<String, PluginCause> {
     File::open(path).and_then(sha256).map_err(|error| {
         let why = error.to_string();
-        PluginCause::Distrusted { path: path.to_owned(), why }
+        PluginCause::UnsafeExecutable { path: path.to_owned(), why }
     })
 }
 
@@ -362,7 +362,7 @@ mod tests {
         verify_executable(&path, Some(&pin.to_ascii_uppercase())).unwrap();
         fs::write(&path, "#!/bin/sh\nrm -rf /\n").unwrap();
         let error = verify_executable(&path, Some(&pin)).unwrap_err();
-        assert!(matches!(error, PluginCause::Digest { .. }), "{error}");
+        assert!(matches!(error, PluginCause::DigestMismatch { .. }), "{error}");
         for (mode, why) in
             [(0o644, "not executable"), (0o757, "it is writable by all users (mode 0757)")]
         {

@@ -86,7 +86,7 @@ async fn correct_plugin_passes_the_conformance_tests() {
     let plugin = fixture.files(str::to_owned);
     conformance::assert_conforms(&plugin, Duration::from_millis(20)).await;
     let available = plugin.check().await.unwrap();
-    assert_eq!(available.summary, "files 7, a folder");
+    assert_eq!(available.summary, "files 7, a directory");
     assert_eq!(plugin.scope().await.unwrap(), "mine");
     let catalog = plugin.catalog().await.unwrap().unwrap();
     assert_eq!(catalog.sizes.iter().map(|size| size.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
@@ -167,12 +167,12 @@ async fn plugin_protocol_errors_are_reported_without_hanging() {
     let failing = fixture.scripted_plugin("echo '{\"result\": {}}'; exit 1", json!({}));
     assert!(matches!(
         failing.describe().await.unwrap_err(),
-        ComputeCause::Plugin(PluginCause::Silent { .. })
+        ComputeCause::Plugin(PluginCause::NoResponse { .. })
     ));
 }
 
 #[tokio::test]
-async fn background_process_of_a_plugin_does_not_delay_the_answer() {
+async fn background_process_of_a_plugin_does_not_delay_the_response() {
     let fixture = Fixture::new();
     let script =
         "sleep 600 &\necho $! >\"${0%/*}/pids\"\necho '{\"result\": {\"protocols\": [1]}}'";
@@ -185,12 +185,13 @@ async fn background_process_of_a_plugin_does_not_delay_the_answer() {
 }
 
 /// A script that writes its own process id and that of a child, and keeps running. Both ignore `SIGTERM`.
-const STUBBORN: &str = "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/*}/pids\"\nwait";
+const IGNORES_SIGTERM_SCRIPT: &str =
+    "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/*}/pids\"\nwait";
 
 #[tokio::test]
 async fn plugin_is_killed_with_its_children_at_its_deadline() {
     let fixture = Fixture::new();
-    let plugin = fixture.scripted_plugin(STUBBORN, json!({"timeout_ms": 30_000}));
+    let plugin = fixture.scripted_plugin(IGNORES_SIGTERM_SCRIPT, json!({"timeout_ms": 30_000}));
     // Advance the clock past the deadline only after the plug-in has started its child, however long that takes.
     let pass_the_deadline = async {
         let pids = fixture.pids(2).await;
@@ -209,7 +210,7 @@ async fn plugin_is_killed_with_its_children_at_its_deadline() {
 #[tokio::test]
 async fn plugin_is_killed_with_its_children_when_the_call_is_cancelled() {
     let fixture = Fixture::new();
-    let plugin = fixture.scripted_plugin(STUBBORN, json!({}));
+    let plugin = fixture.scripted_plugin(IGNORES_SIGTERM_SCRIPT, json!({}));
     let pids = tokio::select! {
         _ = plugin.describe() => panic!("it ended by itself"),
         pids = fixture.pids(2) => pids,
@@ -254,7 +255,7 @@ async fn plugin_call_is_retried_only_after_a_retryable_error() {
     let script = "echo >>\"${0%/*}/calls\"\n\
         echo '{\"error\": {\"code\": \"quota\", \"message\": \"ten machines are enough\"}}'";
     let error = fixture.scripted_plugin(script, json!({})).describe().await.unwrap_err();
-    let ComputeCause::Plugin(PluginCause::Refused { code: PluginErrorCode::Quota, .. }) = &error
+    let ComputeCause::Plugin(PluginCause::Rejected { code: PluginErrorCode::Quota, .. }) = &error
     else {
         panic!("{error}")
     };
@@ -286,8 +287,11 @@ fn plugin_protocol_matches_the_documented_example() {
     assert!(machine.access.is_some() && machine.running);
     let mut refused = wire::PluginReplyReader::default();
     refused.parse_line(lines.next().unwrap().as_bytes()).unwrap();
-    let refusal = refused.finish().unwrap().unwrap_err();
-    assert_eq!((refusal.code, refusal.retry_after_ms), (PluginErrorCode::RateLimited, Some(2000)));
+    let rejection = refused.finish().unwrap().unwrap_err();
+    assert_eq!(
+        (rejection.code, rejection.retry_after_ms),
+        (PluginErrorCode::RateLimited, Some(2000))
+    );
     assert_eq!(lines.next(), None);
 }
 

@@ -198,8 +198,8 @@ impl PluginReplyReader {
         self.response = match (message.remove("result"), message.remove("error")) {
             (Some(result), None) => Some(Ok(result)),
             (None, Some(error)) => {
-                let refusal = serde_json::from_value(error);
-                Some(Err(refusal.map_err(ProtocolError::MalformedError)?))
+                let rejection = serde_json::from_value(error);
+                Some(Err(rejection.map_err(ProtocolError::MalformedError)?))
             }
             _ => return Err(ProtocolError::UnknownLine),
         };

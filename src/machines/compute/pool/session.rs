@@ -48,12 +48,14 @@ impl Claim {
     }
 }
 
-/// The traces of raptor that were found on a spare host.
+/// What an inspection has found of raptor on a spare host: a cluster's claim, an installation, or
+/// leftover data.
 #[derive(Debug, Default)]
 pub struct Inspection {
     /// The claim on the host, or `None` if no cluster has claimed it.
     pub claim: Option<Claim>,
-    /// The data notes of the member on the host, if the host is claimed.
+    /// The marker files that say which data the member on the host holds, if a cluster has claimed
+    /// the host.
     pub notes: Vec<DataMarker>,
     /// Whether raptor is installed although the host has no claim.
     pub is_installed: bool,
@@ -136,7 +138,8 @@ impl SpareSession {
         self.run(Script::new("updating authorized_keys", text)).await.map(drop)
     }
 
-    /// Reads the claim, the data notes and the leftover volumes of the spare host.
+    /// Reads which cluster has claimed the spare host, the marker files that describe its data, and
+    /// its leftover volumes.
     ///
     /// # Errors
     /// Fails if the login cannot become root.
@@ -153,7 +156,9 @@ impl SpareSession {
         self.call("accepting its volumes", &command, SCRIPT_TIMEOUT).await.map(drop)
     }
 
-    /// Claims the host if it is free. The result contains the claim that the host has afterwards, which may be another.
+    /// Reserves the host for the machine in `claim`, if the host is free. The result contains the
+    /// claim that the host has afterwards, which differs from `claim` if the host was already
+    /// taken.
     pub(super) async fn claim(&self, claim: &Claim) -> Result<Inspection, PoolError> {
         let command = format!("claim {}", quote(&claim.to_string()));
         self.call("claiming it", &command, SCRIPT_TIMEOUT).await

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_machine_gets_a_box_for_its_processor_and_settings_win() {
+    fn virtual_machine_gets_a_box_for_its_architecture_and_settings_win() {
         let apple = defined(VIRTUALBOX, false, "aarch64", json!({}));
         assert_eq!(apple["box"], "cloud-image/debian-12");
         assert_eq!(apple["memory_mb"], 1024);

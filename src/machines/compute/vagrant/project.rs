@@ -39,7 +39,7 @@ const USERS_VAGRANTFILE: &str = "Vagrantfile";
 
 /// The subdirectories of the user's `VAGRANT_HOME` that are created and shared even if the user has never run
 /// Vagrant, so that a box is downloaded only once.
-const SHARED: [&str; 2] = ["boxes", "data"];
+const SHARED_SUBDIRECTORIES: [&str; 2] = ["boxes", "data"];
 
 /// The Vagrant project of one machine: its directory, and the `machine.json` that identifies it.
 #[derive(Debug, Clone)]
@@ -246,7 +246,7 @@ pub(super) fn lacks_box(name: &str) -> bool {
 pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
     let directory = root.join(VAGRANT_HOME_NAME);
     create_directory(&directory)?;
-    for name in SHARED {
+    for name in SHARED_SUBDIRECTORIES {
         let path = users.join(name);
         fs::create_dir_all(&path).map_err(|source| ComputeCause::io("create", &path, source))?;
     }

@@ -391,7 +391,7 @@ fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M
             nearest: None,
             known: Vec::new(),
             severity: Severity::Fault,
-            mend: None,
+            fix: None,
         };
         ConfigError::from_problem(explain_serde_error(problem, error.message(), unknown))
     };

@@ -241,7 +241,7 @@ fn packed_module_that_was_altered_is_refused() {
     let packed = InlineModule::pack("provisioning", "./m", None, &files(vec![1])).unwrap();
     let mut other = packed.clone();
     other.files.insert("inner/script.sh".to_owned(), "AA==".to_owned());
-    assert!(matches!(other.unpack(), Err(InlineModuleError::OtherContent { .. })));
+    assert!(matches!(other.unpack(), Err(InlineModuleError::DigestMismatch { .. })));
     let mut climbing = packed.clone();
     climbing.files.insert("../x".to_owned(), "AA==".to_owned());
     assert_eq!(climbing.unpack(), Err(InlineModuleError::Damaged("../x".to_owned())));

@@ -165,8 +165,8 @@ fn mend_all(world: &World, mut layer: Value) {
     for _ in 0..50 {
         let problems = world.load(&layer).problems;
         let Some(problem) = problems.first() else { return };
-        let mend = problem.mend.as_ref().unwrap_or_else(|| panic!("{layer}: {problem:?}"));
-        let after = world.accepts(&layer, mend).unwrap_or_else(|| panic!("{layer}: {problem:?}"));
+        let fix = problem.fix.as_ref().unwrap_or_else(|| panic!("{layer}: {problem:?}"));
+        let after = world.accepts(&layer, fix).unwrap_or_else(|| panic!("{layer}: {problem:?}"));
         assert_ne!(after, layer, "{problem:?}");
         layer = after;
     }

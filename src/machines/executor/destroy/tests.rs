@@ -179,7 +179,7 @@ async fn remove_with(
         ends_cluster,
         has_rules,
         uninstalls: true,
-        spares_owners: false,
+        keeps_new_owners: false,
         own: None,
         redundant_repositories: BTreeMap::new(),
     };
@@ -204,7 +204,7 @@ async fn cluster_ends_only_when_raptor_is_off_all_its_machines() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn force_ends_the_cluster_without_a_member_that_does_not_answer() {
+async fn force_destroys_the_cluster_despite_an_unreachable_member() {
     assert_eq!(remove_with(Status::Failed, true, 1..=3, true).await, (vec![], 2));
 }
 

@@ -25,7 +25,7 @@ const ENDPOINTS: &str = "endpoints";
 /// module `firewall` accepts it. Neither Kubernetes nor Tailscale tests these bits.
 const PUBLISHED_MARK: u32 = 0x7a;
 
-/// Builds the table of one member for one IP version.
+/// Builds the nftables table that protects the mesh addresses, for one member and one IP version.
 #[derive(Debug)]
 pub(super) struct FilterBuilder {
     member: Ipv6Addr,

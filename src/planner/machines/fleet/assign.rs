@@ -8,6 +8,7 @@ use sha2::{Digest, Sha512};
 use crate::machines::fleet::view::FleetView;
 
 /// Returns the candidate that is responsible for `subject`, or `None` if there are no candidates.
+/// `subject` is any string that identifies a piece of work, such as the id of a machine.
 ///
 /// This is rendezvous hashing (Thaler and Ravishankar 1998): the candidate with the highest hash of `subject` and
 /// its own id wins. When a candidate leaves, only its subjects move to other candidates.
@@ -68,7 +69,8 @@ pub(super) struct EligibleMembers<'v> {
 struct DriverAccess<'v> {
     anywhere: Vec<NodeId>,
     by_scope: BTreeMap<&'v str, Vec<NodeId>>,
-    /// The cached choices. All machines of a scope share one subject, so most lookups hit.
+    /// A cache of the member that was chosen for each set of arguments. All machines of a driver
+    /// scope use the same arguments, so most lookups hit.
     chosen: BTreeMap<ChoiceKey, Option<NodeId>>,
 }
 

@@ -42,7 +42,7 @@ pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
             (Some(claim), MachinePhase::Creating) => {
                 plan_claimed(builder, &machine, request_id, record, claim);
             }
-            (None, MachinePhase::Creating | MachinePhase::Late) => {
+            (None, MachinePhase::Creating | MachinePhase::RequestNotRenewed) => {
                 plan_unclaimed(builder, &machine, request_id, record);
             }
             _ => {}
@@ -89,7 +89,8 @@ fn plan_unclaimed(
     }
 }
 
-/// Returns whether this member has claimed the machine, but has not started to create it or to let it join.
+/// Returns whether this member has taken on the machine's creation, but has not begun to work on it
+/// yet.
 fn is_unstarted(builder: &PlanBuilder<'_>, machine: &MachineState<'_>) -> bool {
     let view = builder.view;
     let record = machine.record;
@@ -236,8 +237,9 @@ fn give_up(
     }
 }
 
-/// Returns whether the other members have had time to see a request and to write their own. A lone member does not
-/// wait.
+/// Returns whether a machine request that has been known for `known_for` is old enough to act on.
+/// The delay lets competing requests from other members arrive. It does not apply if no other full
+/// member is running.
 pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
     let may_request = |status| matches!(status, Status::Alive | Status::Suspect);
     let mut others = view.members.iter().filter(|(node, _)| **node != view.me);
@@ -294,8 +296,8 @@ pub(super) fn surplus_requests(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId>
     surplus
 }
 
-/// Returns the machines being created that `rule` needs to reach its minimum. Machines that an operator is creating
-/// count first, because they are never withdrawn.
+/// Returns the pending machine requests that `rule` needs to reach its minimum. Machines that an
+/// operator is creating are counted first, because their requests are never withdrawn.
 fn needed_requests(
     builder: &PlanBuilder<'_>,
     rule: &ScalingRule,
@@ -309,7 +311,7 @@ fn needed_requests(
             MachinePhase::Creating => {
                 coming.push(machine);
             }
-            MachinePhase::Dead | MachinePhase::Late | MachinePhase::Unclaimed => {}
+            MachinePhase::Dead | MachinePhase::RequestNotRenewed | MachinePhase::Unclaimed => {}
             _ => existing += 1,
         }
     }

@@ -351,7 +351,7 @@ impl FleetExecutor {
 enum OperationStage {
     Creating,
     Joining,
-    Releasing,
+    ReleasingClaim,
     CheckingDisk,
     Evicting,
     /// The reason for the eviction is being written to the machine's record.
@@ -360,7 +360,7 @@ enum OperationStage {
     WritingTombstone,
     /// The machine is being marked for removal, either before its member is evicted or because it could not be
     /// destroyed.
-    Marking,
+    MarkingForRemoval,
 }
 
 /// Whether the work on a machine continues after a step.
@@ -436,16 +436,16 @@ impl MachineOperation {
     /// Moves to the stage that follows `outcome`, and returns whether another step is needed.
     pub(super) fn apply_outcome(&mut self, outcome: &StepOutcome) -> NextStep {
         match (self.stage, outcome) {
-            (OperationStage::Marking, StepOutcome::Done)
+            (OperationStage::MarkingForRemoval, StepOutcome::Done)
                 if self.node.is_some() && !self.is_marked =>
             {
                 self.is_marked = true;
                 self.stage = OperationStage::Evicting;
             }
             (
-                OperationStage::Releasing
+                OperationStage::ReleasingClaim
                 | OperationStage::WritingTombstone
-                | OperationStage::Marking,
+                | OperationStage::MarkingForRemoval,
                 _,
             )
             | (
@@ -458,7 +458,9 @@ impl MachineOperation {
                 return NextStep::End;
             }
             (OperationStage::Creating, StepOutcome::Done) => self.stage = OperationStage::Joining,
-            (OperationStage::Joining, StepOutcome::Done) => self.stage = OperationStage::Releasing,
+            (OperationStage::Joining, StepOutcome::Done) => {
+                self.stage = OperationStage::ReleasingClaim
+            }
             (OperationStage::Creating | OperationStage::Joining, StepOutcome::Failed(reason)) => {
                 self.switch_to_destroying(reason, true);
             }
@@ -486,7 +488,7 @@ impl MachineOperation {
                 return NextStep::End;
             }
             (OperationStage::CheckingDisk | OperationStage::Destroying, StepOutcome::Failed(_)) => {
-                self.stage = OperationStage::Marking;
+                self.stage = OperationStage::MarkingForRemoval;
             }
         }
         NextStep::Step
@@ -534,8 +536,11 @@ impl MachineOperation {
             if member.is_some() {
                 // Mark the machine before the eviction. Otherwise it would look as if an operator had evicted its
                 // member.
-                self.stage =
-                    if self.is_marked { OperationStage::Evicting } else { OperationStage::Marking };
+                self.stage = if self.is_marked {
+                    OperationStage::Evicting
+                } else {
+                    OperationStage::MarkingForRemoval
+                };
             }
         }
 
@@ -543,7 +548,8 @@ impl MachineOperation {
         if self.stage == OperationStage::Evicting && is_removal_cancelled(view, request_id) {
             return None;
         }
-        let removes = matches!(self.stage, OperationStage::Marking | OperationStage::Evicting);
+        let removes =
+            matches!(self.stage, OperationStage::MarkingForRemoval | OperationStage::Evicting);
         if removes && view.data_blocking_removal(request_id).is_some() {
             return None;
         }
@@ -576,7 +582,7 @@ impl MachineOperation {
             (OperationStage::Joining, Some(record)) => {
                 FleetStep::Enter { request_id, record: Box::new(record.clone()) }
             }
-            (OperationStage::Releasing, Some(record)) => {
+            (OperationStage::ReleasingClaim, Some(record)) => {
                 FleetStep::Write(ChangeSet::release(request_id, &record.name))
             }
             (OperationStage::Evicting, _) => FleetStep::Evict {
@@ -600,7 +606,7 @@ impl MachineOperation {
                     request_id, record, reason, *failed, now,
                 ))
             }
-            (OperationStage::Marking, Some(record)) => {
+            (OperationStage::MarkingForRemoval, Some(record)) => {
                 let DestroyReason { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::mark_for_removal(
                     request_id,

@@ -80,7 +80,7 @@ fn replacements<'v>(
 
     let mut irreplaceable = Vec::new();
     for machine in running {
-        let dead = view.computers.with_guests(machine.node);
+        let dead = view.host_groups.with_guests(machine.node);
         let needed =
             (rule.min as usize).saturating_sub(expected - dead.intersection(&nodes).count());
         // The machines that are about to join can use the same accounts and pool hosts.

@@ -77,7 +77,9 @@ pub(super) fn plan_health_checks(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Returns whether a reachable member proves that the "stopped" entry in its record is out of date.
+/// Returns whether the "stopped" entry in the record of a reachable machine is out of date. That is
+/// so if the entry is at least [`GOSSIP_DELAY`] old, or if the member's status has changed since
+/// `stopped_at`.
 fn is_reachable_again(
     builder: &PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -88,8 +90,9 @@ fn is_reachable_again(
         || machine.member.is_some_and(|member| member.status_for < recorded_for)
 }
 
-/// Returns whether a created machine has been unreachable for so long that its member may have died before this
-/// member started. A member that has just started has not seen any other member yet.
+/// Returns whether a machine that nobody is creating any more has had its current status for at
+/// least `replace_after_ms`. This detects machines that died before this member started, and that
+/// it has therefore never seen.
 fn is_overdue(
     builder: &PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -100,8 +103,9 @@ fn is_overdue(
         && machine.member.is_some_and(|member| member.status_for >= limit)
 }
 
-/// Plans the next step in finding out whether a machine is running. `queried` holds the subjects for which this plan
-/// already has a driver query.
+/// Plans the next step in finding out whether an unreachable machine is running, such as a query to
+/// its driver. `queried` identifies the driver queries that the plan already has, so that none is
+/// added twice.
 fn investigate(
     builder: &mut PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -164,8 +168,8 @@ fn investigate(
 
 fn is_probe_due(builder: &PlanBuilder<'_>, member: &SeenMember, record: &MachineRecord) -> bool {
     let is_probe = |planned: &&PlannedAction| matches!(planned.action, FleetAction::Probe { .. });
-    let answered = record.lifecycle.answered_at.map(|at| builder.view.since(at));
+    let since_response = record.lifecycle.answered_at.map(|at| builder.view.since(at));
     member.status_for < PROBE_DURATION
-        && answered.is_none_or(|ago| ago >= PROBE_INTERVAL)
+        && since_response.is_none_or(|ago| ago >= PROBE_INTERVAL)
         && builder.plan().actions.iter().filter(is_probe).count() < PROBES_MAX
 }

@@ -249,8 +249,8 @@ pub enum BlockReason {
     Expiring,
     /// The machine has a limited lifetime, but its expiry is still far away.
     NotExpiring,
-    /// The machine is marked for removal, but its member must remove the other machines first, or is the last
-    /// member.
+    /// The machine is marked for removal, but its member must first remove the other marked
+    /// machines, or is the cluster's last member.
     WaitsForOthers,
 }
 
@@ -288,7 +288,7 @@ pub struct RuleState {
     /// How many of the running members are stand-ins.
     #[serde(default)]
     pub stand_ins: u32,
-    /// The members that would count if they were reachable.
+    /// The unreachable members that would otherwise count towards the rule.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<Name>,
     /// The forecast of how the rule's machines could be replaced. Only plans that are shown to an operator include
@@ -406,8 +406,9 @@ impl fmt::Display for FleetPlan {
     }
 }
 
-/// The rendezvous subject that selects which member is removed last, when all members are marked for removal.
-const LAST_TO_GO: &str = "the last to go";
+/// The key for rendezvous hashing that chooses the member to remove last, if all members are marked
+/// for removal.
+const LAST_MEMBER_KEY: &str = "the last to go";
 
 /// A [`FleetPlan`] under construction, with the view that it is based on.
 pub(super) struct PlanBuilder<'v> {
@@ -514,7 +515,7 @@ impl<'v> PlanBuilder<'v> {
             |node: &NodeId| !leaving.contains(node) && !self.marked_for_removal.contains(node);
         let staying = candidates.iter().copied().filter(stays);
         choose_responsible_member(subject, staying)
-            .or_else(|| choose_responsible_member(LAST_TO_GO, candidates.iter().copied()))
+            .or_else(|| choose_responsible_member(LAST_MEMBER_KEY, candidates.iter().copied()))
     }
 
     /// Chooses the member that destroys a machine. `node` is the member on that machine.
@@ -531,7 +532,7 @@ impl<'v> PlanBuilder<'v> {
         let candidates = self.eligible.members_with_driver(compute_type, scope);
         let staying = candidates.iter().copied().filter(|by| !self.marked_for_removal.contains(by));
         let last = || {
-            choose_responsible_member(LAST_TO_GO, candidates.iter().copied())
+            choose_responsible_member(LAST_MEMBER_KEY, candidates.iter().copied())
                 .filter(|last| Some(*last) != node)
         };
         choose_responsible_member(subject, staying).or_else(last)

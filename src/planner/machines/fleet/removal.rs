@@ -129,8 +129,9 @@ fn is_cancellable(builder: &PlanBuilder<'_>, machine: &MachineState<'_>) -> bool
         && !view.limits.paused
 }
 
-/// Returns whether the removal must wait for the machine's tasks. The coordinator places no new tasks on a machine
-/// that is marked for removal.
+/// Returns whether a machine's removal must wait because the machine still runs a job, or is a
+/// stand-in whose tasks are still moving away. Only the wait for a stand-in has a time limit,
+/// [`DRAIN_TIMEOUT`].
 fn is_draining(
     builder: &PlanBuilder<'_>,
     machine: &MachineState<'_>,

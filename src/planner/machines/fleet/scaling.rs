@@ -38,8 +38,8 @@ pub(super) fn scale_up(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Counts the machines that `rule` lacks. Also adds a wait to the plan for each needed member that may still come
-/// back.
+/// Counts the machines that `rule` lacks. For each unreachable member that the rule needs and that
+/// may still come back, also adds a [`BlockReason`] to the plan.
 fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Shortage {
     let mut secured = 0;
     let mut stand_ins = 0;
@@ -58,7 +58,7 @@ fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Sh
                 may_recover.push(index);
             }
             MachinePhase::Dead
-            | MachinePhase::Late
+            | MachinePhase::RequestNotRenewed
             | MachinePhase::Unclaimed
             | MachinePhase::Destroying
             | MachinePhase::Unmanaged => {}
@@ -81,7 +81,7 @@ fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Sh
     }
 }
 
-/// Adds a wait that explains why the unreachable machine at `index` is not replaced yet.
+/// Records in the plan why the unreachable machine at `index` is not replaced yet.
 fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
     let machine = builder.inventory[index].clone();
     let machine_name = machine.name;
@@ -93,7 +93,7 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
             );
             (BlockReason::Restarting, message)
         }
-        MachinePhase::Unreachable { left, answers: true } => {
+        MachinePhase::Unreachable { left, responds_to_probe: true } => {
             let left = format_duration(left);
             let message = format!(
                 "{machine_name} responds to a direct check, but is unreachable in the mesh; replacing it \
@@ -231,7 +231,7 @@ fn request_from(
     allowed
 }
 
-/// Adds a wait that explains why no source can provide the `missing` machines.
+/// Records in the plan why no compute type can provide the `missing` machines.
 fn explain_shortage(
     builder: &mut PlanBuilder<'_>,
     name: &str,
@@ -324,7 +324,9 @@ pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Returns whether nothing is in progress that could change the surplus. Otherwise, adds a wait that says why.
+/// Returns whether the surplus machines of the rule `name` may be removed now. If not, records the
+/// reason in the plan: a mass failure, a recent change of membership, or a machine that is
+/// unreachable or still being created.
 fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surplus: usize) -> bool {
     let window = Duration::from_millis(builder.view.limits.stabilization_window_ms);
     let left = window.saturating_sub(builder.view.settled_for);
@@ -487,8 +489,8 @@ fn needed_by<'v>(
     None
 }
 
-/// Returns how many of the `wanted` machines the limits allow `rule` to request. If that is fewer, adds a wait that
-/// names the limit.
+/// Returns how many of the `wanted` machines the limits allow `rule` to request. If that is fewer,
+/// records in the plan which limit applies.
 pub(super) fn cap_to_limits(
     builder: &mut PlanBuilder<'_>,
     name: &str,

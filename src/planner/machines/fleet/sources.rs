@@ -29,7 +29,8 @@ const BACK_OFF_MIN: Duration = Duration::from_secs(2);
 /// The longest delay between two retries of a failed compute type or pool host.
 const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 
-/// How long after a failure no unreachable pool host with a poor record is woken.
+/// For this long after a pool host has failed, no rule tries to wake an unreachable pool host that
+/// is likely to fail too.
 ///
 /// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for ever, and the rule
 /// would never get to its next compute type.
@@ -37,9 +38,11 @@ const WAKE_PAUSE: Duration = Duration::from_secs(120);
 
 const LOCAL: &str = "local";
 
-/// The built-in server type for stand-ins that may run containers, if the default server type is unsuitable.
+/// The built-in server type with Docker. A stand-in gets it if its rule allows privileged
+/// containers, and the default server type would not let it run containers.
 const DOCKER_SERVER_TYPE: &str = "docker";
-/// The built-in server type for all other stand-ins for which the default server type is unsuitable.
+/// The built-in server type without Docker. A stand-in gets it if it cannot run the default server
+/// type, and its rule allows no privileged containers.
 const PLAIN_SERVER_TYPE: &str = "headless";
 
 /// The parts of the configuration that decide where machines can come from.
@@ -105,7 +108,8 @@ pub(super) struct Source<'v> {
     pub(super) compute_type: &'v str,
     pub(super) server_type: &'v str,
     pub(super) is_stand_in: bool,
-    /// Whether the rule prefers this source to all stand-ins.
+    /// Whether the rule prefers machines of this compute type to stand-ins, and so replaces its
+    /// stand-ins with them.
     pub(super) replaces_stand_ins: bool,
     pub(super) backends: Vec<Backend<'v>>,
 }
@@ -133,7 +137,9 @@ impl<'v> Source<'v> {
         self.backends.iter().map(|backend| backend.free_slots).fold(0, usize::saturating_add)
     }
 
-    /// Takes one slot. Its creator is chosen by `subject`, preferably among the members that stay.
+    /// Reserves capacity for one machine, and returns where it is created and by which member.
+    /// Returns `None` if no capacity is left. The member is chosen by hashing `subject`, preferably
+    /// among those for which `stays` is true.
     pub(super) fn take_slot(
         &mut self,
         subject: &str,
@@ -175,7 +181,8 @@ pub(super) struct RankedSources<'v> {
 }
 
 impl<'v> RankedSources<'v> {
-    /// Finds the sources of `rule`, without the slots that the plan in `builder` has already taken.
+    /// Finds the compute types from which `rule` can get machines. Capacity that the plan in
+    /// `builder` has already reserved does not count.
     pub(super) fn of(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Self {
         let view = builder.view;
         let mut supply = Self { sources: Vec::new(), obstacle: None };

@@ -9,7 +9,7 @@ use raptor_model::{
     ScalingRule, Status, Timestamp,
 };
 
-use crate::computers::Computers;
+use crate::computers::HostGroups;
 use crate::machines::fleet::plan::FleetPlan;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
@@ -50,7 +50,7 @@ impl FleetScenario {
             default_compute_type: "local".to_owned(),
             default_server_type: "headless".to_owned(),
             sources: SourceSettings::default(),
-            computers: Computers::default(),
+            host_groups: HostGroups::default(),
             members_with_tasks: BTreeSet::new(),
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),

@@ -12,7 +12,7 @@ use raptor_model::{
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
 };
 
-use crate::computers::Computers;
+use crate::computers::HostGroups;
 use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 
@@ -37,7 +37,7 @@ pub struct FleetView {
     /// The settings that decide where new machines can come from.
     pub sources: SourceSettings,
     /// The grouping of the members by host.
-    pub computers: Computers,
+    pub host_groups: HostGroups,
     /// The machine records of the document, by request id.
     pub machines: MachineRecords,
     /// The records of destroyed machines, by request id.
@@ -101,8 +101,8 @@ pub struct SeenMember {
 }
 
 impl SeenMember {
-    /// Returns whether the member can perform fleet actions: it is reachable, is a full member, and manages the
-    /// fleet.
+    /// Returns whether the member can perform fleet actions: it is alive, is a full member, and has
+    /// reported which compute types it can use.
     pub(crate) fn can_act(&self) -> bool {
         self.status == Status::Alive && self.role == Role::Full && self.driver_scopes.is_some()
     }
@@ -209,8 +209,8 @@ impl FleetView {
         scope: Option<&'v str>,
     ) -> impl Iterator<Item = NodeId> + 'v {
         self.actors(move |_, member| {
-            let drives = member.scope(compute_type);
-            drives.is_some_and(|drives| scope.is_none_or(|scope| scope == drives))
+            let member_scope = member.scope(compute_type);
+            member_scope.is_some_and(|member_scope| scope.is_none_or(|scope| scope == member_scope))
         })
     }
 
@@ -280,7 +280,7 @@ pub(super) enum MachinePhase {
         /// The time until the machine is replaced.
         left: Duration,
         /// Whether the machine's agent responded to a direct probe.
-        answers: bool,
+        responds_to_probe: bool,
     },
     /// The member has announced a restart and is expected back.
     Restarting {
@@ -292,7 +292,7 @@ pub(super) enum MachinePhase {
     Creating,
     /// The command that requested the machine has not renewed the request, and may have been killed. No rule waits
     /// for the machine.
-    Late,
+    RequestNotRenewed,
     /// The machine was requested, and no member has created it within the startup timeout.
     Unclaimed,
     Destroying,
@@ -337,8 +337,8 @@ impl<'v> MachineState<'v> {
         self.record.is_some_and(|record| record.lifecycle.stand_in)
     }
 
-    /// Returns whether the rule `name` removes this machine as soon as it has a better one. A stand-in with data
-    /// stays.
+    /// Returns whether this machine is a stand-in that the rule `name` has created and may replace
+    /// with a better machine. A stand-in with service data is never replaced.
     pub(super) fn is_temporary(&self, view: &FleetView, name: &str) -> bool {
         self.is_stand_in()
             && self.record.is_some_and(|record| record.lifecycle.rule.as_deref() == Some(name))
@@ -418,7 +418,7 @@ fn unrecorded_phase(
         && !view.is_missing(member)
         && request.is_some_and(|record| is_late(view, record))
     {
-        return MachinePhase::Late;
+        return MachinePhase::RequestNotRenewed;
     }
 
     member_phase(view, member, None, mass_failure)
@@ -461,7 +461,7 @@ fn recorded_phase(
         // An operator has evicted the machine's member.
         None if record.node.is_some() => MachinePhase::Unmanaged,
         None if view.since(record.created_at) >= boot_timeout => MachinePhase::Unclaimed,
-        None if is_late(view, record) => MachinePhase::Late,
+        None if is_late(view, record) => MachinePhase::RequestNotRenewed,
         None => MachinePhase::Creating,
     }
 }
@@ -503,11 +503,11 @@ fn member_phase(
             let grace =
                 record.map(|record| probe_grace_left(view, member, record)).unwrap_or_default();
             let left = left.max(grace);
-            let answers = !grace.is_zero();
+            let responds_to_probe = !grace.is_zero();
             if is_stopped || left.is_zero() {
                 MachinePhase::Dead
             } else {
-                MachinePhase::Unreachable { left, answers }
+                MachinePhase::Unreachable { left, responds_to_probe }
             }
         }
     }

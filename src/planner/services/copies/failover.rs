@@ -40,9 +40,10 @@ pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
     configured_failover_ms(spec).is_some() && service.replicas != Replicas::Global
 }
 
-/// Returns the current period of ownership of `owner`.
+/// Returns the tenure of `owner`, which identifies its current period of owning the app's volumes.
 ///
-/// A new period begins each time it loses a volume of the app, or resumes after its lease has expired.
+/// A new tenure begins each time the member loses a volume of the app, or resumes after its lease
+/// has expired.
 pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
     let generations = record.ownership.data.generations();
     OwnerTenure {
@@ -59,10 +60,12 @@ pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<L
     Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
 
-/// Keeps the tasks on `owner` running while a deploy switches `failover` off and the owner still has a lease.
+/// Removes the steps from `plan` that would stop tasks on `owner`, while a deploy turns `failover`
+/// off and the owner still has a lease.
 ///
-/// Their successors have no fence, so they cannot start before a grantor has released the lease. If no
-/// grantor responds, the deploy fails without having stopped anything on `owner`.
+/// The new tasks run without a fence, so they cannot start until the standby or the witness has
+/// released the lease. If neither responds, the deploy fails without having stopped anything on
+/// `owner`.
 pub(crate) fn keep_tasks_until_release(
     record: &AppRecord,
     owner: NodeId,
@@ -160,10 +163,11 @@ pub fn plan_failover(
     let lease = owner.lease.filter(|lease| lease.terms == terms);
     let lease =
         lease.ok_or("its owner has not yet held a lease with the current standby, witness and `failover` setting")?;
-    let standby_answers_for = owner.standby_reachable_for.ok_or("its standby is unreachable")?;
+    let standby_reachable_for = owner.standby_reachable_for.ok_or("its standby is unreachable")?;
 
     // When a network partition heals, the owner needs some time to reconnect, too.
-    if owner.silence < terms.failover_delay() || standby_answers_for < terms.failover_delay() / 4 {
+    if owner.silence < terms.failover_delay() || standby_reachable_for < terms.failover_delay() / 4
+    {
         return Ok(None);
     }
     Ok(Some(lease))

@@ -7,7 +7,7 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot, VolumeProtectionStatus}
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
-use crate::computers::Computers;
+use crate::computers::HostGroups;
 use crate::services::copies::{
     MemberWithCopyReport, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
 };
@@ -20,10 +20,10 @@ const NAMES_MAX: usize = 3;
 pub fn protecting_standbys(
     record: &AppRecord,
     owner: NodeId,
-    computers: &Computers,
+    host_groups: &HostGroups,
 ) -> Vec<NodeId> {
     let standbys = record.ownership.standbys.get(&owner).into_iter().flatten().copied();
-    standbys.filter(|standby| !computers.are_on_same_host(*standby, owner)).collect()
+    standbys.filter(|standby| !host_groups.are_on_same_host(*standby, owner)).collect()
 }
 
 /// Fills in [`VolumeProtectionStatus::protected_by`] and [`VolumeProtectionStatus::protected_at`]. Returns a warning for each group
@@ -32,14 +32,14 @@ pub fn assess_protection(
     app: &str,
     record: &AppRecord,
     members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
-    computers: &Computers,
+    host_groups: &HostGroups,
     statuses: &mut [VolumeProtectionStatus],
 ) -> Vec<Problem> {
     let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
     let report = |node: &NodeId| members.get(node).and_then(|member| member.report);
     let mut warnings = Vec::new();
     for group in volume_groups(app, record) {
-        let standbys = protecting_standbys(record, group.owner, computers);
+        let standbys = protecting_standbys(record, group.owner, host_groups);
         let mut uncopied = Vec::new();
         for status in statuses.iter_mut().filter(|status| status.owner == name(&group.owner)) {
             let Some(volume) = group.volumes.iter().find(|volume| volume.name == status.volume)
@@ -50,7 +50,7 @@ pub fn assess_protection(
                 .values()
                 .filter_map(|member| member.report)
                 .flat_map(|report| &report.repositories)
-                .filter(|repository| !computers.are_on_same_host(repository.holder, group.owner));
+                .filter(|repository| !host_groups.are_on_same_host(repository.holder, group.owner));
             let copy =
                 latest_copy(record, volume, repositories).filter(|(_, copy)| !copy.is_damaged);
 
@@ -64,7 +64,8 @@ pub fn assess_protection(
             let own = report(&group.owner).and_then(|report| report.owned.get(app));
             let is_left_out = own.is_some_and(|own| own.left_out.contains_key(&volume.name));
             let has_moved = generations(record, volume).any(|former| former.owner != group.owner);
-            let is_copied = copy.is_some_and(|(_, copy)| covers_arrival(record, volume, copy));
+            let is_copied =
+                copy.is_some_and(|(_, copy)| includes_initial_data(record, volume, copy));
             if has_moved && !is_copied && !is_left_out && !status.is_late {
                 uncopied.push(&volume.name);
             }
@@ -82,8 +83,8 @@ pub fn assess_protection(
 
         // A standby on the owner's host gets the warning below.
         if let Some(grantors) = record.ownership.grantors.get(&group.owner)
-            && computers.are_on_same_host(grantors.witness, group.owner)
-            && !computers.are_on_same_host(grantors.standby, group.owner)
+            && host_groups.are_on_same_host(grantors.witness, group.owner)
+            && !host_groups.are_on_same_host(grantors.standby, group.owner)
         {
             warnings.push(witness_beside_owner(&group));
         }
@@ -129,7 +130,7 @@ fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
 }
 
 /// Returns whether `snapshot` has the data with which the current owner of `volume` started, or newer data.
-fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
+fn includes_initial_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
     let mut current = volume.ownership_keys.iter().filter_map(|key| record.volume_generation(key));
     let is_origin = current.any(|generation| match &generation.origin {
@@ -159,7 +160,7 @@ pub fn missing_copies(
     repositories: &[RepositoryReport],
     leaving: &BTreeSet<NodeId>,
     holders: &BTreeSet<NodeId>,
-    computers: &Computers,
+    host_groups: &HostGroups,
 ) -> Vec<MissingCopy> {
     let mut missing = Vec::new();
     for (app, record) in apps {
@@ -168,8 +169,8 @@ pub fn missing_copies(
             let standbys = record.ownership.standbys.get(&owner);
             let mut candidates: Vec<NodeId> = holders.difference(leaving).copied().collect();
             candidates.retain(|node| *node != owner);
-            if candidates.iter().any(|node| !computers.are_on_same_host(*node, owner)) {
-                candidates.retain(|node| !computers.are_on_same_host(*node, owner));
+            if candidates.iter().any(|node| !host_groups.are_on_same_host(*node, owner)) {
+                candidates.retain(|node| !host_groups.are_on_same_host(*node, owner));
             }
             // The coordinator also prefers the nearest id, so the next standby usually builds on this copy.
             candidates.sort_by_key(|node| {
@@ -182,7 +183,7 @@ pub fn missing_copies(
                     .iter()
                     .filter(|repository| candidates.contains(&repository.holder));
                 let is_copied = latest_copy(record, volume, staying)
-                    .is_some_and(|(_, copy)| covers_arrival(record, volume, copy));
+                    .is_some_and(|(_, copy)| includes_initial_data(record, volume, copy));
                 !is_copied
                     && generations(record, volume).any(|former| leaving.contains(&former.owner))
             });
@@ -198,13 +199,13 @@ pub fn missing_copies(
 pub fn unprotected_snapshots(
     volume: &AppVolume,
     repositories: &[RepositoryReport],
-    computers: &Computers,
+    host_groups: &HostGroups,
 ) -> BTreeSet<String> {
     let mut beside = BTreeSet::new();
     let mut elsewhere = BTreeSet::new();
     for repository in repositories.iter().filter(|repository| repository.id.app == volume.app) {
         let is_beside =
-            volume.node.is_some_and(|owner| computers.are_on_same_host(repository.holder, owner));
+            volume.node.is_some_and(|owner| host_groups.are_on_same_host(repository.holder, owner));
         for snapshot in &repository.snapshots {
             if snapshot.name.is_empty() || !snapshot.volumes.contains_key(&volume.name) {
                 continue;

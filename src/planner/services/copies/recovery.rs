@@ -34,7 +34,8 @@ pub struct RecoveryPlan {
     pub stranded: BTreeSet<String>,
     /// Whether the Compose file allows all `services` on the new owner. They follow their data even if it does not.
     pub fits_placement: bool,
-    /// Whether the owner only lacks a lease, and continues with the data that it has.
+    /// Whether the owner keeps its current data, and the recovery only lets it run again after it
+    /// has lost its lease.
     #[serde(default)]
     pub is_resumption: bool,
 }
@@ -120,7 +121,7 @@ pub enum RecoveryError {
         /// The name that the user has given.
         volume: String,
     },
-    /// The volume needs no recovery, or was to be recovered away from a reachable owner.
+    /// The volume's owner is reachable, so there is nothing to recover.
     #[error(
         "{volume} is on {owner}, which is reachable, so there is nothing to recover; run `raptor volume \
          restore {volume} --at TIME` to go back to a snapshot"
@@ -163,7 +164,7 @@ pub enum RecoveryError {
     #[error(
         "that member is unreachable or is a worker; recover on a full member, and then use `raptor service move`"
     )]
-    UnfitTarget,
+    UnsuitableTarget,
     /// The recovery would overwrite another app's volume of the same name.
     #[error(
         "the app {other_app} has a different volume {volume} on {member}; recover on another member, or first \
@@ -267,7 +268,7 @@ pub fn plan_recovery(
             let may_reject = has_leftover(app, record, member.id);
             (conflict(member).is_some(), !fits(member), may_reject, member.id != holder)
         })
-        .ok_or(RecoveryError::UnfitTarget)?;
+        .ok_or(RecoveryError::UnsuitableTarget)?;
     if reachable_owner.is_none()
         && let Some(error) = conflict(owner)
     {
@@ -348,7 +349,8 @@ fn name_conflict(
     })
 }
 
-/// Plans a recovery in which `owner` keeps its data and begins a new tenure, because nobody renews its lease.
+/// Plans a recovery that leaves the data on `owner`. This lets the owner run its tasks again when
+/// no member renews its lease.
 pub fn plan_recovery_in_place(
     (app, record): (&str, &AppRecord),
     owner: &MemberAttributes,

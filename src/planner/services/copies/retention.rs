@@ -19,8 +19,9 @@ const PERIODS: [(u64, usize); 3] = [(1, 6), (HOUR_MS, 24), (24 * HOUR_MS, 7)];
 /// The number of snapshots from before a deploy that are kept.
 const BEFORE_DEPLOY_MAX: usize = 5;
 
-/// The number of sudden losses of data for which the snapshots before and after the loss are kept.
-const SHRUNK_MAX: usize = 3;
+/// How many sudden drops in a volume's size are protected from expiry. For each drop, the snapshots
+/// before and after it are kept.
+const SIZE_DROPS_KEPT: usize = 3;
 
 /// How long snapshots are kept after their volume was deleted, or got another owner or standby.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -30,7 +31,7 @@ const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 pub struct RetentionInput {
     /// The current time, against which the age of snapshots is measured.
     pub now: Timestamp,
-    /// The names of the volumes for which this repository has or may have the latest copy.
+    /// The names of the volumes whose latest copy is, or may be, in this repository.
     pub needed: BTreeSet<String>,
 }
 
@@ -39,8 +40,8 @@ pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
     now.since(snapshot.current_at) >= GRACE
 }
 
-/// Returns the volumes in use that have a copy in the repository `own`, and no complete newer copy on a
-/// current standby.
+/// Returns the names of the volumes whose copy in the repository `own` is still needed, because no
+/// current standby has a complete newer copy.
 ///
 /// `known` are the repositories of the members that have responded.
 pub fn unreplaced_copies(
@@ -108,7 +109,7 @@ pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &RetentionInpu
         let (_, before) = pair[1];
         is_recent(before) && has_shrunk(before, after)
     });
-    kept.extend(shrunk.take(SHRUNK_MAX).flatten().map(|(index, _)| *index));
+    kept.extend(shrunk.take(SIZE_DROPS_KEPT).flatten().map(|(index, _)| *index));
 
     // Keep the latest snapshot of each volume, even if later snapshots lack that volume. A damaged snapshot does
     // not replace an older snapshot.

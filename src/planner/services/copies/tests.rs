@@ -15,7 +15,7 @@ use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
 use super::*;
-use crate::computers::Computers;
+use crate::computers::HostGroups;
 use crate::services::forks::is_fork_restored;
 
 mod new_owner;
@@ -399,7 +399,7 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 }
 
 #[test]
-fn copy_on_the_computer_of_the_owner_is_no_protection() {
+fn copy_on_the_host_of_the_owner_is_no_protection() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let report = MemberReplicationReport {
         repositories: vec![repository(1, 2, vec![snapshot(4, 0)])],
@@ -417,13 +417,13 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
         ),
     ]);
     let (mut statuses, _) = assess_replication(("shop", &shop()), &members, at(5));
-    let mut computers = Computers::default();
+    let mut host_groups = HostGroups::default();
 
-    assert_eq!(assess_protection("shop", &shop(), &members, &computers, &mut statuses), []);
+    assert_eq!(assess_protection("shop", &shop(), &members, &host_groups, &mut statuses), []);
     assert_eq!(statuses[0].protected_at, Some(at(4)));
     assert_eq!(statuses[0].protected_by, names[1..]);
 
-    computers.record_same_host(node(1), node(2));
+    host_groups.record_same_host(node(1), node(2));
     let alone = AppRecord {
         ownership: DataOwnership {
             standbys: [(node(1), [node(1)].into())].into(),
@@ -432,7 +432,7 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
         ..shop()
     };
     for record in [shop(), alone] {
-        let warnings = assess_protection("shop", &record, &members, &computers, &mut statuses);
+        let warnings = assess_protection("shop", &record, &members, &host_groups, &mut statuses);
         assert!(warnings[0].to_string().contains("no standby on another host"));
         assert!(statuses[0].protected_at.is_none() && statuses[0].protected_by.is_empty());
     }
@@ -484,7 +484,7 @@ fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
 }
 
 #[test]
-fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
+fn history_thins_out_and_keeps_what_an_operator_must_decide_on() {
     let named = |minute, kind| Snapshot { kind, ..snapshot(minute, 0) };
     let mut snapshots = vec![named(0, SnapshotKind::Fork), named(1, SnapshotKind::Manual)];
     snapshots.extend((2..9).map(|minute| named(minute, SnapshotKind::BeforeDeploy)));
@@ -839,15 +839,16 @@ fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy(
 }
 
 #[test]
-fn witness_on_the_computer_of_the_owner_gets_a_warning() {
+fn witness_on_the_host_of_the_owner_gets_a_warning() {
     let mut record = shop();
     record.ownership.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
-    let warnings =
-        |computers: &Computers| assess_protection("shop", &record, &[].into(), computers, &mut []);
+    let warnings = |host_groups: &HostGroups| {
+        assess_protection("shop", &record, &[].into(), host_groups, &mut [])
+    };
 
-    let mut computers = Computers::default();
-    assert_eq!(warnings(&computers), []);
+    let mut host_groups = HostGroups::default();
+    assert_eq!(warnings(&host_groups), []);
 
-    computers.record_same_host(node(1), node(3));
-    assert!(warnings(&computers)[0].to_string().contains("the witness runs there too"));
+    host_groups.record_same_host(node(1), node(3));
+    assert!(warnings(&host_groups)[0].to_string().contains("the witness runs there too"));
 }

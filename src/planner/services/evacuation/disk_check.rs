@@ -33,7 +33,8 @@ impl OriginalVolumes {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCheck {
     statuses: BTreeMap<NodeId, Status>,
-    /// The machines that are destroyed already, or that run beside the checked machine instead of inside it.
+    /// The machines that destroying the checked machine cannot affect. They are already destroyed,
+    /// or run beside it instead of inside it.
     unaffected: BTreeSet<RequestId>,
     /// Whether a disk that the driver cannot read passes the check.
     pub accepts_unreadable_disk: bool,

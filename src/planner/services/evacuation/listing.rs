@@ -7,7 +7,8 @@ pub struct VolumeListing {
     pub found: Vec<FoundVolume>,
     /// Whether `found` has all volumes. This is false if the member's Docker engine did not respond.
     pub is_complete: bool,
-    /// Whether the listing may lack volumes that the document does not know either.
+    /// Whether the listing may be missing volumes that the document does not record either, so that
+    /// nobody would notice their loss.
     pub may_hide_unused: bool,
 }
 

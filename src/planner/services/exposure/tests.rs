@@ -201,6 +201,16 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
             let found = find_port_conflict(None, &new, &[&first, &new]);
             assert_eq!(found.is_some(), is_taken, "{one} {other}");
             assert_eq!(find_port_conflict(Some(&new), &new, &[&first]), None);
+
+            // The same rules apply to two services of one app.
+            let mut both = new.clone();
+            let mut second = first.services.values().next().unwrap().clone();
+            both.services.insert("second".to_owned(), second.clone());
+            assert_eq!(find_duplicate_port(&both).is_some(), is_taken, "{one} {other}");
+
+            second.replicas = Replicas::Count(0);
+            both.services.insert("second".to_owned(), second);
+            assert_eq!(find_duplicate_port(&both), None);
         }
     }
 }

@@ -19,7 +19,8 @@ const SECONDS: u64 = 1800;
 const OWNER: usize = 0;
 const MEMBERS: usize = 4;
 
-/// A safeguard that an implementation could leave out. The simulation must find two writers for each shortcut.
+/// A safeguard that the simulation can leave out of the lease protocol. Without any one of them, it
+/// must find a run in which two members write the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OmittedSafeguard {
     NoWitness,

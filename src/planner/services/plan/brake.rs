@@ -11,11 +11,12 @@ use raptor_model::NodeId;
 use crate::services::plan::task_start::TaskStart;
 use crate::services::plan::{AppView, BlockedService, ServicePlan, Step, TaskState, TaskView};
 
-/// The brake applies if this many members were lost within [`LOSS_WINDOW`].
+/// Rescheduling is rate-limited once this many members were lost within [`LOSS_WINDOW`].
 const LOSSES_MIN: usize = 2;
 const LOSS_WINDOW: Duration = Duration::from_secs(300);
 
-/// How many tasks may be starting on one member.
+/// The maximum number of tasks that may be starting on one member while rescheduling is
+/// rate-limited.
 const CONCURRENT_STARTS_MAX: usize = 8;
 
 /// A task stops counting as starting after this time, so that broken tasks cannot block the others.
@@ -28,11 +29,13 @@ const REASON: &str = "waiting for its turn, because several members have failed"
 pub struct RescheduleLimitInput {
     /// For how long each member whose tasks are being replaced has been unreachable.
     pub loss_ages: Vec<Duration>,
-    /// The time since each of these starts was first ordered. A long time means that the member ignores the order.
+    /// The time since each pending task start was first sent to its member. A long time means that
+    /// the member ignores the request.
     pub order_ages: BTreeMap<TaskStart, Duration>,
 }
 
-/// Postpones the replacements that their members have no capacity to start now. Services without any task go first.
+/// Limits the number of tasks that start on each member at once after several members were lost.
+/// Removes the excess starts from `plans`, and gives priority to services that have no task at all.
 pub(super) fn throttle_rescheduling(
     plans: &mut BTreeMap<String, ServicePlan>,
     views: &BTreeMap<String, AppView>,
@@ -80,8 +83,9 @@ struct PostponableStart {
 
 /// Returns the starts in `plan` that replace lost tasks, and so may be postponed.
 ///
-/// The starts that a deploy asks for are left out. So are jobs and tasks with data, because the plan records their
-/// member in the document, and services that stop first, because their old task may just have been stopped.
+/// Starts for a deploy are never postponed. Neither are jobs and tasks with data, because the plan
+/// records their member in the document. Nor are `stop-first` services, whose old task may just
+/// have been stopped.
 fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<PostponableStart> {
     let mut services_with_tasks: BTreeSet<String> =
         view.tasks.iter().map(|task| task.service.clone()).collect();
@@ -123,7 +127,7 @@ mod tests {
         }
     }
 
-    /// Returns how many tasks of each app a lone survivor starts.
+    /// Returns how many tasks of each app are started when only one member has survived.
     fn start_counts(apps: &[AppView], loss_ages: &[Duration]) -> Vec<usize> {
         start_counts_with(
             apps,

@@ -122,7 +122,7 @@ fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Op
         _ => return None,
     };
 
-    if target.needs.iter().any(|need| is_to_blame(view, need, task)) {
+    if target.needs.iter().any(|need| may_be_caused_by_dependency(view, need, task)) {
         None
     } else if task.restarts >= restarts_max(view, target, task) {
         Some(match task.restarts {
@@ -167,11 +167,11 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
     }
 }
 
-/// Returns whether the dependency `need` may be the reason why `task` fails.
+/// Returns whether `task` may be failing only because its dependency `need` was not ready in time.
 ///
 /// That is so if the same deploy starts the dependency, and `task` has not had a chance to start since the dependency
 /// became ready. If the dependency never becomes ready, its own failure ends the attempt.
-fn is_to_blame(view: &AppView, need: &ServiceDependency, task: &TaskView) -> bool {
+fn may_be_caused_by_dependency(view: &AppView, need: &ServiceDependency, task: &TaskView) -> bool {
     let is_starting = view.service(&need.service).is_some_and(|other| {
         other.job.is_none() && other.replicas > 0 && other.on_failure != FailureAction::Continue
     }) && view.needs_new_tasks(&need.service);

@@ -42,7 +42,8 @@ impl<'a> FetchGate<'a> {
         Self { view, members, awaited: Vec::new() }
     }
 
-    /// Returns true if `old` may stop to make way for `successor`.
+    /// Returns whether the task `old` may stop now. It may once the images and files are downloaded
+    /// for `successor`, and for all other services that must start before the outage is over.
     pub(super) fn may_stop(
         &mut self,
         old: &'a TaskView,
@@ -58,7 +59,8 @@ impl<'a> FetchGate<'a> {
         is_fetched
     }
 
-    /// Returns false while a stand-in has not reported whether the image of `task` has volumes.
+    /// Returns whether `task` may start. A container on a stand-in must wait for the download of
+    /// its image, which shows whether the image declares volumes.
     pub(super) fn may_start(&mut self, task: UnstartedTask<'a>) -> bool {
         let has_image = self.view.service(task.service).is_some_and(|target| target.needs_docker);
         let member = self.members.get(&task.node);
@@ -70,7 +72,9 @@ impl<'a> FetchGate<'a> {
         self.require(task.service, task)
     }
 
-    /// Returns false while a takeover must not start its first task, which stops all of Compose's containers.
+    /// Returns whether the app's tasks may start. The first task of a takeover stops all of
+    /// Compose's containers, so it must wait until the images and files of all services are
+    /// downloaded.
     pub(super) fn may_start_tasks(&mut self, placer: &Placer<'a>) -> bool {
         let Some(node) = self.view.takeover else { return true };
         if !self.view.tasks.is_empty() {
@@ -147,7 +151,8 @@ impl<'a> FetchGate<'a> {
         false
     }
 
-    /// Requires the fetch for the first replica of `service`, which starts later in the update.
+    /// Like [`Self::require`], for the first replica of `service`, which starts later in the
+    /// update.
     ///
     /// Returns true if nothing has to wait for that fetch. `fallback` is the member to assume if no placement can be
     /// predicted.

@@ -33,7 +33,8 @@ fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32
     runs.map(|((_, slot), run)| (*slot, run))
 }
 
-/// Returns the slots and runs that the current trigger of a job has caused, or `None` if the job has no trigger.
+/// Returns the runs that the latest request to run the job `service` has started, each with its
+/// replica number. Returns `None` if the target revision has no such request.
 fn triggered_runs<'a>(view: &'a AppView, service: &'a str) -> Option<Vec<(u32, &'a JobRun)>> {
     let trigger = trigger(view, service)?;
     Some(runs_of(view, service).filter(|(_, run)| run.trigger == Some(trigger)).collect())

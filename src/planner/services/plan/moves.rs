@@ -183,8 +183,8 @@ impl<'a> MovePlanner<'a> {
         units
     }
 
-    /// Returns whether two units share a volume or a network. All written paths of the project directory
-    /// are one volume.
+    /// Returns whether two groups of services share a volume or a network. All written paths of the
+    /// project directory count as one volume.
     fn must_move_together(&self, one: &MoveGroup<'_>, other: &MoveGroup<'_>) -> bool {
         let names = |unit: &MoveGroup<'_>| -> BTreeSet<String> {
             unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()

@@ -25,7 +25,7 @@ pub struct MemberView {
     pub labels: Labels,
     /// Whether this is a full member or a worker.
     pub role: Role,
-    /// An id that is equal for all members on one host. See [`crate::computers::Computers::representative`].
+    /// An id that is equal for all members on one host. See [`crate::computers::HostGroups::representative`].
     pub host: NodeId,
     /// Whether a rule has created this member inside another member, for lack of a better compute type.
     /// See [`raptor_model::Lifecycle::stand_in`].
@@ -106,13 +106,13 @@ impl MemberView {
 /// The number of a service's other replicas that would fail together with one replica. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ColocatedReplicas {
-    pub(super) on_computer: usize,
+    pub(super) on_host: usize,
     pub(super) on_member: usize,
 }
 
-pub(super) fn shares_computer(members: &MemberViews, one: NodeId, other: NodeId) -> bool {
-    let computer = |node| members.get(&node).map_or(node, |member| member.host);
-    computer(one) == computer(other)
+pub(super) fn are_on_same_host(members: &MemberViews, one: NodeId, other: NodeId) -> bool {
+    let host_of = |node| members.get(&node).map_or(node, |member| member.host);
+    host_of(one) == host_of(other)
 }
 
 /// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs its 32-bit form.
@@ -146,13 +146,13 @@ pub(super) fn able_members<'a>(
     retain_or_fail(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
 
     let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.rejects_tasks) {
-        ExcludedMembers::RefusingMember(member.name.clone())
+        ExcludedMembers::RejectsTasks(member.name.clone())
     } else if able.iter().any(|(_, member)| member.role.is_worker()) {
         ExcludedMembers::Workers
     } else {
         ExcludedMembers::Nobody
     };
-    retain_or_fail(&mut able, |_, member| !member.rejects_tasks, PlacementError::AllRefuseTasks)?;
+    retain_or_fail(&mut able, |_, member| !member.rejects_tasks, PlacementError::AllRejectTasks)?;
 
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
         let only_member = match able.as_slice() {
@@ -331,10 +331,11 @@ impl<'a> Placer<'a> {
         Ok(node)
     }
 
-    /// Returns the member for a task that uses the network of the service `leader`.
+    /// Returns the member for a task that shares the network of the service `leader`, which is the
+    /// member on which `leader` runs.
     ///
-    /// The task cannot follow `leader` away from its own data, because it would start on an empty or
-    /// older volume there.
+    /// Fails if the task's own data is on another member, because the task would start with an
+    /// empty or older volume.
     fn place_beside(
         &self,
         leader: &str,
@@ -438,9 +439,11 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// Returns a member with data that must be on the same member as the data of `service`.
+    /// Returns the member on which `service` must create its data, because related data is already
+    /// there.
     ///
-    /// Data is related if other services mount both, or if its service uses the network of `service`.
+    /// Data is related if one service mounts both, or if it belongs to a service that uses the
+    /// network of `service`.
     fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
         let services = self.view.revisions.get(self.view.target_revision())?;
         let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
@@ -631,9 +634,9 @@ impl<'a> Placer<'a> {
 
     fn crowding(&self, node: NodeId, service: &str) -> ColocatedReplicas {
         let hosts = self.hosts.get(service).into_iter().flatten();
-        let same = hosts.filter(|other| shares_computer(self.members, node, **other));
+        let same = hosts.filter(|other| are_on_same_host(self.members, node, **other));
         ColocatedReplicas {
-            on_computer: same.map(|other| self.replica_count(*other, service) as usize).sum(),
+            on_host: same.map(|other| self.replica_count(*other, service) as usize).sum(),
             on_member: self.replica_count(node, service) as usize,
         }
     }

@@ -10,7 +10,7 @@ use raptor_model::{Fingerprint, NodeId, Revision};
 
 use crate::services::plan::fetches::{FetchGate, UnstartedTask};
 use crate::services::plan::placement::{
-    ColocatedReplicas, MemberViews, Placer, first_active_task_member, shares_computer,
+    ColocatedReplicas, MemberViews, Placer, are_on_same_host, first_active_task_member,
 };
 use crate::services::plan::view::{
     AppView, DrainState, ProgramState, ServiceTarget, TaskState, TaskView,
@@ -155,7 +155,7 @@ impl<'a> Rollout<'a> {
 
         let serving = tasks.current.iter().filter(|task| task.is_serving());
         let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
-        let Some(task) = crowded.filter(|task| self.crowding(task).on_computer > 0) else { return };
+        let Some(task) = crowded.filter(|task| self.crowding(task).on_host > 0) else { return };
         let Some(node) = placer.rebalance_destination((self.name, task.slot), target, task.node)
         else {
             return;
@@ -233,9 +233,9 @@ impl<'a> Rollout<'a> {
     fn crowding(&self, task: &TaskView) -> ColocatedReplicas {
         let others =
             self.tasks.iter().filter(|other| other.slot != task.slot && is_open_to_traffic(other));
-        let beside = others.filter(|other| shares_computer(self.members, task.node, other.node));
+        let beside = others.filter(|other| are_on_same_host(self.members, task.node, other.node));
         ColocatedReplicas {
-            on_computer: beside.clone().count(),
+            on_host: beside.clone().count(),
             on_member: beside.filter(|other| other.node == task.node).count(),
         }
     }

@@ -21,7 +21,7 @@ pub struct RoundInput<'a> {
     /// The safety conditions of each app, by app name. An app without an entry has no restrictions.
     pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
     /// The recent member failures and start orders, for the rate limit on rescheduling.
-    pub brake: RescheduleLimitInput,
+    pub reschedule_limit: RescheduleLimitInput,
     /// The starts that were sent to a member that has not responded yet. `views` may lack their tasks.
     pub starts_in_flight: Vec<TaskStart>,
 }
@@ -32,8 +32,8 @@ pub struct AppConditions<'a> {
     pub record: &'a AppRecord,
     /// The failover leases that members report for the app, by reporting member.
     pub leases: BTreeMap<NodeId, &'a LeaseReport>,
-    /// Whether held tasks may resume. This is false while an unreachable member could know that the app's data has
-    /// another owner.
+    /// Whether tasks that their engine left stopped, as after a reboot, may start again. This is
+    /// false while an unreachable member could know that the app's data has another owner.
     pub may_resume: bool,
     /// Whether the attempt has failed without the document saying so yet.
     pub has_unrecorded_failure: bool,
@@ -46,7 +46,8 @@ pub struct Round {
     pub plans: BTreeMap<String, ServicePlan>,
     /// The steps of `plans` that members perform.
     pub orders: Vec<StepDispatch>,
-    /// Whether to plan again soon. Members report what changes, but not that time passes.
+    /// Whether an app is still changing, so that the coordinator should plan again soon. No report
+    /// from a member would tell it that a timeout has expired.
     pub is_changing: bool,
 }
 
@@ -68,7 +69,7 @@ pub struct StepDispatch {
 /// Plans all apps. A step that is not safe yet is left out, and a later round plans it again.
 pub fn plan_round(input: &RoundInput<'_>) -> Round {
     let mut plans = plan_without_suspects(input.views, input.members);
-    throttle_rescheduling(&mut plans, input.views, &input.brake);
+    throttle_rescheduling(&mut plans, input.views, &input.reschedule_limit);
 
     let mut is_changing = false;
     let mut orders = Vec::new();
@@ -92,13 +93,15 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
     Round { plans, orders, is_changing }
 }
 
-/// Plans only the starts of spare tasks, which are safe whatever a suspected member runs and have no preconditions.
+/// Plans only the starts of spare tasks, which take over for tasks on a suspected member. These
+/// starts are safe whatever that member runs.
 ///
-/// This is for a coordinator that lacks the report of that member, which was perhaps the previous coordinator.
+/// A coordinator uses this while it lacks the report of the suspected member, which was perhaps the
+/// previous coordinator.
 pub fn plan_spares(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
-    brake: &RescheduleLimitInput,
+    reschedule_limit: &RescheduleLimitInput,
 ) -> Vec<StepDispatch> {
     let mut plans = plan_without_suspects(views, members);
     for (app, plan) in &mut plans {
@@ -110,7 +113,7 @@ pub fn plan_spares(
             _ => false,
         });
     }
-    throttle_rescheduling(&mut plans, views, brake);
+    throttle_rescheduling(&mut plans, views, reschedule_limit);
 
     let mut orders = Vec::new();
     for (app, plan) in plans {
@@ -121,7 +124,8 @@ pub fn plan_spares(
     orders
 }
 
-/// Plans all apps, and drops the steps for suspected members. The whole round would wait for their responses.
+/// Plans all apps, and drops the steps for suspected members. Otherwise the whole round would wait
+/// for their responses.
 fn plan_without_suspects(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -235,7 +239,7 @@ mod tests {
             views: &[(view.name.clone(), view.clone())].into(),
             members,
             conditions: [(view.name.as_str(), conditions)].into(),
-            brake: RescheduleLimitInput::default(),
+            reschedule_limit: RescheduleLimitInput::default(),
             starts_in_flight,
         })
     }

@@ -9,9 +9,11 @@ use crate::services::plan::placement::MemberViews;
 use crate::services::plan::view::AppView;
 
 impl AppView {
-    /// Returns the services that get a spare task as soon as their member is suspected.
+    /// Returns the services that get a second, spare task on another member as soon as their member
+    /// is suspected.
     ///
-    /// Their clients depend on a single task, and a second task does no harm, because an update starts one as well.
+    /// These are servers with a single replica and no data. A second task does no harm to them,
+    /// because a rolling update starts one as well.
     pub fn services_with_spares(&self) -> BTreeSet<String> {
         let mut with_spares = BTreeSet::new();
         if self.is_deploying() {

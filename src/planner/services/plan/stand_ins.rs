@@ -11,9 +11,10 @@ use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, 
 use crate::services::plan::view::AppView;
 
 impl AppView {
-    /// Returns whether `member` may get data of `service`.
+    /// Returns whether data of `service` may be placed on `member`.
     ///
-    /// A stand-in may only if the operator has named it in the placement, or has already put such data there.
+    /// This is always true unless the member is a stand-in. A stand-in qualifies only if the
+    /// service's placement rules name it, or if it already has data of the service.
     pub(super) fn allows_data(&self, service: &str, node: NodeId, member: &MemberView) -> bool {
         if !member.is_stand_in {
             return true;
@@ -37,8 +38,9 @@ impl AppView {
     }
 }
 
-/// If a deploy gives data to a service that runs only on stand-ins, returns why no other member can take it.
-/// The deploy then fails before it stops a task.
+/// Returns why `service` cannot move away from the stand-ins on which it runs, if a deploy gives it
+/// data that they may not have. Returns `None` if it can move or need not move. An error fails the
+/// deploy before any task is stopped.
 pub(super) fn obstacle_to_leaving(
     view: &AppView,
     members: &MemberViews,

@@ -55,9 +55,9 @@ pub fn choose_standbys(
     });
 
     // Copies on one host are lost together, and a copy on the owner's host is lost with the volume.
-    let mut computers = BTreeSet::from([owner.host]);
+    let mut hosts = BTreeSet::from([owner.host]);
     let (separate, mut sharing): (Vec<_>, Vec<_>) =
-        candidates.into_iter().partition(|(_, member)| computers.insert(member.host));
+        candidates.into_iter().partition(|(_, member)| hosts.insert(member.host));
     sharing.sort_by_key(|(_, member)| member.host == owner.host);
 
     let best = separate.into_iter().chain(sharing).take(group.required_standbys());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn stand_in_is_no_standby_and_witness_is_on_a_third_computer() {
+    fn stand_in_is_no_standby_and_witness_is_on_a_third_host() {
         assert_eq!(chosen(3, &[2], &[], |number, member, _| member.is_stand_in = number == 2), [3]);
 
         for host in [1, 2] {
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn another_computer_replaces_the_standby_even_if_it_cannot_run_the_app() {
+    fn another_host_replaces_the_standby_even_if_it_cannot_run_the_app() {
         let (group, view, mut members) = cluster(3, |_, _, target| {
             target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
         });

@@ -8,7 +8,8 @@ use raptor_model::service::{FailureAction, Placement, paths_overlap};
 use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-/// The number of restarts since a task last stayed ready at which it is tried on another member.
+/// A task that has restarted this many times without staying ready counts as failing, and is tried
+/// on another member.
 const FAILING_RESTARTS: u32 = 5;
 
 /// The exit status that stands for a process whose exit nobody has observed.
@@ -63,8 +64,9 @@ pub struct AppView {
 }
 
 impl AppView {
-    /// Keeps an attempt from failing because of a task that could not be started before the attempt began. The
-    /// operator may have removed the cause, and the task's member tries again within seconds.
+    /// Clears the failure of each task that was created before the current deploy attempt and never
+    /// started, so that it does not fail this attempt. The operator may have fixed the cause, and
+    /// the task's member retries within seconds.
     pub fn ignore_earlier_start_errors(&mut self, attempt_age: Duration) {
         if !self.is_deploying() {
             return;
@@ -159,9 +161,11 @@ impl AppView {
         self.service(service).map_or(0, |target| target.reserved_memory_bytes)
     }
 
-    /// Returns whether all settings of `service` are the same in the target revision and the last good revision.
+    /// Returns whether all settings of `service` are the same in the target revision and the last
+    /// good revision.
     ///
-    /// This is stricter than `!is_changed`, which ignores settings such as the replicas and the placement.
+    /// This is stricter than the opposite of [`Self::needs_new_tasks`], which ignores settings such
+    /// as the replicas and the placement.
     pub(super) fn has_identical_settings(&self, service: &str) -> bool {
         self.last_good_service(service) == self.service(service)
     }
@@ -306,7 +310,8 @@ pub enum HostResource {
     Exclusive(String),
     /// A port on which the task itself listens.
     Port(u16),
-    /// Ports that a container in the machine's network may open, and that the file does not name.
+    /// Any ports that a container with host networking may open, although the Compose file does not
+    /// list them.
     UnknownPorts,
 }
 

@@ -9,15 +9,16 @@ use crate::services::survey::{
 };
 use crate::services::volumes::driver_change_error;
 
-/// Rejects a change of a volume's driver, and asks before a service starts without its data.
-pub(super) fn check(situation: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
-    let record = situation.record;
+/// Checks that a deploy keeps using the app's existing data. Rejects a change of a volume's driver,
+/// and asks the user to confirm if a service would start without its data.
+pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
+    let record = input.record;
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
     check_drivers(record, good, data_uses, plan);
 
     let abandoned = match good {
-        Some(good) => replaced_data(situation, good),
-        None => unmounted_kept_data(situation, data_uses),
+        Some(good) => replaced_data(input, good),
+        None => unmounted_kept_data(input, data_uses),
     };
     for key in &abandoned {
         plan.warnings.push(format!(
@@ -61,8 +62,8 @@ fn check_drivers(
 }
 
 /// Returns the keys of the data that a service writes in the last good revision, and lacks in the new revision.
-fn replaced_data(situation: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
-    let DataPlanInput { spec, record, .. } = *situation;
+fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
+    let DataPlanInput { spec, record, .. } = *input;
     let mut keys = Vec::new();
 
     for (name, old) in &good.services {
@@ -72,7 +73,7 @@ fn replaced_data(situation: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
             let is_kept = new.mounts.iter().any(|other| is_same_source(good, mount, spec, other));
             if has_owner(record, &key)
                 && !is_kept
-                && !gets_other_data(situation, new, &mount.target)
+                && !mounts_existing_data(input, new, &mount.target)
             {
                 keys.push(key);
             }
@@ -86,7 +87,7 @@ fn replaced_data(situation: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
         let is_renamed = !spec.services.contains_key(&volume.service);
         if !hides_unnamed_volume(old, &volume.target)
             && (is_renamed || hides_unnamed_volume(new, &volume.target))
-            && !gets_other_data(situation, new, &volume.target)
+            && !mounts_existing_data(input, new, &volume.target)
         {
             keys.push(key.clone());
         }
@@ -100,10 +101,10 @@ fn replaced_data(situation: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
 /// Returns the keys of the data that `service rm` has kept and the deploy does not mount.
 ///
 /// The result is empty unless the deploy starts with some new, empty data.
-fn unmounted_kept_data(situation: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
-    let record = situation.record;
+fn unmounted_kept_data(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
+    let record = input.record;
     let starts_empty = data_uses.iter().any(|(key, data_use)| {
-        data_use.is_written && !has_owner(record, key) && !is_found(situation, key)
+        data_use.is_written && !has_owner(record, key) && !is_found(input, key)
     });
     if !starts_empty {
         return Vec::new();
@@ -157,9 +158,9 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
 }
 
 /// Returns whether `service` mounts existing data at `target`, such as a volume that the user has restored.
-fn gets_other_data(situation: &DataPlanInput<'_>, service: &ServiceSpec, target: &str) -> bool {
-    let data = mount_at(service, target).and_then(|mount| data_of(situation.spec, service, mount));
-    data.is_some_and(|(key, _)| is_found(situation, &key))
+fn mounts_existing_data(input: &DataPlanInput<'_>, service: &ServiceSpec, target: &str) -> bool {
+    let data = mount_at(service, target).and_then(|mount| data_of(input.spec, service, mount));
+    data.is_some_and(|(key, _)| is_found(input, &key))
 }
 
 fn hides_unnamed_volume(service: &ServiceSpec, target: &str) -> bool {
@@ -172,8 +173,8 @@ fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
     service.mounts.iter().find(|mount| mount.target == target)
 }
 
-fn is_found(situation: &DataPlanInput<'_>, key: &str) -> bool {
-    situation.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
+fn is_found(input: &DataPlanInput<'_>, key: &str) -> bool {
+    input.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
 }
 
 fn has_owner(record: &AppRecord, key: &str) -> bool {

@@ -44,7 +44,7 @@ impl HostFirewall {
                 line.split([' ', '\t', ';']).filter(|word| !word.is_empty()).collect();
             match words.as_slice() {
                 ["-A", "DOCKER-USER", "-j", "RETURN"] | ["-A", _, .., "ACCEPT"] => {}
-                ["-A", "FORWARD", .., target] if spares_published_ports(target) => {}
+                ["-A", "FORWARD", .., target] if ignores_published_ports(target) => {}
                 ["-A", "DOCKER-USER" | "FORWARD", ..] => firewall.filters_forwarding = true,
                 ["-P", "INPUT", "DROP"] | ["-A", "INPUT", ..] => firewall.filters_input = true,
                 ["table", _, name, ..] => {
@@ -75,8 +75,10 @@ impl HostFirewall {
     }
 }
 
-/// Returns whether the target of a `FORWARD` rule belongs to the engine, or to ufw, which the engine bypasses.
-fn spares_published_ports(target: &str) -> bool {
+/// Returns whether a `FORWARD` rule with this jump target leaves published container ports alone.
+/// That is true for the container engine's own chains, and for those of ufw, which the engine
+/// bypasses.
+fn ignores_published_ports(target: &str) -> bool {
     ["DOCKER", "NETAVARK", "ufw"].iter().any(|prefix| target.starts_with(*prefix))
 }
 
@@ -222,14 +224,14 @@ pub(super) fn check_port_bindings(
 }
 
 /// Rejects a deploy that needs a member whose engine cannot run tasks.
-pub(super) fn check_engines(situation: &DataPlanInput<'_>, plan: &mut DataPlan) {
-    let members = situation.members;
+pub(super) fn check_engines(input: &DataPlanInput<'_>, plan: &mut DataPlan) {
+    let members = input.members;
     for member in members {
         let Some(reason) = unsupported_engine(member) else { continue };
         let has_data = plan.volumes.values().any(|node| *node == member.node)
             || plan.takeover.as_ref().is_some_and(|takeover| takeover.node == member.node);
 
-        for (name, service) in &situation.spec.services {
+        for (name, service) in &input.spec.services {
             let has_alternative = members
                 .iter()
                 .any(|other| other.may_run(service) && unsupported_engine(other).is_none());

@@ -13,7 +13,7 @@ use crate::services::volumes::{app_volumes, data_name, is_exclusivity_key};
 
 /// The members on which one volume or path may be, according to the app's record and the survey.
 struct DataLocator<'a> {
-    situation: &'a DataPlanInput<'a>,
+    input: &'a DataPlanInput<'a>,
     key: &'a str,
     data_use: &'a DataUse<'a>,
     /// The member that a takeover or the app's record has already chosen for the data.
@@ -21,10 +21,11 @@ struct DataLocator<'a> {
     /// The member that has other data of the same services. This is set only if `fixed` is `None`.
     bound: Option<NodeId>,
     /// The members on which the services could use the data.
-    possible: Vec<&'a MemberInventory>,
-    /// The `possible` members that have not said whether they have the data.
-    silent: Vec<&'a MemberInventory>,
-    /// The most that any `possible` member has of the data, or `None` if it was found on none of them.
+    candidates: Vec<&'a MemberInventory>,
+    /// The `candidates` members that have not said whether they have the data.
+    unresponsive: Vec<&'a MemberInventory>,
+    /// The best finding among the `candidates` members: `Data` if any has data, or else `Empty`.
+    /// `None` if the volume or path exists on none of them.
     best: Option<FoundContents>,
 }
 
@@ -32,16 +33,16 @@ struct DataLocator<'a> {
 ///
 /// `taken` is the Compose project whose containers this deploy stops.
 pub(super) fn plan_data_owner(
-    situation: &DataPlanInput<'_>,
+    input: &DataPlanInput<'_>,
     key: &str,
     data_use: &DataUse<'_>,
     taken: Option<&ComposeProject>,
     plan: &mut DataPlan,
 ) {
-    let locator = DataLocator::new(situation, key, data_use, plan);
+    let locator = DataLocator::new(input, key, data_use, plan);
     if data_use.is_new && !data_use.pinned.is_empty() {
         locator.choose_owner(plan);
-        if data_use.kind != DataKind::HostPath && situation.pending_takeover().is_none() {
+        if data_use.kind != DataKind::HostPath && input.pending_takeover().is_none() {
             locator.check_inherited(plan);
         }
         if data_use.kind != DataKind::HostPath {
@@ -51,7 +52,7 @@ pub(super) fn plan_data_owner(
     if data_use.kind == DataKind::HostPath {
         locator.record_path(plan);
     }
-    if data_use.is_new && !has_settled_owner(situation.record, key) {
+    if data_use.is_new && !has_settled_owner(input.record, key) {
         locator.check_responses(plan);
     }
     // `external` says that others use the volume, too.
@@ -94,10 +95,10 @@ fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
 }
 
 /// Returns the member that has other data of the services which use `key`, or `None` if no such data has an owner.
-fn bound_member(situation: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
-    let record = situation.record;
+fn bound_member(input: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
+    let record = input.record;
     let mut related: Vec<String> = Vec::new();
-    for target in service_targets(record, situation.spec, &|_| String::new()).into_values() {
+    for target in service_targets(record, input.spec, &|_| String::new()).into_values() {
         let data = target.binds.iter().chain(target.slot_binds.values().flatten());
         let keys: Vec<String> = data.map(HostResource::key).collect();
         if !target.is_global && keys.iter().any(|other| paths_overlap(other, key)) {
@@ -115,44 +116,43 @@ fn bound_member(situation: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Op
 
 impl<'a> DataLocator<'a> {
     fn new(
-        situation: &'a DataPlanInput<'a>,
+        input: &'a DataPlanInput<'a>,
         key: &'a str,
         data_use: &'a DataUse<'a>,
         plan: &DataPlan,
     ) -> Self {
         let is_pinned = !data_use.pinned.is_empty();
-        let is_taken = situation.in_place.contains(key)
-            || (is_pinned && situation.pending_takeover().is_some());
-        let fixed = if is_taken && let Some(takeover) = situation.takeover {
+        let is_taken =
+            input.in_place.contains(key) || (is_pinned && input.pending_takeover().is_some());
+        let fixed = if is_taken && let Some(takeover) = input.takeover {
             Some(takeover.node)
-        } else if is_pinned && has_settled_owner(situation.record, key) {
-            situation.record.ownership.volumes.get(key).copied()
+        } else if is_pinned && has_settled_owner(input.record, key) {
+            input.record.ownership.volumes.get(key).copied()
         } else {
             None
         };
         let is_open = data_use.is_new && is_pinned && fixed.is_none();
-        let bound = if is_open { bound_member(situation, key, plan) } else { None };
+        let bound = if is_open { bound_member(input, key, plan) } else { None };
 
         let is_possible = |member: &&MemberInventory| match fixed.or(bound) {
             Some(node) => member.node == node,
             None if is_pinned => data_use.pinned.iter().all(|service| member.may_run(service)),
             None => data_use.services.iter().any(|service| member.may_run(service)),
         };
-        let possible: Vec<&MemberInventory> =
-            situation.members.iter().filter(is_possible).collect();
-        let silent =
-            possible.iter().copied().filter(|member| member.is_silent(data_use.kind)).collect();
-        let best = possible.iter().filter_map(|member| member.found(key)).max();
-        Self { situation, key, data_use, fixed, bound, possible, silent, best }
+        let candidates: Vec<&MemberInventory> = input.members.iter().filter(is_possible).collect();
+        let unresponsive =
+            candidates.iter().copied().filter(|member| member.is_silent(data_use.kind)).collect();
+        let best = candidates.iter().filter_map(|member| member.found(key)).max();
+        Self { input, key, data_use, fixed, bound, candidates, unresponsive, best }
     }
 
     /// Records the member that already has the data as its owner. Rejects the deploy if that member is ambiguous.
     fn choose_owner(&self, plan: &mut DataPlan) {
-        let Self { situation, key, data_use, best, .. } = *self;
-        let mut holders = self.possible.clone();
+        let Self { input, key, data_use, best, .. } = *self;
+        let mut holders = self.candidates.clone();
         holders.retain(|member| member.found(key) == best);
-        let tried = situation.record.ownership.volumes.iter().find(|(other, _)| {
-            paths_overlap(other, key) && !has_settled_owner(situation.record, other)
+        let tried = input.record.ownership.volumes.iter().find(|(other, _)| {
+            paths_overlap(other, key) && !has_settled_owner(input.record, other)
         });
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
         // Any member with an empty directory will do, but the planner would follow the owner from a failed deploy.
@@ -168,7 +168,7 @@ impl<'a> DataLocator<'a> {
         }
 
         let is_in_use = |member: &&MemberInventory| {
-            situation.apps.values().any(|app| app.ownership.volumes.get(key) == Some(&member.node))
+            input.apps.values().any(|app| app.ownership.volumes.get(key) == Some(&member.node))
         };
         let is_volume = data_use.kind.is_volume();
         if is_volume && holders.iter().any(is_in_use) {
@@ -207,28 +207,29 @@ impl<'a> DataLocator<'a> {
         }
     }
 
-    /// Returns the members with kept data that the deploy must continue with.
+    /// Returns the members that have data from a removed app, which this deploy must continue to
+    /// use.
     ///
     /// That is the data of this app before its removal, or a volume of the same name that another app has left, for
     /// example because the app was renamed.
     fn kept_owners(&self) -> Vec<NodeId> {
-        let Self { situation, key, data_use, .. } = *self;
-        if let Some(owner) = situation.record.ownership.volumes.get(key) {
-            return if situation.record.ownership.data.predates_app_removal(key) {
+        let Self { input, key, data_use, .. } = *self;
+        if let Some(owner) = input.record.ownership.volumes.get(key) {
+            return if input.record.ownership.data.predates_app_removal(key) {
                 vec![*owner]
             } else {
                 Vec::new()
             };
         }
 
-        let is_used = app_volumes(situation.apps)
+        let is_used = app_volumes(input.apps)
             .iter()
             .any(|volume| volume.name == key && volume.node.is_some());
         if !data_use.kind.is_volume() || data_use.must_exist || is_used {
             return Vec::new();
         }
 
-        let others = situation.apps.values().filter(|record| !is_exclusivity_key(record, key));
+        let others = input.apps.values().filter(|record| !is_exclusivity_key(record, key));
         others.filter_map(|record| record.ownership.volumes.get(key).copied()).collect()
     }
 
@@ -238,9 +239,9 @@ impl<'a> DataLocator<'a> {
             return false;
         }
 
-        self.possible.iter().any(|member| {
+        self.candidates.iter().any(|member| {
             let shares_engine =
-                self.data_use.kind == DataKind::DockerVolume && member.shares_computer(owner);
+                self.data_use.kind == DataKind::DockerVolume && member.shares_host(owner);
             (member.node == owner.node || shares_engine)
                 && !member.is_silent(self.data_use.kind)
                 && member.found(self.key).is_some()
@@ -250,15 +251,15 @@ impl<'a> DataLocator<'a> {
 
     /// Rejects a deploy that cannot continue with the data which `service rm` has kept.
     fn check_inherited(&self, plan: &mut DataPlan) {
-        let Self { situation, key, data_use, .. } = *self;
+        let Self { input, key, data_use, .. } = *self;
         let kept = self.kept_owners();
         let owners: Vec<&MemberInventory> =
-            situation.members.iter().filter(|member| kept.contains(&member.node)).collect();
+            input.members.iter().filter(|member| kept.contains(&member.node)).collect();
         if kept.is_empty() || owners.iter().any(|owner| self.can_use_data_of(owner)) {
             return;
         }
 
-        let name = data_name(&situation.spec.name, key);
+        let name = data_name(&input.spec.name, key);
         let choices = |node: &str| {
             format!(
                 "run `raptor volume restore {name} --at latest --node {node}` to start from its last \
@@ -312,20 +313,20 @@ impl<'a> DataLocator<'a> {
 
     /// Rejects a deploy that would use the old volume of a former owner, whose data has since been moved or recovered.
     fn check_outdated(&self, plan: &mut DataPlan) {
-        let Self { situation, key, data_use, .. } = *self;
-        let member = |node: NodeId| situation.members.iter().find(|member| member.node == node);
+        let Self { input, key, data_use, .. } = *self;
+        let member = |node: NodeId| input.members.iter().find(|member| member.node == node);
         let Some(chosen) = plan.volumes.get(key).copied().and_then(member) else { return };
         let is_chosen = |node: NodeId| {
-            let shares_engine = member(node).is_some_and(|other| other.shares_computer(chosen));
+            let shares_engine = member(node).is_some_and(|other| other.shares_host(chosen));
             node == chosen.node || (data_use.kind == DataKind::DockerVolume && shares_engine)
         };
 
         // Apps can share a named volume, but not the paths of their project directories.
         let mut apps = Vec::new();
         if data_use.kind != DataKind::ProjectPath {
-            apps.extend(situation.apps.values().map(AsRef::as_ref));
+            apps.extend(input.apps.values().map(AsRef::as_ref));
         }
-        apps.push(situation.record);
+        apps.push(input.record);
 
         let histories = apps.into_iter().filter_map(|app| app.ownership.data.histories.get(key));
         let histories =
@@ -336,7 +337,7 @@ impl<'a> DataLocator<'a> {
 
         let mut last_owners = histories.iter().filter_map(|history| Some(history.current()?.owner));
         if let Some(last_owner) = last_owners.find(|owner| !is_chosen(*owner)) {
-            let name = data_name(&situation.spec.name, key);
+            let name = data_name(&input.spec.name, key);
             plan.refusals.push(format!(
                 "{name} on {old} is outdated, because the data has since been on {new}: run `raptor \
                  volume rm {name} --node {old}` to delete the old volume, or {} to use it anyway",
@@ -348,7 +349,7 @@ impl<'a> DataLocator<'a> {
     }
 
     fn create_command(&self, node: &str) -> String {
-        let name = data_name(&self.situation.spec.name, self.key);
+        let name = data_name(&self.input.spec.name, self.key);
         let driver =
             if self.data_use.kind == DataKind::DockerVolume { "" } else { " --driver directory" };
         format!("`raptor volume create {name} --node {node}{driver}`")
@@ -356,19 +357,20 @@ impl<'a> DataLocator<'a> {
 
     /// Records which members lack an absolute path, and whether the path may be created as an empty directory.
     fn record_path(&self, plan: &mut DataPlan) {
-        let Self { situation, key, data_use, best, .. } = *self;
-        let mut path = situation.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
+        let Self { input, key, data_use, best, .. } = *self;
+        let mut path = input.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
         // Each task of a global service has its own directory, including on a member that joins later.
         let is_global =
             data_use.services.iter().any(|service| service.replicas == Replicas::Global);
         let stays_new = path.is_new && (is_global || best < Some(FoundContents::Data));
         // Data that the app once had and that is missing now is never replaced by an empty directory.
-        let is_unused = data_use.is_new && !has_settled_owner(situation.record, key);
-        let is_nowhere = best.is_none() && self.silent.is_empty() && !self.possible.is_empty();
+        let is_unused = data_use.is_new && !has_settled_owner(input.record, key);
+        let is_nowhere =
+            best.is_none() && self.unresponsive.is_empty() && !self.candidates.is_empty();
         path.is_new = !data_use.must_exist && (stays_new || (is_unused && is_nowhere));
 
-        let is_in_place = situation.in_place.contains(key);
-        let chosen = self.fixed.or(situation.pending_takeover().map(|takeover| takeover.node));
+        let is_in_place = input.in_place.contains(key);
+        let chosen = self.fixed.or(input.pending_takeover().map(|takeover| takeover.node));
         let lacks = |member: &&MemberInventory| {
             let lacked = path.lacking.contains(&member.node);
             // An empty directory may be the mount point of a missing disk. That must not drive a running task away.
@@ -378,7 +380,7 @@ impl<'a> DataLocator<'a> {
                 if member.inventory.is_some() { member.found(key) < needed } else { lacked };
             chosen != Some(member.node) && (is_in_place || (is_lacking && !path.is_new))
         };
-        let lacking = situation.members.iter().filter(lacks).map(|member| member.node).collect();
+        let lacking = input.members.iter().filter(lacks).map(|member| member.node).collect();
         path.lacking = lacking;
 
         if is_in_place
@@ -390,7 +392,7 @@ impl<'a> DataLocator<'a> {
         if data_use.is_new && path.is_new {
             plan.findings.push(format!("creates the empty directory {key}"));
             if !is_in_place
-                && let Some(inner) = key.strip_prefix(situation.directory)
+                && let Some(inner) = key.strip_prefix(input.directory)
                 && inner.starts_with('/')
             {
                 plan.warnings.push(format!(
@@ -404,43 +406,43 @@ impl<'a> DataLocator<'a> {
 
     /// Lists the names of the members that have the data according to the document, but have not responded.
     fn unreachable_members(&self) -> String {
-        let Self { situation, key, data_use, .. } = *self;
-        let name = data_name(&situation.spec.name, key);
+        let Self { input, key, data_use, .. } = *self;
+        let name = data_name(&input.spec.name, key);
         let is_holder = |member: &&MemberInventory| {
             member.is_silent(data_use.kind)
                 && data_use.pinned.iter().all(|service| member.may_run(service))
-                && situation
+                && input
                     .other_data
                     .iter()
                     .any(|(node, other)| *node == member.node && paths_overlap(other, &name))
         };
-        names(&situation.members.iter().filter(is_holder).collect::<Vec<_>>())
+        names(&input.members.iter().filter(is_holder).collect::<Vec<_>>())
     }
 
     fn is_missing_external_volume(&self) -> bool {
         let is_external = self.data_use.kind == DataKind::DockerVolume && self.data_use.must_exist;
         let have_all_responded =
-            self.possible.iter().all(|member| member.engine() == EngineState::Answered);
-        is_external && self.best.is_none() && !self.possible.is_empty() && have_all_responded
+            self.candidates.iter().all(|member| member.engine() == EngineState::Answered);
+        is_external && self.best.is_none() && !self.candidates.is_empty() && have_all_responded
     }
 
     /// Rejects the deploy or warns if data that the app uses for the first time is missing, or may be on
     /// another member.
     fn check_responses(&self, plan: &mut DataPlan) {
-        let Self { situation, key, data_use, best, .. } = *self;
+        let Self { input, key, data_use, best, .. } = *self;
         let is_path = data_use.kind == DataKind::HostPath;
-        let silent = names(&self.silent);
+        let unresponsive = names(&self.unresponsive);
         let enough = if data_use.is_written { FoundContents::Data } else { FoundContents::Empty };
         // Compose may be running the app on a member whose engine does not respond.
-        let mut hidden = self.possible.clone();
+        let mut hidden = self.candidates.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
-        let is_first = situation.record.observed.last_good.is_none();
+        let is_first = input.record.observed.last_good.is_none();
         let away = self.unreachable_members();
         if !away.is_empty() && !data_use.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(
                 "{} is on {away}, which is unreachable: bring it back, choose other members with \
                  `x-machines: [NAME]`, or discard its data with `raptor destroy` or `raptor evict`",
-                data_name(&situation.spec.name, key)
+                data_name(&input.spec.name, key)
             ));
         } else if is_first
             && data_use.is_written
@@ -452,35 +454,34 @@ impl<'a> DataLocator<'a> {
                  other members with `x-machines: [NAME]`",
                 names(&hidden)
             ));
-        } else if !silent.is_empty() && is_path && best < Some(enough) {
+        } else if !unresponsive.is_empty() && is_path && best < Some(enough) {
             plan.refusals.push(format!(
-                "{key} may be on {silent}, which is unreachable: bring it back, or choose other members \
+                "{key} may be on {unresponsive}, which is unreachable: bring it back, or choose other members \
                  with `x-machines: [NAME]`"
             ));
-        } else if !silent.is_empty() && !data_use.pinned.is_empty() {
-            plan.warnings.push(format!("{key} may also be on {silent}, which is unreachable"));
-        } else if is_path && data_use.must_exist && best.is_none() && !self.possible.is_empty() {
-            let possible = names(&self.possible);
+        } else if !unresponsive.is_empty() && !data_use.pinned.is_empty() {
+            plan.warnings
+                .push(format!("{key} may also be on {unresponsive}, which is unreachable"));
+        } else if is_path && data_use.must_exist && best.is_none() && !self.candidates.is_empty() {
+            let candidates = names(&self.candidates);
             plan.refusals.push(format!(
-                "{key} is not on {possible}, and raptor does not create it: correct the path, or create it"
+                "{key} is not on {candidates}, and raptor does not create it: correct the path, or create it"
             ));
         } else if self.is_missing_external_volume() {
-            let possible = names(&self.possible);
+            let candidates = names(&self.candidates);
             plan.refusals.push(format!(
-                "the external volume {key} is not on {possible}: create it there, or remove `external` from the file"
+                "the external volume {key} is not on {candidates}: create it there, or remove `external` from the file"
             ));
         }
 
-        let holders = situation
-            .members
-            .iter()
-            .filter(|member| member.found(key) == Some(FoundContents::Data));
+        let holders =
+            input.members.iter().filter(|member| member.found(key) == Some(FoundContents::Data));
         let holders = one_per_host(holders);
         let has_twins = holders.len() > 1 && !is_path;
         let holders = names(&holders);
         // An old owner keeps its volumes after a recovery, and one of these may have chosen the member.
         if self.bound.is_some() && best == Some(FoundContents::Data) && has_twins {
-            let bound = names(&self.possible);
+            let bound = names(&self.candidates);
             plan.warnings.push(format!(
                 "{key} is on several members ({holders}). Other data of its service is on {bound}; use \
                  `x-machines: [NAME]` to choose another member"
@@ -501,7 +502,7 @@ impl<'a> DataLocator<'a> {
     fn check_writers(&self, taken: Option<&ComposeProject>, plan: &mut DataPlan) {
         let key = self.key;
         let stopped = taken.map_or(&[][..], |project| &project.containers);
-        for member in one_per_host(self.possible.iter().copied()) {
+        for member in one_per_host(self.candidates.iter().copied()) {
             let writers = member.inventory.iter().flat_map(|inventory| &inventory.writers);
             for writer in writers.filter(|writer| writer.writes(key)) {
                 if stopped.iter().all(|container| container.id != writer.id) {

@@ -99,7 +99,7 @@ pub fn find_takeover(
     let Some(&(member, project)) = found.first() else { return Ok(record.intent.takeover.clone()) };
 
     let rival = found.iter().find(|(other, other_project)| {
-        !member.shares_computer(other) || !is_same_project(project, other_project)
+        !member.shares_host(other) || !is_same_project(project, other_project)
     });
     if let Some((other, other_project)) = rival {
         let projects =
@@ -225,14 +225,15 @@ pub fn mount_existing_data(
     in_place
 }
 
-/// Plans a takeover that is not accepted yet. Returns its project, if the member has it.
+/// Adds a takeover that is still in progress to `plan`, with its warnings and the question for the
+/// user. Returns the Compose project to take over, or `None` if the member does not report it.
 pub(super) fn plan<'a>(
-    situation: &DataPlanInput<'a>,
+    input: &DataPlanInput<'a>,
     takeover: &Takeover,
     plan: &mut DataPlan,
 ) -> Option<&'a ComposeProject> {
     let Takeover { node, project: name, directory } = takeover;
-    let member = situation.members.iter().find(|member| member.node == *node);
+    let member = input.members.iter().find(|member| member.node == *node);
     let Some(member) = member.filter(|member| member.engine() != EngineState::Unknown) else {
         let place = member.map_or("a member that has left", |member| member.name.as_str());
         plan.refusals.push(format!(
@@ -243,9 +244,9 @@ pub(super) fn plan<'a>(
     let place = &member.name;
     plan.takeover = Some(takeover.clone());
     plan.question = Some(format!("take over the Compose project {name} on {place}"));
-    check_firewall(situation.spec, member, plan);
+    check_firewall(input.spec, member, plan);
     plan.findings.push(format!("takes over the Compose project {name} in {directory} on {place}"));
-    for (service, spec) in &situation.spec.services {
+    for (service, spec) in &input.spec.services {
         if spec.replicas != Replicas::Global && !member.may_run(spec) {
             plan.refusals.push(format!(
                 "{service} may not run on {place}, where a takeover starts all services: allow it for \
@@ -259,13 +260,13 @@ pub(super) fn plan<'a>(
         .iter()
         .find(|project| project.name == *name && project.directory == *directory)?;
     if let Some(ports) = &project.ports {
-        check_port_bindings(situation.spec, ports, plan);
+        check_port_bindings(input.spec, ports, plan);
     }
 
     for container in &project.containers {
         let verb = if container.is_running { "stops" } else { "leaves stopped" };
         plan.findings.push(format!("{verb} the container {}", container.name));
-        let service = situation.spec.services.get(&container.service);
+        let service = input.spec.services.get(&container.service);
         if container.is_running
             && service.is_none_or(|service| service.replicas == Replicas::Count(0))
         {
@@ -275,7 +276,7 @@ pub(super) fn plan<'a>(
                 container.name, container.service
             ));
         }
-        keep_data(situation.spec, member, project, container, plan);
+        keep_data(input.spec, member, project, container, plan);
     }
     Some(project)
 }
@@ -328,19 +329,19 @@ fn keep_data(
 
 /// Warns about Compose projects that have only the name in common with the app. Rejects the deploy if the app would
 /// use one of their volumes.
-pub(super) fn check_namesakes(
-    situation: &DataPlanInput<'_>,
+pub(super) fn check_projects_with_same_name(
+    input: &DataPlanInput<'_>,
     taken: Option<&ComposeProject>,
     data_uses: &DataUses<'_>,
     plan: &mut DataPlan,
 ) {
-    let app = &situation.spec.name;
-    let node = situation.takeover.map(|takeover| takeover.node);
-    let own = situation.members.iter().find(|member| Some(member.node) == node);
-    for member in one_per_host(situation.members) {
-        let is_own = own.is_some_and(|own| own.shares_computer(member));
+    let app = &input.spec.name;
+    let node = input.takeover.map(|takeover| takeover.node);
+    let own = input.members.iter().find(|member| Some(member.node) == node);
+    for member in one_per_host(input.members) {
+        let is_own = own.is_some_and(|own| own.shares_host(member));
         let sharers: Vec<&MemberInventory> =
-            situation.members.iter().filter(|other| other.shares_computer(member)).collect();
+            input.members.iter().filter(|other| other.shares_host(member)).collect();
         let collides = |mount: &&ContainerMount| {
             let data_use = data_uses.get(&mount.source);
             let data_use = data_use

@@ -194,7 +194,7 @@ fn one_volume_does_not_choose_among_the_copies_of_another_in_silence() {
 }
 
 #[test]
-fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
+fn members_of_one_host_have_one_volume_and_another_app_decides_whose() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
@@ -388,7 +388,7 @@ fn takeover_that_would_hide_data_or_drop_a_service_is_refused() {
 }
 
 #[test]
-fn project_on_two_computers_needs_a_choice() {
+fn project_on_two_hosts_needs_a_choice() {
     let mut case = Case::new(&[]);
     let project = case.compose("shop", &[]).clone();
     case.on(3).projects.push(project);

@@ -1,16 +1,16 @@
-//! Every page on every screen, checked by axe-core.
+//! Checks every page with axe-core, on a wide and a narrow screen and in both colour schemes.
 
 use std::collections::BTreeSet;
 use std::{env, fs};
 
 use serde_json::json;
 
-use crate::e2e::browser::{Ui, assert_silent_console, paste};
+use crate::e2e::browser::{Ui, assert_console_is_empty, run_in_shell};
 use crate::e2e::services::Shop;
 use crate::support::browser::Browser;
 use crate::support::sandbox::Sandbox;
 
-/// Each page, and a selector that matches when all of it is there.
+/// Each page, with a selector that matches once the page has loaded completely.
 const PAGES: [(&str, &str); 10] = [
     ("overview", ".verdict"),
     ("members/local-2", ".panel .reason, .panel > p.muted"),
@@ -24,18 +24,20 @@ const PAGES: [(&str, &str); 10] = [
     ("members", "main:not(:has(.panel)) tr.clickable"),
 ];
 
-/// Colours depend only on the scheme, and the rest only on the width. So two screens show every fault.
+/// Pairs of screen width and colour scheme. Colours depend only on the scheme, and the layout only
+/// on the width, so two screens are enough to find every violation.
 const SCREENS: [(u32, &str); 2] = [(1280, "light"), (360, "dark")];
 const OTHER_SCREENS: [(u32, &str); 2] = [(1280, "dark"), (360, "light")];
 
-const FAULTS: &str = r#"
+/// A script that returns axe-core's serious and critical violations, and also reports a page that
+/// is wider than the screen.
+const FIND_VIOLATIONS: &str = r#"
     const { violations } = await axe.run({ resultTypes: ["violations"] });
     const grave = violations.filter(({ impact }) => impact === "serious" || impact === "critical");
-    const faults = grave.flatMap(({ nodes }) => nodes.map((it) => `${it.html} ${it.failureSummary}`));
+    const faults = grave.flatMap(({ nodes }) => nodes.map((node) => `${node.html} ${node.failureSummary}`));
     const { scrollWidth, clientWidth } = document.documentElement;
     return scrollWidth > clientWidth ? [...faults, `it is ${scrollWidth} wide`] : faults;"#;
 
-// 19
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn pages_have_no_serious_faults_on_any_screen() {
@@ -56,15 +58,16 @@ fn pages_have_no_serious_faults_on_any_screen() {
     tour.visit_all("healthy", SCREENS);
     tour.open_dialogs(SCREENS);
 
-    damage(&shop, &browser, &ui);
+    cause_problems(&shop, &browser, &ui);
     tour.visit_all("damaged", OTHER_SCREENS);
     assert!(tour.faults.is_empty(), "{}", tour.faults.join("\n"));
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
     tour.commands.iter().for_each(|line| assert_parses(sandbox, line));
 }
 
-/// A failed member, a revision that was rolled back, a failed command, and a rule that cannot be met.
-fn damage(shop: &Shop, browser: &Browser, ui: &Ui) {
+/// Gives the pages problems to show: a failed member, a revision that was rolled back, a failed
+/// command, and a rule that cannot be met.
+fn cause_problems(shop: &Shop, browser: &Browser, ui: &Ui) {
     let sandbox = &shop.sandbox;
     sandbox.raptor(["config", "set", "fleet.paused", "true"]).success();
     sandbox.raptor(["scale", "3"]).success();
@@ -77,15 +80,17 @@ fn damage(shop: &Shop, browser: &Browser, ui: &Ui) {
     browser.wait_for(".problems .message", " has been unreachable since");
 }
 
+/// Asserts that raptor accepts a command line that the page shows.
 fn assert_parses(sandbox: &Sandbox, line: &str) {
-    paste(sandbox, &format!("{line} --help"), "").stdout_contains("Usage: raptor ");
+    run_in_shell(sandbox, &format!("{line} --help"), "").stdout_contains("Usage: raptor ");
 }
 
+/// Visits pages and dialogs, and collects their accessibility violations.
 struct Tour<'a> {
     browser: &'a Browser,
     ui: &'a Ui,
     faults: Vec<String>,
-    /// All that the pages have offered for copying.
+    /// All commands that the pages have offered for copying.
     commands: BTreeSet<String>,
 }
 
@@ -94,7 +99,7 @@ impl Tour<'_> {
         for (width, scheme) in screens {
             self.browser.set_screen(width, scheme);
             let faults: Vec<String> =
-                serde_json::from_value(self.browser.script(FAULTS, &[])).unwrap();
+                serde_json::from_value(self.browser.script(FIND_VIOLATIONS, &[])).unwrap();
             self.faults
                 .extend(faults.iter().map(|fault| format!("{what}, {width} {scheme}: {fault}")));
         }
@@ -102,10 +107,10 @@ impl Tour<'_> {
     }
 
     fn visit_all(&mut self, state: &str, screens: [(u32, &str); 2]) {
-        for (page, sign) in PAGES {
+        for (page, expected) in PAGES {
             self.browser.open(&self.ui.page(page));
             self.browser.wait_for_value(
-                &format!("document.querySelector({sign:?}) !== null"),
+                &format!("document.querySelector({expected:?}) !== null"),
                 &json!(true),
             );
             self.check(&format!("{state} {page}"), screens);
@@ -114,14 +119,14 @@ impl Tour<'_> {
 
     fn open_dialogs(&mut self, screens: [(u32, &str); 2]) {
         self.browser.open(&self.ui.page("members/local-2"));
-        for (opener, sign, closer) in [
+        for (opener, expected, closer) in [
             ("Evict local-2", "Type local-2", "Cancel"),
             ("Trace the route to local-2", " ms", "Close"),
             ("Keyboard shortcuts", "Move along the ring", "Close"),
         ] {
             self.browser.set_screen(1280, "light");
             self.browser.click(opener);
-            self.browser.wait_for("dialog[open]", sign);
+            self.browser.wait_for("dialog[open]", expected);
             self.check(opener, screens);
             self.browser.click(closer);
             self.browser.wait_for_count("dialog", 0);

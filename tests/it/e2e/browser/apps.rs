@@ -1,4 +1,4 @@
-//! An app with its tasks and its log, and the restart of the only agent.
+//! Tests the page of an app: its tasks, logs, volumes and actions, and a restart of the only agent.
 
 use std::fs;
 use std::io::Write as _;
@@ -6,8 +6,8 @@ use std::io::Write as _;
 use serde_json::{Value, json};
 
 use crate::e2e::browser::{
-    MARKUP, Ui, agree, assert_not_reloaded, assert_silent_console, boot, journal, mark,
-    plan_of_dialog,
+    MARKUP, Ui, assert_console_is_empty, assert_not_reloaded, confirm_dialog, journal, mark_page,
+    plan_of_dialog, start_agent,
 };
 use crate::e2e::services::Shop;
 use crate::e2e::text;
@@ -32,7 +32,7 @@ fn app_is_watched_and_changed_from_the_page() {
     let shop = Shop::new(1);
     let browser = Browser::start();
     let _ui = Ui::open(&shop.sandbox, &browser, &[]);
-    mark(&browser);
+    mark_page(&browser);
     browser.click("Apps");
     browser.wait_for("main", "No apps are deployed yet.");
     shop.write("news", "old news\n");
@@ -45,33 +45,35 @@ fn app_is_watched_and_changed_from_the_page() {
     move_of_a_service_draws_no_peak(&browser);
     restart_replaces_the_task(&shop, &browser);
     scale_starts_another_task(&shop, &browser);
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
     rollback_is_offered_only_with_a_target(&shop, &browser, &first);
-    restart_of_the_agent_doubles_nothing(&shop, &browser);
+    agent_restart_duplicates_no_log_line_or_event(&shop, &browser);
     assert_not_reloaded(&browser);
 }
 
-/// Returns the revision.
+/// Deploys the services `web` and `news`, and returns the new revision.
 fn deploy(shop: &Shop, word: &str) -> String {
     shop.write_web(word, 1, NEWS);
-    // A number in the file could not be changed by hand.
+    // A service cannot be scaled manually if the Compose file sets its number of replicas.
     let file = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
     shop.write("compose.yaml", &file.replace("    deploy: {replicas: 1}\n", ""));
     text(&shop.deploy(&["-o", "json"]).success().stdout_json()["revision"])
 }
 
-/// Waits until `web` has so many tasks, and the page lists all tasks as ready. Returns the ids of `web`.
+/// Waits until `web` has `count` tasks, and the page lists all tasks as ready. Returns the IDs of
+/// the tasks of `web`.
 fn wait_for_tasks(shop: &Shop, browser: &Browser, count: usize) -> Vec<String> {
     let ids = |service| -> Vec<String> {
         shop.service(service)["tasks"]
             .as_array()
             .unwrap()
             .iter()
-            .map(|it| text(&it["id"]))
+            .map(|task| text(&task["id"]))
             .collect()
     };
     wait_until(CONVERGENCE_LIMIT, &format!("{count} ready tasks of web"), || {
-        let (web, shown) = (ids("web"), browser.texts(TASKS));
+        let web = ids("web");
+        let shown = browser.texts(TASKS);
         let states = browser.texts("[aria-label=Tasks] .state");
         let is_done = web.len() == count
             && shown == [ids("news"), web.clone()].concat()
@@ -105,7 +107,8 @@ fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
 }
 
 fn graph_shows_the_memory_of_each_service(browser: &Browser) {
-    // Each period makes the page ask again. Otherwise it would do so only once a minute.
+    // Selecting another period makes the page request the data again. Otherwise it would do so only
+    // once a minute.
     let mut periods = ["6h", "1h"].into_iter().cycle();
     wait_until(CONVERGENCE_LIMIT, "the first measurements", || {
         browser.click(periods.next().unwrap());
@@ -134,7 +137,7 @@ fn restart_replaces_the_task(shop: &Shop, browser: &Browser) {
     let old = wait_for_tasks(shop, browser, 1);
     browser.click("Restart shop/web");
     assert_eq!(plan_of_dialog(&shop.sandbox, browser), "restart shop/web");
-    agree(browser, "Restart");
+    confirm_dialog(browser, "Restart");
     wait_until(CONVERGENCE_LIMIT, "another task", || {
         (wait_for_tasks(shop, browser, 1) != old).then_some(()).ok_or("the old one")
     });
@@ -145,7 +148,7 @@ fn scale_starts_another_task(shop: &Shop, browser: &Browser) {
     browser.fill("Tasks", "2");
     browser.wait_for("dialog code", "=2");
     assert_eq!(plan_of_dialog(&shop.sandbox, browser), "scale shop/web to 2 tasks");
-    agree(browser, "Scale");
+    confirm_dialog(browser, "Scale");
     wait_for_tasks(shop, browser, 2);
     browser.wait_for(".ready", "2 of 2");
     browser.wait_for(".log div", "web.2 one listens");
@@ -161,7 +164,7 @@ fn rollback_is_offered_only_with_a_target(shop: &Shop, browser: &Browser, first:
         plan_of_dialog(&shop.sandbox, browser),
         format!("roll shop back from {second} to {first}")
     );
-    agree(browser, "Roll back");
+    confirm_dialog(browser, "Roll back");
     browser.wait_for(".app .card-head", &format!("ready revision {first}"));
     wait_for_tasks(shop, browser, 2);
     assert!(get(shop.port).unwrap().starts_with("one "));
@@ -172,13 +175,12 @@ fn rollback_is_offered_only_with_a_target(shop: &Shop, browser: &Browser, first:
     });
 }
 
-// 9
-fn restart_of_the_agent_doubles_nothing(shop: &Shop, browser: &Browser) {
+fn agent_restart_duplicates_no_log_line_or_event(shop: &Shop, browser: &Browser) {
     shop.sandbox.kill_machine("local-1");
     browser.wait_for("[role=alert]", "Reconnecting.");
     browser.wait_for_count("[aria-label='Restart shop/web']:disabled", 1);
     browser.wait_for_value("document.title.startsWith('(?) ')", &json!(true));
-    boot(&shop.sandbox, "local-1");
+    start_agent(&shop.sandbox, "local-1");
     shop.sandbox.wait_for_alive(1);
     shop.sandbox.raptor(["chat", "back again"]).success();
     browser.wait_for_count("[role=alert]", 0);
@@ -194,7 +196,11 @@ fn restart_of_the_agent_doubles_nothing(shop: &Shop, browser: &Browser) {
     browser.click("Activity");
     let mut events = journal(&shop.sandbox, &[]);
     for text in ["restarted shop/web", "scaled shop/web to 2", "rolled shop back", "back again"] {
-        assert_eq!(events.iter().filter(|it| it.contains(text)).count(), 1, "{text}: {events:?}");
+        assert_eq!(
+            events.iter().filter(|event| event.contains(text)).count(),
+            1,
+            "{text}: {events:?}"
+        );
     }
     events.reverse();
     browser.wait_for_all(".event .text", &events);

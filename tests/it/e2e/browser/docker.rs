@@ -1,10 +1,10 @@
-//! The page of a cluster that is reached over SSH.
+//! Tests `raptor ui` with a cluster that is reached over SSH.
 
 use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use crate::e2e::browser::{Ui, assert_silent_console, paste};
+use crate::e2e::browser::{Ui, assert_console_is_empty, run_in_shell};
 use crate::support::browser::Browser;
 use crate::support::container::Container;
 use crate::support::docker::Network;
@@ -12,7 +12,7 @@ use crate::support::keys::KeyPair;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Each SSH session of the tunnel runs one such process.
+/// Counts the SSH sessions of the tunnel. Each session runs one `agent connect` process on `host`.
 fn sessions(host: &Container) -> usize {
     let lines =
         host.sh("for file in /proc/[0-9]*/cmdline; do tr '\\0' ' ' <$file || true; echo; done");
@@ -22,11 +22,12 @@ fn sessions(host: &Container) -> usize {
         .count()
 }
 
-// 20
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn six_tabs_share_few_ssh_sessions_and_ctrl_c_leaves_nothing() {
-    let (owner, visitor, network) = (Sandbox::new(), Sandbox::new(), Network::create());
+    let owner = Sandbox::new();
+    let visitor = Sandbox::new();
+    let network = Network::create();
     let key = KeyPair::create(owner.path(), "client");
     let host = Container::start("far", &network, &key);
     let destination = host.destination(&network);
@@ -34,21 +35,21 @@ fn six_tabs_share_few_ssh_sessions_and_ctrl_c_leaves_nothing() {
     slave.limit(CONVERGENCE_LIMIT * 2).success();
 
     let browser = Browser::start();
-    let way = format!("{destination} -i {}", key.secret.display());
-    let ui = Ui::open(&visitor, &browser, &["--connect", &way]);
+    let connection = format!("{destination} -i {}", key.secret.display());
+    let ui = Ui::open(&visitor, &browser, &["--connect", &connection]);
     browser.wait_for("h1", "1 member is running.");
-    // These pages ask for the most: routes, and the token.
-    for (page, sign) in
+    // These pages request the most data: the routes and the ring token.
+    for (page, expected) in
         [("members/far", "Routes are shown"), ("map", " for lap ")].repeat(3).into_iter().skip(1)
     {
         browser.open_tab(&ui.page(page));
-        browser.wait_for("main", sign);
+        browser.wait_for("main", expected);
     }
     wait_until(CONVERGENCE_LIMIT, "at most three sessions", || match sessions(&host) {
         1..=3 => Ok(()),
         count => Err(count),
     });
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
     browser.click("Members");
     let line = browser.wait_for(".command code", "members");
     assert!(line.starts_with("raptor --connect "), "{line}");
@@ -62,6 +63,6 @@ fn six_tabs_share_few_ssh_sessions_and_ctrl_c_leaves_nothing() {
         count => Err(count),
     });
     browser.wait_for("[role=alert]", "raptor ui is not responding");
-    // The page's commands reach the cluster from any computer that has the key.
-    paste(&Sandbox::new(), &line, "").stdout_contains("far");
+    // The commands that the page shows work on any host that has the SSH key.
+    run_in_shell(&Sandbox::new(), &line, "").stdout_contains("far");
 }

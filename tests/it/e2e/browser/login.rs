@@ -1,18 +1,19 @@
-//! Who gets in, and what strangers and other tabs can do.
+//! Tests the login of `raptor ui`, and what other origins, other tabs and read-only pages can do.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
 use crate::e2e::browser::{
-    MARKUP, Ui, agree, assert_silent_console, boot, journal, member_names, plan_of_dialog, token,
+    MARKUP, Ui, assert_console_is_empty, confirm_dialog, journal, member_names, plan_of_dialog,
+    start_agent, token,
 };
 use crate::support::browser::{Browser, ENTER};
 use crate::support::sandbox::Sandbox;
 use crate::support::service::Service;
 
-/// Tries every way from one page to another origin, and returns what came of each. It has the token, as if
-/// that had leaked, and the secret of a link that is not used yet.
+/// A script that attacks the server from a page of another origin, and returns the outcome of each
+/// attempt. It is given a leaked login token and the secret of an unused link.
 const ATTACKS: &str = r#"
     const [origin, token, secret] = arguments;
     const body = JSON.stringify({ action: "note", text: "intruder" });
@@ -21,9 +22,9 @@ const ATTACKS: &str = r#"
         fetch(origin + path, options).then(({ type }) => (type === "opaque" ? "no" : "read"), () => "no");
     const add = (tag, properties) =>
         document.body.appendChild(Object.assign(document.createElement(tag), properties));
-    const opens = (it) => new Promise((done) => {
-        it.onload = it.onopen = () => done("read");
-        it.onerror = () => done("no");
+    const opens = (target) => new Promise((done) => {
+        target.onload = target.onopen = () => done("read");
+        target.onerror = () => done("no");
     });
     const [frame, action] = [add("iframe", { name: "frame" }), `${origin}/api/action`];
     const form = add("form", { method: "POST", action, enctype: "text/plain", target: "frame" });
@@ -43,8 +44,9 @@ const ATTACKS: &str = r#"
         storage: localStorage.length + document.cookie.length > 0 ? "read" : "no",
     };"#;
 
-/// The server's types let no object through where text is due, so this puts one into the page's own state. It
-/// has the fields by which Preact knows an element (CVE-2026-22028).
+/// A script that puts a forged element into the state of the page, because the server's types never
+/// allow an object in place of text. The object has the fields by which Preact recognises an
+/// element (CVE-2026-22028).
 const FORGED_ELEMENT: &str = r#"
     const { events } = await import("/assets/store.js");
     const text = JSON.parse('{"type":"img","props":{"src":"x"},"__v":1,"__b":0}');
@@ -63,11 +65,10 @@ fn only_the_owner_of_a_link_commands_the_cluster() {
     markup_from_other_machines_is_shown_as_text(&sandbox, &browser);
     eighth_tab_loads(&browser, &ui);
     pause_shows_in_another_tab_and_in_the_plan(&sandbox, &browser, &ui);
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
     read_only_page_has_no_buttons_and_its_server_refuses(&sandbox, &browser);
 }
 
-// 1
 fn link_leads_to_the_members(browser: &Browser, ui: &Ui) {
     browser.open(&ui.links[0]);
     browser.wait_for("h1", "3 members are running.");
@@ -76,23 +77,22 @@ fn link_leads_to_the_members(browser: &Browser, ui: &Ui) {
     browser.click("Members");
     browser.wait_for_all("tbody th", &member_names(3));
     browser.wait_for_all("tbody .state", &["alive"; 3]);
-    assert_silent_console(browser);
+    assert_console_is_empty(browser);
 }
 
-/// Opens a link as a browser does that has never seen the page.
+/// Opens a link like a browser that has never logged in.
 fn open_as_stranger(browser: &Browser, link: &str) {
     browser.script("localStorage.clear();", &[]);
     browser.open("about:blank");
     browser.open(link);
 }
 
-// 2
 fn link_works_once_and_enter_prints_another(browser: &Browser, ui: &mut Ui) {
     open_as_stranger(browser, &ui.links[0]);
     browser.wait_for("h1", "This link has already been used");
     browser.wait_for("main", "Press Enter in the terminal where raptor ui is running");
     assert_eq!(browser.texts("nav"), [""; 0]);
-    // The new link differs only behind `#`, so the browser does not load the page again.
+    // The new link differs only after the `#`, so the browser does not reload the page.
     browser.open(&ui.new_link());
     browser.wait_for("h1", "3 members are running.");
     assert_eq!(browser.address(), ui.page(""));
@@ -102,13 +102,13 @@ fn link_works_once_and_enter_prints_another(browser: &Browser, ui: &mut Ui) {
     }
 }
 
-// 4
 fn page_on_another_port_reads_and_changes_nothing(
     sandbox: &Sandbox,
     browser: &Browser,
     ui: &mut Ui,
 ) {
-    let (link, token) = (ui.new_link(), token(browser));
+    let link = ui.new_link();
+    let token = token(browser);
     let stranger = Service::http("<!doctype html><title>A forwarded page</title><body>");
     browser.open(&format!("http://127.0.0.1:{}/", stranger.port));
     let secret = link.split_once('#').unwrap().1;
@@ -116,23 +116,24 @@ fn page_on_another_port_reads_and_changes_nothing(
     assert!(outcomes.as_object().unwrap().values().all(|outcome| outcome == "no"), "{outcomes}");
     assert_eq!(journal(sandbox, &["--kind", "note"]), [""; 0]);
     assert_eq!(browser.devtools("Storage.getCookies", &json!({}))["cookies"], json!([]));
-    // The stranger has not even used the link up.
+    // The attack has neither logged the user out nor used up the link.
     browser.open(&ui.page(""));
     browser.wait_for("nav", "Overview");
     open_as_stranger(browser, &link);
     browser.wait_for("h1", "3 members are running.");
-    let _refusals = browser.console();
+
+    // Discard the errors that the blocked requests have left in the console.
+    let _errors = browser.console();
 }
 
-// 6
 fn markup_from_other_machines_is_shown_as_text(sandbox: &Sandbox, browser: &Browser) {
-    // No command accepts such a label, but a member can claim what it likes.
+    // No command accepts such a label, but a compromised member can announce any label.
     sandbox.kill_machine("local-3");
     let file = sandbox.machine("local-3").join("agent/agent.json");
     let mut machine: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     machine["labels"] = json!({ "zone": MARKUP });
     fs::write(file, machine.to_string()).unwrap();
-    boot(sandbox, "local-3");
+    start_agent(sandbox, "local-3");
     browser.click("Members");
     browser.click("local-3");
     browser.wait_for_all("main .chip", &[format!("zone={MARKUP}"), format!("zone={MARKUP}")]);
@@ -150,7 +151,7 @@ fn markup_from_other_machines_is_shown_as_text(sandbox: &Sandbox, browser: &Brow
     assert_eq!(browser.texts("main :is(img, b)"), [""; 0]);
 }
 
-// 10. A browser opens only six connections to one server.
+// A browser opens at most six connections to one server, which must not limit the number of tabs.
 fn eighth_tab_loads(browser: &Browser, ui: &Ui) {
     let first = browser.tab();
     for _ in 2..=8 {
@@ -160,7 +161,6 @@ fn eighth_tab_loads(browser: &Browser, ui: &Ui) {
     browser.keep_only(&first);
 }
 
-// 18
 fn pause_shows_in_another_tab_and_in_the_plan(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
     let first = browser.tab();
     browser.click("Overview");
@@ -168,7 +168,7 @@ fn pause_shows_in_another_tab_and_in_the_plan(sandbox: &Sandbox, browser: &Brows
     browser.open_tab(&ui.page("overview"));
     browser.click("Pause healing");
     assert_eq!(plan_of_dialog(sandbox, browser), "set fleet.paused to true");
-    agree(browser, "Pause healing");
+    confirm_dialog(browser, "Pause healing");
     browser.switch_to(&first);
     browser.wait_for("main", "Healing is paused.");
     sandbox.wait_for_value("local-2", "fleet.paused", &json!(true));
@@ -177,30 +177,29 @@ fn pause_shows_in_another_tab_and_in_the_plan(sandbox: &Sandbox, browser: &Brows
 
     browser.click("Resume healing");
     assert_eq!(plan_of_dialog(sandbox, browser), "set fleet.paused to false");
-    agree(browser, "Resume healing");
+    confirm_dialog(browser, "Resume healing");
     browser.wait_for("button", "Pause healing");
     sandbox.wait_for_value("local-2", "fleet.paused", &json!(false));
     browser.keep_only(&first);
 }
 
-// 17
 fn read_only_page_has_no_buttons_and_its_server_refuses(sandbox: &Sandbox, browser: &Browser) {
     let ui = Ui::open(sandbox, browser, &["--read-only"]);
     browser.wait_for("header .chip", "read-only");
-    for (page, sign) in [
+    for (page, expected) in [
         ("overview", "Healing"),
         ("members/local-2", "raptor ssh local-2"),
         ("map", "raptor net ring"),
         ("activity", "Who is here"),
     ] {
         browser.open(&ui.page(page));
-        browser.wait_for("main", sign);
+        browser.wait_for("main", expected);
         let controls = "main :is(button:not(.command button), form, .card input)";
         assert_eq!(browser.texts(controls), [""; 0], "{page}");
     }
-    let by_hand = r#"
+    let direct_request = r#"
         const headers = { Authorization: `Bearer ${arguments[0]}`, "Content-Type": "application/json" };
         const body = JSON.stringify({ action: "pause" });
         return (await fetch("/api/action", { method: "POST", headers, body })).status;"#;
-    assert_eq!(browser.script(by_hand, &[token(browser)]), 403);
+    assert_eq!(browser.script(direct_request, &[token(browser)]), 403);
 }

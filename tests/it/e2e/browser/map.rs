@@ -1,4 +1,4 @@
-//! The map, and what can be done to a member.
+//! Tests the map of the mesh, and the actions that the page offers for a member.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -7,23 +7,24 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use crate::e2e::browser::{
-    Ui, agree, assert_not_reloaded, assert_silent_console, boot, journal, mark, member_names,
-    paste, plan_of_dialog,
+    Ui, assert_console_is_empty, assert_not_reloaded, confirm_dialog, journal, mark_page,
+    member_names, plan_of_dialog, run_in_shell, start_agent,
 };
 use crate::e2e::text;
 use crate::support::browser::{Browser, ENTER, ESCAPE, RIGHT, TAB};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// The members' names as they are drawn, clockwise from the top.
+/// A script that returns the names of the members as they are drawn, clockwise from the top.
 const CLOCKWISE: &str = r#"[...document.querySelectorAll(".drawing .member")]
-    .map((it) => [it.dataset.name, it.transform.baseVal[0].matrix])
+    .map((member) => [member.dataset.name, member.transform.baseVal[0].matrix])
     .map(([name, { e, f }]) => [name, (Math.atan2(e, -f) + 2 * Math.PI) % (2 * Math.PI)])
     .sort((one, other) => one[1] - other[1])
     .map(([name]) => name)"#;
 
+/// A script that returns the name of the element that has the focus.
 const FOCUS: &str =
-    "((it) => it.dataset.name ?? it.ariaLabel ?? it.textContent)(document.activeElement)";
+    "((node) => node.dataset.name ?? node.ariaLabel ?? node.textContent)(document.activeElement)";
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -37,12 +38,12 @@ fn map_shows_the_mesh_as_it_is() {
     token_goes_round_until_it_is_switched_off(&sandbox, &browser);
     keyboard_alone_pings_a_member_and_returns(&sandbox, &browser);
     trace_names_the_members_of_the_route(&sandbox, &browser, &ui);
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
     hops_and_reasons_are_those_of_the_command(&sandbox, &browser, &ui);
     evict_needs_the_name_of_the_member(&sandbox, &browser, &ui);
 }
 
-/// The names in the order of ring 0, as the protocol defines it.
+/// Returns the names of the members in the order of ring 0, as the protocol defines it.
 fn ring_order(members: &[Value]) -> Vec<String> {
     let mut members = members.to_vec();
     members.sort_by_key(|member| {
@@ -53,10 +54,9 @@ fn ring_order(members: &[Value]) -> Vec<String> {
     members.iter().map(|member| text(&member["name"])).collect()
 }
 
-// 8
 fn newcomer_appears_between_its_neighbours(sandbox: &Sandbox, browser: &Browser) {
     browser.wait_for_value(CLOCKWISE, &json!(ring_order(&sandbox.wait_for_alive(3))));
-    mark(browser);
+    mark_page(browser);
     sandbox.raptor(["spawn"]).success();
     browser.wait_for_value(CLOCKWISE, &json!(ring_order(&sandbox.wait_for_alive(4))));
     browser.wait_for_count(".member.good", 4);
@@ -82,7 +82,6 @@ fn token_goes_round_until_it_is_switched_off(sandbox: &Sandbox, browser: &Browse
     browser.wait_for_count(".token, .lap", 2);
 }
 
-// 11
 fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browser) {
     let press = |keys: &str, focus: &str| {
         browser.press(keys);
@@ -98,7 +97,8 @@ fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browse
     browser.press(ENTER);
     browser.wait_for("dialog .result", " answered");
     let line = browser.wait_for("dialog .command code", "raptor ");
-    paste(sandbox, &format!("{line} -n 1 -t 20s"), "").stdout_contains("local-2: 1 of 1 answered");
+    run_in_shell(sandbox, &format!("{line} -n 1 -t 20s"), "")
+        .stdout_contains("local-2: 1 of 1 answered");
     press(ESCAPE, "Ping local-2");
     browser.wait_for_count("dialog", 0);
     press(ESCAPE, "local-2");
@@ -110,34 +110,39 @@ fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browse
     browser.wait_for(".panel h2:focus", next);
 }
 
-// 12
 fn hops_and_reasons_are_those_of_the_command(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
-    // Two leaves leave only one path between any two members, whatever round trips a busy computer measures.
+    // With two leaves there is only one path from local-2 to local-4, whatever round-trip times a
+    // busy host measures.
     let leaf = json!({"mesh": {"link_mode": "leaf", "parent": "local-1"}});
     for name in ["local-3", "local-4"] {
         sandbox.kill_machine(name);
         fs::write(sandbox.machine(name).join("mutable_config.json"), leaf.to_string()).unwrap();
-        boot(sandbox, name);
+        start_agent(sandbox, name);
     }
     browser.open(&ui.page("map?view=hops&from=local-2"));
     browser.click("local-4, alive, 2 hops");
     browser.wait_for(".panel h3", "Route from local-2: 2 hops");
     browser.wait_for_all(".path li", &["local-2", "local-1", "local-4"]);
     browser.wait_for(".reason", "Leaf: it only links to its parent");
-    let spoken = browser.devtools("Accessibility.getFullAXTree", &json!({}));
+    let accessibility_tree = browser.devtools("Accessibility.getFullAXTree", &json!({}));
     let is_link =
-        |it: &Value| it["role"]["value"] == "link" && it["name"]["value"] == "local-2, alive";
-    assert!(spoken["nodes"].as_array().unwrap().iter().any(is_link), "{spoken}");
+        |node: &Value| node["role"]["value"] == "link" && node["name"]["value"] == "local-2, alive";
+    assert!(
+        accessibility_tree["nodes"].as_array().unwrap().iter().any(is_link),
+        "{accessibility_tree}"
+    );
 
     for from in member_names(4) {
         sandbox.wait_for_view(&from, 4);
         browser.open(&ui.page(&format!("map?view=table&from={from}")));
         let line = browser.wait_for(".command code", &format!("--node {from}"));
-        // Routes may change between the two looks, and a reason may have times in it.
+        // The routes may change between running the command and reading the page. A reason may also
+        // contain times, which the comparison ignores.
         wait_until(CONVERGENCE_LIMIT, &format!("the routes of {from}"), || {
-            let view = paste(sandbox, &line, "-o json").stdout_json();
-            let cells =
-                |it: &Value| [text(&it["node"]), it["hops"].to_string(), text(&it["reason"])];
+            let view = run_in_shell(sandbox, &line, "-o json").stdout_json();
+            let cells = |route: &Value| {
+                [text(&route["node"]), route["hops"].to_string(), text(&route["reason"])]
+            };
             let expected: Vec<String> =
                 view["routes"].as_array().unwrap().iter().flat_map(cells).collect();
             let shown = browser.texts("tbody tr > :is(th, :nth-child(3), :last-child)");
@@ -156,7 +161,7 @@ fn trace_names_the_members_of_the_route(sandbox: &Sandbox, browser: &Browser, ui
     browser.click("Trace the route to local-3");
     browser.wait_for("dialog .result pre", "local-3");
     let line = browser.wait_for("dialog .command code", "raptor net trace ");
-    paste(sandbox, &line, "").stdout_contains("local-3");
+    run_in_shell(sandbox, &line, "").stdout_contains("local-3");
     browser.click("Close");
 }
 
@@ -170,7 +175,7 @@ fn evict_needs_the_name_of_the_member(sandbox: &Sandbox, browser: &Browser, ui: 
     browser.wait_for_all("dialog button:disabled", &["Evict"]);
     assert_eq!(browser.texts("dialog :is(.result p, .failure)"), [""; 0]);
     browser.fill("Type local-4 to confirm", "local-4");
-    agree(browser, "Evict");
+    confirm_dialog(browser, "Evict");
     browser.wait_for_all("tbody th", &member_names(3));
     browser.wait_for(".panel", "This cluster has no such member.");
     sandbox.wait_for_alive(3);

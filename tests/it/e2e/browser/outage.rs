@@ -1,6 +1,6 @@
-//! The page while the owner of a volume is dead.
+//! Tests the page while the owner of a volume is down, and the recovery of that volume.
 
-use crate::e2e::browser::{Ui, agree, assert_silent_console, journal, plan_of_dialog};
+use crate::e2e::browser::{Ui, assert_console_is_empty, confirm_dialog, journal, plan_of_dialog};
 use crate::e2e::copies::Counter;
 use crate::e2e::text;
 use crate::support::browser::Browser;
@@ -27,11 +27,11 @@ fn outage_looks_broken_and_its_volume_is_recovered_with_a_button() {
         plan_of_dialog(sandbox, &browser)
             .starts_with(&format!("shop/db starts on {}", app.standby))
     );
-    agree(&browser, "Recover shop_data");
+    confirm_dialog(&browser, "Recover shop_data");
     browser.wait_for(".tile:not(.broken)", "Tasks ready 1 of 1");
 
     let events =
         sandbox.raptor(["events", "--kind", "volume", "-o", "json"]).success().stdout_json();
     assert!(text(&events[0]["operator"]).starts_with("tester@"), "{:?}", journal(sandbox, &[]));
-    assert_silent_console(&browser);
+    assert_console_is_empty(&browser);
 }

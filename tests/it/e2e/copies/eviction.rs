@@ -1,4 +1,4 @@
-//! An owner that is evicted while it is unreachable.
+//! Tests the eviction of a volume owner that is unreachable.
 
 use super::{Counter, LIMIT, count};
 use crate::support::wait::wait_until;
@@ -17,7 +17,8 @@ fn owner_that_was_evicted_while_away_stops_its_tasks_and_keeps_its_data() {
     });
 
     sandbox.kill_machine(&app.owner);
-    // A stolen member gets no grace period, so only the notice can tell it.
+    // A stolen member gets no grace period, so it can learn of its eviction only from the eviction
+    // notice.
     sandbox.raptor_at(&app.standby, ["evict", "--stolen", &app.owner, "--yes"]).success();
     assert!(program.is_running());
 

@@ -1,5 +1,6 @@
-//! Automatic failover, with processes. A member is cut off by `SIGSTOP` to its agent, which leaves its tasks
-//! running. `hosts/failover.rs` cuts cables.
+//! Tests automatic failover, with tasks that are plain processes. The tests cut a member off by
+//! sending `SIGSTOP` to its agent, which leaves its tasks running. `hosts/failover.rs` tests with
+//! real network partitions.
 
 use std::time::Duration;
 
@@ -12,11 +13,11 @@ use crate::support::wait::{stays, wait_until};
 
 const SETTINGS: &str = "pause: 30s, failover: 20s";
 
-/// Longer than the lease of [`SETTINGS`].
-const LEASE_PASSES: Duration = Duration::from_secs(17);
+/// A time that is longer than the lease that results from [`SETTINGS`].
+const LONGER_THAN_LEASE: Duration = Duration::from_secs(17);
 
 impl Counter {
-    /// Returns the standby and the witness.
+    /// Waits until the volume is ready for a failover. Returns the standby and the witness.
     fn wait_until_it_can_fail_over(&self) -> [String; 2] {
         wait_until(LIMIT, "the lease", || {
             let copy = row(&self.shop.sandbox)["copy"].clone();
@@ -38,6 +39,7 @@ impl Counter {
         });
     }
 
+    /// Returns all running counter processes.
     fn writers(&self) -> Vec<Process> {
         self.shop.sandbox.processes_with(&["perl counter.pl"])
     }
@@ -45,9 +47,10 @@ impl Counter {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() {
+fn tasks_of_a_hung_owner_stop_before_the_standby_starts_them_even_after_a_move() {
     let app = Counter::deploy(3, SETTINGS);
-    let (sandbox, owner) = (&app.shop.sandbox, &app.standby);
+    let sandbox = &app.shop.sandbox;
+    let owner = &app.standby;
     app.wait_until_it_can_fail_over();
     app.move_to(owner).success();
     app.wait_until_it_counts_on(owner);
@@ -59,7 +62,7 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
     app.signal_agent(owner, Signal::STOP);
     app.wait_for_problem_at(witness, &format!("It fails over to {standby} at about"));
     wait_until(LIMIT, "the standby's task", || {
-        let has_started = app.writers().iter().any(|it| it.pid != old.pid);
+        let has_started = app.writers().iter().any(|writer| writer.pid != old.pid);
         assert!(!(has_started && old.is_running()), "two writers");
         has_started.then_some(()).ok_or("none")
     });
@@ -77,21 +80,23 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
     app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
     let fork = app.directory(standby).with_file_name("lost");
     assert_eq!([count(&fork, "a"), count(&app.directory(owner), "a")], [last; 2]);
-    assert_eq!(app.writers().iter().map(|it| it.pid).collect::<Vec<_>>(), [new.pid]);
+    assert_eq!(app.writers().iter().map(|writer| writer.pid).collect::<Vec<_>>(), [new.pid]);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
+fn owner_needs_one_grantor_and_resumes_without_loss_after_a_manual_recovery() {
     let app = Counter::deploy(3, SETTINGS);
-    let (sandbox, owner) = (&app.shop.sandbox, &app.owner);
+    let sandbox = &app.shop.sandbox;
+    let owner = &app.owner;
     let [standby, witness] = &app.wait_until_it_can_fail_over();
     let program = app.program();
     app.signal_agent(standby, Signal::STOP);
-    // The fence outlives the agent, and the agent replaces a fence.
+    // Kill both the fence and the agent. raptor must replace the fence, and the task must keep
+    // running.
     sandbox.processes_with(&["agent task fence"]).remove(0).kill();
     sandbox.agent(owner, "run").unwrap().kill();
-    stays(LEASE_PASSES, "the task", || program.is_running().then_some(()).ok_or("killed"));
+    stays(LONGER_THAN_LEASE, "the task", || program.is_running().then_some(()).ok_or("killed"));
     app.wait_for_problem_at(
         owner,
         &format!("cannot fail over: {owner} gets no lease from {standby}"),
@@ -120,8 +125,8 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
             if fences.len() == count { Ok(()) } else { Err(fences.len()) }
         });
     };
-    // The fence of the expired lease checks for a new lease once per second. If the app were removed before
-    // that check, the fence would linger for two minutes.
+    // The fence of the expired lease checks for a new lease once per second. If the app were
+    // removed before that check, the fence would linger for two minutes.
     wait_for_fences(1);
     sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
     wait_for_fences(0);

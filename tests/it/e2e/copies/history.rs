@@ -1,4 +1,5 @@
-//! The history of a volume outlives its app, and finds the writes that a recovery has left behind.
+//! Tests that the history of a volume outlives its app, and that raptor finds the writes that a
+//! recovery has left behind.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use crate::e2e::copies::{Counter, LIMIT, VOLUME};
 use crate::e2e::text;
 use crate::support::wait::wait_until;
 
-fn boot(app: &Counter, node: &str) {
+fn start_agent(app: &Counter, node: &str) {
     let home = app.shop.sandbox.machine(node);
     app.shop.sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
 }
@@ -23,7 +24,7 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     shop.deploy(&[]).run().status(1).stderr_contains("volume restore shop_data --at latest");
     app.volume("restore", &["--at", "latest", "--node", standby]).success();
     app.wait_for_problem(&format!("Later writes are only on {owner}"));
-    boot(&app, owner);
+    start_agent(&app, owner);
     app.wait_for_problem(&format!("the old volume on {owner} may have writes"));
 
     shop.deploy(&[]).success();

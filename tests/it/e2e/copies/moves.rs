@@ -1,4 +1,4 @@
-//! `service move` and `drain` with a volume.
+//! Tests `service move` and `drain` for a service with a volume.
 
 use std::fs;
 
@@ -13,7 +13,8 @@ impl Counter {
         self.shop.sandbox.raptor(["service", "move", "shop/db", node]).limit(2 * LIMIT)
     }
 
-    /// A lost write or a second writer would repeat a count.
+    /// Returns all counts in the ledger, after asserting that they strictly increase. A lost write
+    /// or a second writer would repeat a count.
     pub(super) fn ledger(&self) -> Vec<u64> {
         let text = fs::read_to_string(self.shop.sandbox.path().join("outside/ledger")).unwrap();
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
@@ -22,6 +23,7 @@ impl Counter {
         counts
     }
 
+    /// Waits until the counter is ready on `node` and has written a new count.
     pub(super) fn wait_until_it_counts_on(&self, node: &str) {
         wait_until(LIMIT, "the service", || {
             let row = self.shop.service("db");
@@ -33,10 +35,12 @@ impl Counter {
         });
     }
 
-    pub(super) fn wait_for_staged(&self, is_there: bool) {
+    /// Waits until the directory into which the standby unpacks the volume exists, or until it is
+    /// gone.
+    pub(super) fn wait_for_staged(&self, should_exist: bool) {
         let staged = self.directory(&self.standby).with_added_extension("raptor-unpacking");
         wait_until(LIMIT, "the staged volume", || {
-            (staged.exists() == is_there).then_some(()).ok_or(!is_there)
+            (staged.exists() == should_exist).then_some(()).ok_or(!should_exist)
         });
     }
 }
@@ -45,14 +49,16 @@ impl Counter {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn moves_and_a_drain_lose_no_write() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, first, second) = (&app.shop.sandbox, &app.owner, &app.standby);
+    let sandbox = &app.shop.sandbox;
+    let first = &app.owner;
+    let second = &app.standby;
     // The files are sparse, so their size depends on the file system.
     app.move_to(second)
         .args(["--dry-run"])
         .success()
         .stdout_contains(&format!("move shop/db with {VOLUME} ("))
         .stdout_contains(&format!("B) from {first} to {second}\n"));
-    // `just snapshots` asks for 20.
+    // `just snapshots` raises the number of moves to 20.
     let count = std::env::var("RAPTOR_TEST_MOVES").map_or(2, |count| count.parse().unwrap());
     for (old, new) in [(first, second), (second, first)].into_iter().cycle().take(count) {
         app.move_to(new).success().stderr_contains(&format!("{old} has deleted its files"));
@@ -69,7 +75,7 @@ fn moves_and_a_drain_lose_no_write() {
     app.move_to(first).run().status(1).stderr_contains(&format!("{first} is drained"));
     let history = app.history();
     assert!(history.iter().all(|row| row["kind"] == "scheduled"), "{history:?}");
-    // It would survive the new owner.
+    // The previous owner keeps a snapshot, which would survive the loss of the new owner.
     let is_kept =
         |row: &serde_json::Value| row["owner"] == first.as_str() && row["holder"] == row["owner"];
     assert!(history.iter().any(is_kept), "{history:?}");
@@ -88,8 +94,11 @@ fn moves_and_a_drain_lose_no_write() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, source, target) = (&app.shop.sandbox, &app.owner, &app.standby);
-    let (program, scratch) = (app.program(), sandbox.machine(target).join("services/copies/shop"));
+    let sandbox = &app.shop.sandbox;
+    let source = &app.owner;
+    let target = &app.standby;
+    let program = app.program();
+    let scratch = sandbox.machine(target).join("services/copies/shop");
     fs::create_dir_all(&scratch).unwrap();
     let lock = wait_for_directory(&scratch).unwrap();
     let command = app.move_to(target).start();
@@ -103,15 +112,17 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
     app.wait_for_staged(false);
     assert!(program.is_running());
 
-    let (catch, hold) = (sandbox.path().join("outside/catch"), sandbox.path().join("outside/hold"));
-    let caught = || {
+    let catch = sandbox.path().join("outside/catch");
+    let hold = sandbox.path().join("outside/hold");
+    // Starts a move, and holds it at the point where it stops the task.
+    let start_held_move = || {
         fs::write(&catch, "").unwrap();
         let command = app.move_to(target).start();
         wait_until(LIMIT, "the stop of its task", || hold.exists().then_some(()).ok_or("it runs"));
         command
     };
     for node in [target, source] {
-        let command = caught();
+        let command = start_held_move();
         sandbox.kill_machine(node);
         fs::remove_file(&hold).unwrap();
         command.finish(2 * LIMIT).status(1).stderr_contains("no data was lost");
@@ -124,7 +135,7 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
         app.wait_until_it_counts_on(source);
     }
 
-    drop(caught());
+    drop(start_held_move());
     fs::remove_file(&hold).unwrap();
     app.wait_until_it_counts_on(target);
     app.wait_for_staged(false);
@@ -134,7 +145,8 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn move_refuses_a_member_where_another_app_has_a_volume_of_that_name() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, other) = (&app.shop.sandbox, app.shop.sandbox.path().join("blog"));
+    let sandbox = &app.shop.sandbox;
+    let other = app.shop.sandbox.path().join("blog");
     let file = format!(
         "services:
   db:

@@ -1,4 +1,4 @@
-//! Volumes at a backup target. The real restic is the oracle.
+//! Tests backups of volumes to a backup target. The real restic verifies the repositories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::e2e::copies::{Counter, LIMIT, VOLUME, count, row};
 use crate::e2e::text;
 use crate::support::wait::wait_until;
 
-/// The files below `directory` whose path has `part`.
+/// Returns the files below `directory` whose path contains `part`.
 fn files(directory: &Path, part: &str) -> Vec<PathBuf> {
     let all =
         walkdir::WalkDir::new(directory).into_iter().flatten().map(walkdir::DirEntry::into_path);
@@ -18,17 +18,20 @@ fn files(directory: &Path, part: &str) -> Vec<PathBuf> {
 }
 
 impl Counter {
-    /// Checks the only store at `target` with nothing but the recovery key, and returns its last count.
+    /// Checks and restores the only repository at `target` with restic, using nothing but the
+    /// recovery key. Returns the count in the latest snapshot.
     fn count_by_restic(&self, target: &Path, key: &Path) -> u64 {
-        let (sandbox, sealed) = (&self.shop.sandbox, files(target, "password.age").remove(0));
+        let sandbox = &self.shop.sandbox;
+        let sealed = files(target, "password.age").remove(0);
         let key = AgeIdentity::parse_key_file(&fs::read_to_string(key).unwrap()).unwrap();
         let password = age::open(&fs::read(&sealed).unwrap(), &[key]).unwrap();
-        let (file, restored) = (sandbox.path().join("password"), sandbox.path().join("by-restic"));
+        let file = sandbox.path().join("password");
+        let restored = sandbox.path().join("by-restic");
         fs::write(&file, password).unwrap();
-        let [repository, file, place] =
-            [sealed.parent().unwrap(), &file, &restored].map(|it| it.to_str().unwrap());
+        let [repository, file, destination] =
+            [sealed.parent().unwrap(), &file, &restored].map(|path| path.to_str().unwrap());
         for words in
-            [["check", "--read-data"].as_slice(), &["restore", "latest", "--target", place]]
+            [["check", "--read-data"].as_slice(), &["restore", "latest", "--target", destination]]
         {
             let store = ["--no-lock", "--no-cache", "-r", repository, "--password-file", file];
             sandbox.program("restic").args(store).args(words).success();
@@ -42,12 +45,13 @@ impl Counter {
 fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     let app = Counter::deploy(2, "pause: 30s");
     let sandbox = &app.shop.sandbox;
-    let (target, key) = (sandbox.path().join("target"), sandbox.path().join("recovery.key"));
+    let target = sandbox.path().join("target");
+    let key = sandbox.path().join("recovery.key");
     fs::copy(sandbox.raptor(["secret", "recovery"]).success().stdout.trim(), &key).unwrap();
     let early = app.rest(&app.owner);
     app.volume("snapshot", &["early"]).success();
 
-    // A file is in the way at first.
+    // The first backups fail, because a file is in the place of the `volumes` directory.
     fs::create_dir(&target).unwrap();
     fs::write(target.join("volumes"), "").unwrap();
     let backup = json!({"every_ms": 2000, "targets": {"nas": {"url": target, "volumes": true}}});
@@ -61,7 +65,7 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     });
     sandbox.raptor(["config", "set", "backup.every_ms", "0"]).success();
 
-    // The target loses all data, and the app goes on.
+    // All data at the target is corrupted, while the app keeps writing.
     for pack in files(&target, "/data/") {
         fs::write(pack, "other").unwrap();
     }
@@ -72,7 +76,8 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     let last = app.rest(&app.owner);
     sandbox.raptor(["backup"]).success().stdout_contains("nas: shop_data of ");
     assert_eq!(app.count_by_restic(&target, &key), last);
-    let is_plain = |path: &PathBuf| fs::read(path).unwrap().windows(8).any(|it| it == b"syswrite");
+    let is_plain =
+        |path: &PathBuf| fs::read(path).unwrap().windows(8).any(|window| window == b"syswrite");
     assert!(!files(&target, "").iter().any(is_plain));
 
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
@@ -96,7 +101,7 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     app.volume("restore", &["--at", "early", "--from", "nas", "--as", "old"]).success();
     assert_eq!(count(&app.directory(&node).with_file_name("old"), "a"), early);
 
-    // Whoever can write to the target puts one snapshot in the place of the others.
+    // An attacker who can write to the target swaps the snapshot files.
     let snapshots = files(&target, "/snapshots/");
     let first = fs::read(&snapshots[0]).unwrap();
     fs::write(&snapshots[0], fs::read(&snapshots[1]).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! A project directory whose written paths are on two members.
+//! Tests a project directory whose writable paths are on two different members.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +14,10 @@ use crate::support::wait::wait_until;
 
 const PROJECT: &str = "shop.project";
 
-/// Each of the services `a` and `b` writes the path of its own name.
+/// The names of the two services. Each service mounts the path that has its name.
 const PATHS: [&str; 2] = ["a", "b"];
 
-/// The members that have the two paths.
+/// The member that owns each of the two paths.
 type Owners = [&'static str; 2];
 
 const APART: Owners = ["local-1", "local-2"];
@@ -65,8 +65,8 @@ fn read(shop: &Shop, owners: Owners) -> [String; 2] {
     data_files(shop, owners).map(|file| fs::read_to_string(file).unwrap())
 }
 
-/// Restores one path, and then the other path with the command that raptor suggests. Each snapshot in this
-/// test is named after the word in its files.
+/// Restores one path, and then the other path with the command that raptor suggests. Each snapshot
+/// in this test is named after the word in its files.
 fn restore_both_paths(shop: &Shop, owners: Owners, snapshot: &str) {
     let [present, _] = read(shop, owners);
     let partial = volume(shop, "restore", &["--at", snapshot, "-o", "json"]).run().status(3);
@@ -112,7 +112,8 @@ fn paths_on_two_members_survive_restores_a_move_and_a_recovery() {
         shop.sandbox.wait_for_status(survivor, "local-2", "failed");
     }
 
-    // Without the later snapshots, no snapshot has both paths, as if the member had died right after the move.
+    // Forget the later snapshots, so that no snapshot contains both paths. This simulates a member
+    // that died right after the move.
     let later = history(&shop).into_iter().filter(|row| row["epoch"].as_u64() > last_epoch_apart);
     let ids: BTreeSet<String> = later.map(|row| text(&row["id"])).collect();
     for id in &ids {
@@ -123,7 +124,8 @@ fn paths_on_two_members_survive_restores_a_move_and_a_recovery() {
     recovered.stdout_contains("(./a) gets").stdout_contains("(./b) gets");
     assert_eq!(read(&shop, ["local-3"; 2]), ["second"; 2]);
 
-    // The new owner had no files to save, unless half of the directory was put in place first.
+    // The new owner had no files to save. A `replaced` snapshot would mean that the recovery had
+    // put half of the directory in place first.
     let is_saved =
         |row: &Value| row["owner"] == "local-3" && text(&row["name"]).starts_with("replaced");
     assert!(!history(&shop).iter().any(is_saved));
@@ -134,7 +136,7 @@ fn paths_on_two_members_survive_restores_a_move_and_a_recovery() {
 fn last_copy_of_a_vanished_path_is_neither_superseded_nor_destroyed() {
     let shop = Shop::new(2);
     let raptor = |words: &[&str]| shop.sandbox.raptor(words).args(["--yes"]).limit(LIMIT);
-    let keeps_standby = || {
+    let assert_standby_is_kept = || {
         raptor(&["destroy", "local-1"]).run().status(1).stderr_contains("the copy of shop.project");
     };
     deploy(&shop, ["local-2"; 2]);
@@ -144,12 +146,12 @@ fn last_copy_of_a_vanished_path_is_neither_superseded_nor_destroyed() {
     let [file, _] = data_files(&shop, TOGETHER);
     fs::remove_dir_all(file.parent().unwrap()).unwrap();
     volume(&shop, "snapshot", &[]).run().status(1).stderr_contains("is missing");
-    keeps_standby();
+    assert_standby_is_kept();
 
     volume(&shop, "restore", &["--at", "latest"]).success();
     assert_eq!(read(&shop, TOGETHER), ["saved"; 2]);
 
     raptor(&["service", "rm", "shop"]).success();
     fs::remove_dir_all(file.parent().unwrap()).unwrap();
-    keeps_standby();
+    assert_standby_is_kept();
 }

@@ -1,4 +1,4 @@
-//! `destroy`, `evict` and `prune` of members that hold data.
+//! Tests `destroy`, `evict` and `prune` for members that hold data.
 
 use std::fs;
 
@@ -25,7 +25,7 @@ impl Counter {
         names.find(|name| *name != self.owner && *name != self.standby).unwrap()
     }
 
-    /// Adds a file that no snapshot has.
+    /// Adds a file to the volume that is not in any snapshot.
     fn write_uncopied_file(&self) {
         fs::write(self.directory(&self.owner).join("newer"), "write").unwrap();
     }
@@ -145,7 +145,7 @@ fn volume_from_the_other_side_of_a_partition_is_destroyed_only_by_force() {
     let raptor = |words: &[&str]| sandbox.raptor_at("local-1", words).args(["--yes"]).limit(LIMIT);
     let remove = |words: &[&str]| sandbox.raptor(words).args(["--yes"]).limit(LIMIT).run();
 
-    // The two sides never run at the same time, so the majority cannot hear of the deploy.
+    // The two sides never run at the same time, so the majority cannot learn of the deploy.
     let agents =
         majority.map(|name| ["supervise", "run"].map(|verb| sandbox.agent(name, verb).unwrap()));
     for process in agents.as_flattened() {

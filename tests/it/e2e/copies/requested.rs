@@ -1,4 +1,4 @@
-//! What the commands say about the snapshots that an operator asks for.
+//! Tests what the commands report about the snapshots that an operator requests.
 
 use std::fs;
 use std::process::Command;
@@ -38,7 +38,7 @@ fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
     snapshot("shop_media", "partial").run().status(1).stderr_contains("shop_media: it is missing");
     snapshot("shop_db", "partial").success().stderr_contains("lacks shop_media");
 
-    // The target gets an older snapshot of the volume, which must not pass for a new one.
+    // The target gets an older snapshot of the volume, which must not be reported as a new backup.
     let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
     sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
     let backup = sandbox.raptor(["volume", "backup", "shop_media"]).run();

@@ -1,4 +1,4 @@
-//! Volumes whose content does not fit into a snapshot.
+//! Tests a volume with a directory that is nested too deeply for a snapshot.
 
 use std::fs;
 

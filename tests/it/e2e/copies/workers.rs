@@ -1,4 +1,4 @@
-//! A volume on a worker, which keeps no store.
+//! Tests a volume on a worker. A worker does not store any snapshots.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -32,7 +32,7 @@ fn worker_owns_a_volume_but_only_full_members_keep_its_snapshots() {
     sandbox.raptor(["spawn", "--role", "worker", "--name", "vps"]).success();
     let members = sandbox.wait_for_alive(2);
 
-    // The data moves to the worker, and its snapshots come back.
+    // The volume moves to the worker, and the full member stores its snapshots.
     let move_to_worker = || sandbox.raptor(["service", "move", "shop/db", "vps"]).limit(2 * LIMIT);
     wait_until(LIMIT, "the worker's first report", || {
         let run = move_to_worker().arg("--dry-run").run();
@@ -52,7 +52,7 @@ fn worker_owns_a_volume_but_only_full_members_keep_its_snapshots() {
     let stores = sandbox.machine("vps").join("snapshots");
     assert_eq!(fs::read_dir(&stores).into_iter().flatten().count(), 0);
 
-    // A forged store on the worker is not read.
+    // raptor ignores a forged repository on the worker.
     let full = members.iter().find(|member| member["name"] == "local-1").unwrap();
     let forged = stores.join(format!("shop.{}", text(&full["id"])));
     let snapshot =
@@ -68,7 +68,7 @@ fn worker_owns_a_volume_but_only_full_members_keep_its_snapshots() {
         assert_eq!(fs::read_to_string(file_on("vps")).unwrap(), expected);
     }
 
-    // The worker's setuid program is a plain program on a full member.
+    // A file from a worker loses its setuid bit when it is recovered on a full member.
     fs::set_permissions(file_on("vps"), Permissions::from_mode(0o4755)).unwrap();
     volume("snapshot").success();
     sandbox.kill_machine("vps");

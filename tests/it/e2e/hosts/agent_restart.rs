@@ -1,4 +1,5 @@
-//! Members whose agent is stopped, whose SSH fails, or whose disk is full: `raptor` reports and repairs them.
+//! Tests that raptor reports and repairs members whose agent is stopped, whose SSH login fails, or
+//! whose disk is full.
 
 use serde_json::json;
 
@@ -67,8 +68,8 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
     set_on(&full, "server_types.early.modules", &json!([]));
     full.sh("cat /dev/zero >/var/lib/raptor/fill 2>/dev/null || true");
     let large = format!("\"{}\"", "x".repeat(100_000));
-    let words = ["raptor", "config", "set", "user.note", &large];
-    let refused = full.try_input(&words, b"");
+    let command = ["raptor", "config", "set", "user.note", &large];
+    let refused = full.try_input(&command, b"");
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && output.contains("No space left"), "{output}");
     // The agent is running and reports the problem, and the other members continue to work.
@@ -95,7 +96,8 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
     wait_for_agreement(&hosts, 2);
     assert_eq!(value_on(&full, "server_types.late.modules"), Some(json!([])));
     assert_eq!(names(&site.sandbox.wait_for_alive(2)), ["full", "other"]);
-    // If the init system stops an agent for a reboot, the others wait for it and do not report it as dead.
+    // If the init system stops an agent for a reboot, the others wait for it and do not report it
+    // as dead.
     site.sandbox.raptor(["scale", "2"]).success();
     full.sh("pkill -TERM -f 'agent supervise'");
     wait_until(CONVERGENCE_LIMIT, "that it is expected back", || {

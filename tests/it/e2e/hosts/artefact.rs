@@ -1,6 +1,8 @@
-//! Machines that cannot run this raptor get the right program: from its release, or from the artefacts.
+//! Tests that a machine which cannot run the CLI's own binary gets a suitable binary from the
+//! release or from an artefact.
 //!
-//! The hosts run the tested program, and the command pretends to be for another platform.
+//! The hosts run the binary under test, and the CLI pretends that it was built for another
+//! platform.
 
 use std::env::consts::ARCH;
 use std::fs::{self, File};
@@ -23,9 +25,10 @@ use crate::support::service::Service;
 use crate::support::wait::wait_until;
 
 const PLATFORM: &str = "RAPTOR_TEST_PLATFORM";
-const OTHER_PROCESSOR: &str = "riscv64-linux";
+const OTHER_ARCHITECTURE: &str = "riscv64-linux";
 
-/// Signs and serves a release of the tested program, and names it in the user's file. Returns its archive.
+/// Signs and serves a release of the binary under test, and adds the release to the user's
+/// configuration. Returns the path of its archive.
 fn publish(sandbox: &Sandbox) -> PathBuf {
     let directory = sandbox.path().join("release");
     fs::create_dir(&directory).unwrap();
@@ -47,8 +50,9 @@ fn publish(sandbox: &Sandbox) -> PathBuf {
     path
 }
 
-/// The SHA-256 of the only artefact, which is raptor for the hosts.
-fn shared_program(sandbox: &Sandbox) -> String {
+/// Returns the SHA-256 of the only artefact, after checking that it is the raptor binary for the
+/// hosts.
+fn shared_binary_digest(sandbox: &Sandbox) -> String {
     let rows = sandbox.raptor(["artefact", "ls", "-o", "json"]).success().stdout_json();
     assert_eq!(rows.as_array().unwrap().len(), 1, "{rows}");
     assert_eq!(text(&rows[0]["name"]), artefact_name(ARCH).as_str());
@@ -58,12 +62,15 @@ fn shared_program(sandbox: &Sandbox) -> String {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefact() {
+fn machine_of_another_architecture_gets_its_binary_from_the_release_or_an_artefact() {
     let site = Site::new();
-    let (sandbox, first, second) = (&site.sandbox, site.host("first"), site.host("second"));
-    let (first_place, second_place) = (site.destination(&first), site.destination(&second));
-    let slave = |place: &str| site.slave(&[place]).env(PLATFORM, OTHER_PROCESSOR);
-    slave(&first_place)
+    let sandbox = &site.sandbox;
+    let first = site.host("first");
+    let second = site.host("second");
+    let first_destination = site.destination(&first);
+    let second_destination = site.destination(&second);
+    let slave = |destination: &str| site.slave(&[destination]).env(PLATFORM, OTHER_ARCHITECTURE);
+    slave(&first_destination)
         .run()
         .status(1)
         .stderr_contains(&format!("get raptor {RELEASE_VERSION} for its architecture, {ARCH}"))
@@ -72,31 +79,32 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
         ));
     assert_eq!(first.sh("ls /usr/local/lib"), "");
 
-    // The very first machine, on a terminal.
+    // Add the first machine from a terminal, where raptor can ask for confirmation.
     let archive = publish(sandbox);
     let line = format!(
-        "{} slave -i {} {first_place}",
+        "{} slave -i {} {first_destination}",
         env!("CARGO_BIN_EXE_raptor"),
         site.key.secret.display()
     );
     let terminal = sandbox.program("script").args(["-qec", &line, "/dev/null"]);
-    let (mut running, mut keys) = terminal.env(PLATFORM, OTHER_PROCESSOR).start_for_typing();
+    let (mut running, mut keys) = terminal.env(PLATFORM, OTHER_ARCHITECTURE).start_for_typing();
     wait_until(WORK_LIMIT, "the question", || {
         if running.printed("? [Y/n] ") { Ok(()) } else { Err("nothing yet") }
     });
     keys.write_all(b"\n").unwrap();
     running.finish(WORK_LIMIT).success();
-    let digest = shared_program(sandbox);
+    let digest = shared_binary_digest(sandbox);
     let refused = sandbox.raptor(["config", "set", "release.url", "\"https://example.org\""]).run();
     refused.status(1).stderr_contains("so it cannot be set for the whole cluster");
 
-    // The archive as an artefact, on a computer that has neither the release nor a copy of the program.
+    // Add the archive as an artefact, so that the CLI needs neither the release nor a cached
+    // binary.
     configure(sandbox, &json!({}));
     fs::remove_dir_all(sandbox.home().join("binaries")).unwrap();
     sandbox.raptor(["artefact", "rm", artefact_name(ARCH).as_str()]).success();
     sandbox.raptor(["artefact", "add"]).arg(&archive).success();
-    assert_eq!(shared_program(sandbox), digest);
-    slave(&second_place).success();
+    assert_eq!(shared_binary_digest(sandbox), digest);
+    slave(&second_destination).success();
     wait_for_agreement(&[&first, &second], 2);
     let installed = || second.sh("sha256sum </usr/local/lib/raptor/current/raptor");
     assert!(installed().starts_with(&digest));
@@ -104,28 +112,28 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
         let both = [&first, &second].map(|host| host.sh("ls /var/lib/raptor/artefacts || true"));
         if both.iter().all(|files| files.trim() == digest) { Ok(()) } else { Err(both.concat()) }
     });
-    // The second time nothing is copied or changed.
-    slave(&second_place).success();
+    // Adding the machine again leaves its binary unchanged.
+    slave(&second_destination).success();
     assert!(installed().starts_with(&digest));
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn mac_never_copies_its_own_program_and_downloads_the_other_once() {
+fn mac_never_copies_its_own_binary_and_downloads_the_linux_binary_once() {
     let image = CreatedImage(format!("raptor-test-image:mac-{}", std::process::id()));
     let sandbox = Sandbox::new();
     sandbox.destroys_on_drop();
     let archive = publish(&sandbox);
-    // The same processor as the machines.
-    let on_a_mac = |words: &[&str]| -> Invocation {
-        let command = sandbox.raptor(words).args(["--compute-type", "docker"]);
+    // The Mac has the same architecture as the machines. Only its operating system differs.
+    let on_a_mac = |arguments: &[&str]| -> Invocation {
+        let command = sandbox.raptor(arguments).args(["--compute-type", "docker"]);
         command.env(PLATFORM, format!("{ARCH}-macos")).limit(WORK_LIMIT)
     };
     let made = on_a_mac(&["compute", "image", "--image", &image.0]).success();
     made.stderr_contains(&format!("downloading raptor {RELEASE_VERSION} for {ARCH}"));
     fs::remove_file(archive).unwrap();
     on_a_mac(&["spawn"]).success();
-    let digest = shared_program(&sandbox);
+    let digest = shared_binary_digest(&sandbox);
 
     // A backup names the artefact, but does not contain it.
     let backups = sandbox.path().join("backups").display().to_string();
@@ -134,5 +142,5 @@ fn mac_never_copies_its_own_program_and_downloads_the_other_once() {
     on_a_mac(&["restore", &backups]).success();
     let copy = sandbox.path().join("copy");
     sandbox.raptor(["artefact", "get", artefact_name(ARCH).as_str()]).arg(copy).success();
-    assert_eq!(shared_program(&sandbox), digest);
+    assert_eq!(shared_binary_digest(&sandbox), digest);
 }

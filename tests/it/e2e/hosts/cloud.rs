@@ -1,4 +1,5 @@
-//! Cloud machines: each provider's driver against the stub, which starts containers.
+//! Tests each cloud provider's driver against a stub of the provider's API, which starts containers
+//! as its machines.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +20,8 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Does what cloud-init does with raptor's user data, and installs a `cloud-init` that reports success.
+/// Does what cloud-init does with raptor's user data, and installs a `cloud-init` that reports
+/// success.
 const BOOT: &str = "umask 077
 mkdir -p /run/sshd /root/.ssh
 printf '%s\\n' \"$AUTHORIZED_KEYS\" >/root/.ssh/authorized_keys
@@ -32,13 +34,14 @@ chmod 0755 /usr/bin/cloud-init
 /usr/sbin/sshd -D -e -o HostKey=/etc/ssh/ssh_host_ed25519_key &
 wait";
 
-/// The same as [`BOOT`], but another machine with a different key answers.
+/// A boot script that generates its own host key, so that the machine looks like an impostor.
 const IMPOSTOR: &str = "mkdir -p /run/sshd
 ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 /usr/sbin/sshd -D -e -o HostKey=/etc/ssh/ssh_host_ed25519_key &
 wait";
 
-/// Provides the user data to a real cloud-init as a `NoCloud` seed. systemd starts it, as on a real machine.
+/// Provides the user data to a real cloud-init as a `NoCloud` seed. systemd starts it, as on a real
+/// machine.
 const REAL_CLOUD_INIT: &str = "seed=/var/lib/cloud/seed/nocloud
 mkdir -p \"$seed\"
 printf '%s' \"$USER_DATA\" >\"$seed/user-data\"
@@ -54,7 +57,7 @@ const DOCKERFILE: &str = "RUN apt-get -qq update \\
     >/etc/cloud/cloud.cfg.d/90-test.cfg
 ";
 
-/// Containers that replace cloud machines.
+/// Containers that stand in for cloud machines.
 struct Containers {
     script: &'static str,
     image: String,
@@ -67,11 +70,15 @@ impl Containers {
         Arc::new(Self { script, image: image(), rights: &[], made: Mutex::default() })
     }
 
-    /// Containers with the real cloud-init.
+    /// Creates machines that run the real cloud-init.
     fn with_cloud_init() -> Arc<Self> {
         let image = image_with(DOCKERFILE);
-        let (script, rights) = (REAL_CLOUD_INIT, &SYSTEMD_RIGHTS);
-        Arc::new(Self { script, image, rights, made: Mutex::default() })
+        Arc::new(Self {
+            script: REAL_CLOUD_INIT,
+            image,
+            rights: &SYSTEMD_RIGHTS,
+            made: Mutex::default(),
+        })
     }
 
     fn ids(&self) -> Vec<String> {
@@ -93,7 +100,8 @@ impl Boot for Containers {
             format!("USER_DATA={user_data}"),
             format!("INSTANCE={number}"),
         ];
-        let (label, host) = (format!("{LABEL}={}", run_name()), text(&config["hostname"]));
+        let label = format!("{LABEL}={}", run_name());
+        let host = text(&config["hostname"]);
         let mut arguments = vec!["run", "--detach", "--hostname", &host, "--label", &label];
         arguments.extend(variables.iter().flat_map(|variable| ["--env", variable]));
         arguments.extend(self.rights);
@@ -120,8 +128,9 @@ impl Drop for Containers {
 }
 
 /// A user with a provider's token, and the provider's stub.
-struct Rental {
-    // Fields are dropped in this order, and the sandbox may still have to destroy machines at the stub.
+struct CloudAccount {
+    // Fields are dropped in this order, and the sandbox may still have to destroy machines at the
+    // stub.
     sandbox: Sandbox,
     stub: Stub,
     containers: Arc<Containers>,
@@ -129,12 +138,12 @@ struct Rental {
     driver: &'static str,
 }
 
-impl Rental {
+impl CloudAccount {
     fn new(driver: &'static str, dialect: Dialect, script: &'static str, boot_ms: u64) -> Self {
-        Self::of(driver, dialect, Containers::new(script), boot_ms)
+        Self::with_containers(driver, dialect, Containers::new(script), boot_ms)
     }
 
-    fn of(
+    fn with_containers(
         driver: &'static str,
         dialect: Dialect,
         containers: Arc<Containers>,
@@ -178,13 +187,13 @@ impl Rental {
 }
 
 /// Creates `count` machines, uses them, and destroys them.
-fn live_and_go(driver: &'static str, dialect: Dialect, count: usize) {
-    let rental = Rental::new(driver, dialect, BOOT, 60_000);
-    let sandbox = &rental.sandbox;
+fn check_lifecycle(driver: &'static str, dialect: Dialect, count: usize) {
+    let account = CloudAccount::new(driver, dialect, BOOT, 60_000);
+    let sandbox = &account.sandbox;
     let available = sandbox.raptor(["compute", "check", driver]).success();
     available.stdout_contains(&format!("{driver}: "));
     sandbox.raptor(["compute", "catalog", driver]).success().stdout_contains("PER MONTH");
-    rental.spawn(count).success();
+    account.spawn(count).success();
     let members = sandbox.wait_for_alive(count);
     let expected: Vec<String> = (1..=count).map(|number| format!("{driver}-{number}")).collect();
     assert_eq!(names(&members), expected);
@@ -200,7 +209,7 @@ fn live_and_go(driver: &'static str, dialect: Dialect, count: usize) {
         asked.stdout_is("status --wait\n");
     }
     let known = std::fs::read_to_string(sandbox.home().join("known_hosts")).unwrap();
-    for id in rental.containers.ids() {
+    for id in account.containers.ids() {
         // The keys in the user data are not valid any more.
         let script = "umask 077; printf %s \"$HOST_KEY\" >/tmp/k; ssh-keygen -y -f /tmp/k; \
                       cat /etc/ssh/ssh_host_ed25519_key.pub";
@@ -210,46 +219,46 @@ fn live_and_go(driver: &'static str, dialect: Dialect, count: usize) {
         assert!(known.contains(keys[1]) && !known.contains(keys[0]), "{output} in {known}");
     }
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
-    rental.assert_nothing_left();
+    account.assert_nothing_left();
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn digitalocean_droplets_are_created_joined_and_destroyed() {
-    live_and_go("digitalocean", Dialect::DigitalOcean, 2);
+    check_lifecycle("digitalocean", Dialect::DigitalOcean, 2);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn ec2_instances_are_created_joined_and_destroyed() {
-    live_and_go("ec2", Dialect::Ec2, 1);
+    check_lifecycle("ec2", Dialect::Ec2, 1);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn hetzner_servers_are_created_joined_and_destroyed() {
-    live_and_go("hetzner", Dialect::Hetzner, 1);
+    check_lifecycle("hetzner", Dialect::Hetzner, 1);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn linode_instances_are_created_joined_and_destroyed() {
-    live_and_go("linode", Dialect::Linode, 1);
+    check_lifecycle("linode", Dialect::Linode, 1);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn vultr_instances_are_created_joined_and_destroyed() {
-    live_and_go("vultr", Dialect::Vultr, 1);
+    check_lifecycle("vultr", Dialect::Vultr, 1);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn cloud_init_sets_up_a_machine_from_our_user_data() {
     let containers = Containers::with_cloud_init();
-    let rental = Rental::of("hetzner", Dialect::Hetzner, containers, 60_000);
-    let sandbox = &rental.sandbox;
-    rental.spawn(1).success();
+    let account = CloudAccount::with_containers("hetzner", Dialect::Hetzner, containers, 60_000);
+    let sandbox = &account.sandbox;
+    account.spawn(1).success();
     sandbox.wait_for_alive(1);
     let read = |command: &str| {
         let run = sandbox.raptor(["ssh", "hetzner-1", "--", command]).success();
@@ -270,20 +279,20 @@ fn cloud_init_sets_up_a_machine_from_our_user_data() {
     assert_eq!(read("ls /etc/ssh/ssh_host_*_key"), "/etc/ssh/ssh_host_ed25519_key\n");
     assert!(read("sshd -T").contains("passwordauthentication no"));
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
-    rental.assert_nothing_left();
+    account.assert_nothing_left();
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn cloud_machine_joins_or_is_destroyed_after_its_spawn_was_killed() {
-    let rental = Rental::new("hetzner", Dialect::Hetzner, BOOT, 60_000);
-    let sandbox = &rental.sandbox;
+    let account = CloudAccount::new("hetzner", Dialect::Hetzner, BOOT, 60_000);
+    let sandbox = &account.sandbox;
     sandbox.spawn(1);
-    // Interrupt while the request is being sent, when the machine exists, and just before it becomes a
-    // member.
+    // Interrupt while the request is being sent, when the machine exists, and just before it
+    // becomes a member.
     for step in ["creating machine (hetzner)", "logging in", "agent init"] {
         kill_spawn_at(sandbox, "hetzner", step);
-        let rented = || rental.stub.rented("raptor-");
+        let rented = || account.stub.rented("raptor-");
         wait_until_settled(sandbox, step, || {
             let there = (0..rented()).map(|_| "made alive".to_owned()).collect();
             (there, made(sandbox))
@@ -291,30 +300,30 @@ fn cloud_machine_joins_or_is_destroyed_after_its_spawn_was_killed() {
         if rented() > 0 {
             sandbox.raptor(["destroy", "made", "--yes"]).limit(WORK_LIMIT).success();
         }
-        rental.assert_nothing_left();
+        account.assert_nothing_left();
     }
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn cloud_machine_with_a_wrong_host_key_is_refused_and_destroyed() {
-    // The container must start within this time, too; otherwise nobody tries to log in.
-    let rental = Rental::new("digitalocean", Dialect::DigitalOcean, IMPOSTOR, 20_000);
-    let run = rental.spawn(1).run();
+    // The container must start within this boot timeout, or raptor never tries to log in.
+    let account = CloudAccount::new("digitalocean", Dialect::DigitalOcean, IMPOSTOR, 20_000);
+    let run = account.spawn(1).run();
     assert_ne!(run.code(), 0, "{run:?}");
     assert!(run.stderr.contains("log in"), "{run:?}");
-    rental.assert_nothing_left();
+    account.assert_nothing_left();
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn revoked_cloud_token_is_reported_and_leaves_no_machine() {
-    let rental = Rental::new("hetzner", Dialect::Hetzner, BOOT, 10_000);
-    rental.stub.world().is_revoked = true;
-    let run = rental.spawn(1).run();
+    let account = CloudAccount::new("hetzner", Dialect::Hetzner, BOOT, 10_000);
+    account.stub.world().is_revoked = true;
+    let run = account.spawn(1).run();
     assert_ne!(run.code(), 0, "{run:?}");
     assert!(run.stderr.contains("does not accept the token"), "{run:?}");
     assert!(!run.stderr.contains(TOKEN) && !run.stdout.contains(TOKEN), "{run:?}");
-    rental.stub.world().is_revoked = false;
-    rental.assert_nothing_left();
+    account.stub.world().is_revoked = false;
+    account.assert_nothing_left();
 }

@@ -1,4 +1,5 @@
-//! The cases of `tests/compose` under raptor, compared with what Docker Compose has answered.
+//! Runs the cases in `tests/compose` under raptor, and compares the results with those of Docker
+//! Compose.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -9,13 +10,13 @@ use crate::support::docker::{image, run_name};
 use crate::support::load::free_port;
 use crate::support::sandbox::Sandbox;
 
-/// The cases wait for most of their time.
+/// How many cases run in parallel. A case spends most of its time waiting.
 const CASES_AT_ONCE: usize = 6;
 const CASE_LIMIT: Duration = Duration::from_secs(360);
-/// It takes 40 s on any computer, so it begins first.
+/// This case takes 40 s on any host, so it starts first.
 const SLOWEST_CASE: &str = "unhealthy";
 
-/// Runs a case and returns its faults. If there are any, it prints all that raptor has said.
+/// Runs a case and returns its failures. If there are any, prints the case's stderr.
 fn run(sandbox: &Sandbox, case: &Case, differences: &[Difference]) -> Vec<String> {
     let ports: Vec<String> = (0..4).map(|_| free_port().to_string()).collect();
     let run = sandbox
@@ -38,7 +39,8 @@ fn run(sandbox: &Sandbox, case: &Case, differences: &[Difference]) -> Vec<String
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn apps_behave_as_under_compose_but_for_the_listed_differences() {
-    let (mut cases, differences) = (cases(), differences());
+    let mut cases = cases();
+    let differences = differences();
     cases.sort_by_key(|case| case.name != SLOWEST_CASE);
     let sandbox = Sandbox::new();
     sandbox.spawn(1);

@@ -1,4 +1,4 @@
-//! The commands that Compose users know, typed in the app's folder.
+//! Tests the commands that Compose users know, run in the project directory.
 
 use rustix::process::Signal;
 
@@ -7,8 +7,8 @@ use crate::support::docker::{LABEL, image, run_name};
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
-/// `web` starts only after a migration.
-fn file(app: &str) -> String {
+/// Returns a Compose file in which `web` can start only after a migration.
+fn compose_file(app: &str) -> String {
     format!(
         "name: {app}
 x-common: &common {{image: {}, labels: {{{LABEL}: {}}}, stop_grace_period: 1s}}
@@ -43,10 +43,11 @@ volumes: {{data: }}
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn first_migration_runs_before_its_service_and_the_usual_commands_work() {
     let app = Containers::new("commands");
-    app.shop.write("compose.yaml", &file(&app.name));
+    app.shop.write("compose.yaml", &compose_file(&app.name));
     app.shop.write("other.env", "WORD=other");
     let directory = app.shop.sandbox.path().join("shop");
-    let raptor = |words: &str| app.shop.sandbox.raptor(words.split(' ')).current_dir(&directory);
+    let raptor =
+        |command: &str| app.shop.sandbox.raptor(command.split(' ')).current_dir(&directory);
     raptor("service config --services").success().stdout_is("db\njob\nweb\n");
     let config = raptor("service config -f compose.yaml --env-file other.env -o json").success();
     assert_eq!(config.stdout_json()["services"]["db"]["environment"]["WORD"], "other");
@@ -63,15 +64,15 @@ fn first_migration_runs_before_its_service_and_the_usual_commands_work() {
     raptor("cp other.env web:/data").success();
     raptor("cp -r web.1:/data saved").success();
     assert_eq!(std::fs::read_to_string(directory.join("saved/other.env")).unwrap(), "WORD=other");
-    // Docker mounts this file, so no other file can take its place.
+    // Docker mounts this file, so `cp` must overwrite it in place.
     raptor("cp other.env web:/etc/hostname").success();
     let mounted = raptor("service exec -T web sh -c");
     let mounted = mounted.arg("grep -q ' /etc/hostname ' /proc/mounts && cat /etc/hostname");
     mounted.success().stdout_is("WORD=other");
     raptor("cp web:/data/none .").run().status(1).stderr_contains("/data/none");
     raptor("cp other.env web:/none/").run().status(1).stderr_contains("/none");
-    let ended = raptor("service exec job -- true").run().status(1);
-    ended.stderr_contains(&format!("`raptor service run {}/job", app.name));
+    let rejected = raptor("service exec job -- true").run().status(1);
+    rejected.stderr_contains(&format!("`raptor service run {}/job", app.name));
 
     let mut run = raptor("service run web sh -c").arg("echo here; exec sleep 1000").start();
     assert_eq!(run.lines(1), ["here"]);

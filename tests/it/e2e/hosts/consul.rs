@@ -1,4 +1,4 @@
-//! Real Consul servers on the mesh, and their recovery after most machines are lost.
+//! Tests real Consul servers on the mesh, and their recovery after most machines are lost.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::support::container::Container;
 use crate::support::docker::image_with;
 use crate::support::wait::wait_until;
 
-/// Longest time for Consul to elect a leader.
-const AGREED: Duration = Duration::from_secs(90);
+/// How long Consul may take to elect a leader.
+const ELECTION_LIMIT: Duration = Duration::from_secs(90);
 
 const TOOLS: &str =
     "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nftables jq \\
@@ -18,11 +18,12 @@ const TOOLS: &str =
 ";
 
 fn host(site: &Site, name: &str) -> Container {
-    let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
-    Container::start_from(&image_with(TOOLS), name, &site.network, &site.key, &rights)
+    let privileges = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    Container::start_from(&image_with(TOOLS), name, &site.network, &site.key, &privileges)
 }
 
-/// Consul's API and its ports for servers are only for root and the trusted users of servers.
+/// Checks that only root and the servers' trusted users can connect to Consul's API and to its
+/// server ports.
 fn check_other_users(server: &Container, other: &Container, plain: &Container) {
     let own = other.sh("consul members | grep -F \"$(hostname) \" | grep -o '\\[.*\\]'");
     let rpc = format!("{}:8300", own.trim());
@@ -36,11 +37,12 @@ fn check_other_users(server: &Container, other: &Container, plain: &Container) {
     }
     assert!(!connects(plain, 78, &rpc));
     server.sh("nft delete table inet raptor_consul");
-    wait_until(AGREED, "the rules after a flush", || {
+    wait_until(ELECTION_LIMIT, "the rules after a flush", || {
         if connects(server, 78, "127.0.0.1:8500") { Err("it connects") } else { Ok(()) }
     });
 }
 
+/// Returns the stdout and stderr of a shell command, even if the command fails.
 fn output_of(host: &Container, command: &str) -> String {
     let output = host.try_input(&["sh", "-c", command], b"");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
@@ -48,11 +50,15 @@ fn output_of(host: &Container, command: &str) -> String {
 
 /// Waits until `count` servers form a cluster with a leader.
 fn wait_for_servers(host: &Container, count: usize) {
-    wait_until(AGREED, &format!("{count} servers with a leader, as {} sees it", host.name), || {
-        let peers = output_of(host, "consul operator raft list-peers");
-        let voters = peers.lines().filter(|line| line.contains(" true ")).count();
-        if voters == count && peers.contains(" leader ") { Ok(()) } else { Err(peers) }
-    });
+    wait_until(
+        ELECTION_LIMIT,
+        &format!("{count} servers with a leader, as {} sees it", host.name),
+        || {
+            let peers = output_of(host, "consul operator raft list-peers");
+            let voters = peers.lines().filter(|line| line.contains(" true ")).count();
+            if voters == count && peers.contains(" leader ") { Ok(()) } else { Err(peers) }
+        },
+    );
 }
 
 #[test]
@@ -64,13 +70,15 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     });
     configure(&site.sandbox, &json!({"provision": {"variables": {"consul": variables}}}));
     let servers = ["one", "two", "three"].map(|name| host(&site, name));
-    let (plain, spare) = (host(&site, "plain"), host(&site, "spare"));
-    // One machine gets the package. The others have the program already, as one that its owner installed.
+    let plain = host(&site, "plain");
+    let spare = host(&site, "spare");
+    // Only one machine installs the package. The servers get a copy of the binary, as if their
+    // operator had installed it.
     let spare_address = site.destination(&spare);
     site.slave(&["--server-type", "consul", "--no-join", &spare_address]).success();
-    let program = spare.try_input(&["cat", "/usr/bin/consul"], b"").stdout;
+    let binary = spare.try_input(&["cat", "/usr/bin/consul"], b"").stdout;
     for host in &servers {
-        host.input(&["install", "/dev/stdin", "/usr/local/bin/consul"], &program);
+        host.input(&["install", "/dev/stdin", "/usr/local/bin/consul"], &binary);
     }
     let addresses = servers.each_ref().map(|host| site.destination(host));
     let mut arguments = vec!["--server-type", "consul"];
@@ -82,38 +90,38 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     wait_for_servers(three, 3);
     let members = one.sh("consul members");
     assert_eq!(members.matches(" alive ").count(), 3, "{members}");
-    // By default it ends after two seconds without an answer.
+    // By default, `consul exec` gives up after two seconds without a response.
     let run = one.sh("consul exec -wait=10s cat /etc/os-release");
     assert_eq!(run.matches("PRETTY_NAME=").count(), 3, "{run}");
     assert!(run.contains("3 / 3 node(s) completed / acknowledged"), "{run}");
     check_other_users(one, three, &plain);
-    wait_until(AGREED, "Consul's health in the status", || {
+    wait_until(ELECTION_LIMIT, "Consul's health in the status", || {
         let status = output_of(&plain, "raptor status");
         if status.contains("3 servers with a leader") { Ok(()) } else { Err(status) }
     });
     one.sh("consul kv put motto 'one for all'");
-    wait_until(AGREED, "the member without Consul in the catalog", || {
+    wait_until(ELECTION_LIMIT, "the member without Consul in the catalog", || {
         let nodes = output_of(one, "consul catalog nodes -service raptor");
         if nodes.contains("plain") && nodes.contains("three") { Ok(()) } else { Err(nodes) }
     });
 
-    // Two of three servers are killed. The last one continues with the data of all.
+    // Kill two of the three servers. The survivor continues with all the data.
     two.kill();
     three.kill();
     wait_for_servers(one, 1);
     assert_eq!(one.sh("consul kv get motto"), "one for all\n");
 
-    // A new server joins them.
+    // A new server joins the survivor.
     site.slave(&["--server-type", "consul", &spare_address]).success();
     wait_for_servers(&spare, 2);
     assert_eq!(spare.sh("consul kv get -stale motto"), "one for all\n");
     let members = one.sh("consul members");
     assert!(!members.contains("two") && !members.contains("three"), "{members}");
 
-    // Their data is stored by a member without Consul, and cannot be read from its disk.
+    // A member without Consul stores a snapshot of the data, encrypted on its disk.
     let text = "one for all, kept by all";
     one.sh(&format!("consul kv put motto '{text}'"));
-    wait_until(AGREED, "the snapshot on the member without Consul", || {
+    wait_until(ELECTION_LIMIT, "the snapshot on the member without Consul", || {
         let script = "raptor artefact get consul-raptor /tmp/snapshot &&
             tar -xzOf /tmp/snapshot state.bin | grep -aF 'kept by all'";
         let seen = output_of(&plain, script);
@@ -131,7 +139,7 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     }
     site.slave(&arguments).success();
     wait_for_servers(three, 3);
-    wait_until(AGREED, "what the servers held before", || {
+    wait_until(ELECTION_LIMIT, "what the servers held before", || {
         let value = output_of(one, "consul kv get motto");
         if value == format!("{text}\n") { Ok(()) } else { Err(value) }
     });

@@ -1,4 +1,4 @@
-//! Tasks of the runtime `docker`, with a real engine.
+//! Tests the `docker` runtime against a real Docker engine.
 
 use std::net::TcpStream;
 use std::sync::Barrier;
@@ -18,12 +18,12 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Answers each connection, on port 8000.
+/// A server that responds to each connection on port 8000.
 const SERVER: &str = "use IO::Socket::INET; $| = 1; \
     my $s = IO::Socket::INET->new(Listen => 5, LocalPort => 8000, ReuseAddr => 1) or die $!; \
     print \"started\\n\"; while (my $c = $s->accept) { print $c \"hello\" }";
 
-/// An app that is removed with everything that it made.
+/// An app whose containers, networks and volumes are removed when it is dropped.
 struct App {
     name: String,
     agent: Option<TaskAgent<DockerRuntime>>,
@@ -31,7 +31,8 @@ struct App {
     shared_directory: tempfile::TempDir,
 }
 
-/// The id of a member. Not every seed gives a key with an address in the mesh.
+/// Derives a member ID from a name. This takes several tries, because not every seed gives a key
+/// with an address in the mesh.
 fn member(name: &str) -> NodeId {
     let mut tries = 0u64;
     let key = SecretKey::generate(|seed| {
@@ -53,7 +54,8 @@ impl App {
         app
     }
 
-    /// The member that runs it: tests at the same time must not see each other's tasks.
+    /// Returns the member that runs this app. Each app has its own member, so that concurrent tests
+    /// do not see each other's tasks.
     fn node(&self) -> NodeId {
         member(&self.name)
     }
@@ -101,7 +103,7 @@ impl App {
         format!("{}-{}", spec.id, self.node().short())
     }
 
-    /// The output of a command in a task.
+    /// Runs a command in a task's container and returns its output.
     fn exec(&self, spec: &TaskSpec, argv: &[&str]) -> Result<String, String> {
         let container = self.container(spec);
         try_docker(&[&["exec", &container], argv].concat())
@@ -136,12 +138,12 @@ fn container_is_started_once_and_adopted_by_the_next_agent() {
     let first = app.agent().wait(&spec.id, "ready", is_ready);
     TcpStream::connect(first.addresses[&8000]).unwrap();
     app.restart_agent();
-    // The first answer of a new agent is right: otherwise the gateway would drop the task.
+    // A new agent's first list must already be complete, or the gateway would drop the task.
     let found = app.agent().list();
     assert_eq!(found, [first]);
     app.agent().start_task(&spec).unwrap();
     assert_eq!(app.agent().list(), found);
-    // Other members on this computer see only their own.
+    // Other members on this host see only their own tasks.
     assert_eq!(app.start_agent(member("other")).list(), []);
     app.agent().remove(&spec.id);
     assert_eq!(app.agent().list(), []);
@@ -160,7 +162,8 @@ fn container_that_was_created_and_not_started_is_started() {
         [spec.id.to_string(), app.node().to_string(), "9f3c1a".to_owned(), app.name.clone()];
     let labels = labels.iter().zip(values).map(|(key, value)| format!("--label={key}={value}"));
     let labels: Vec<String> = labels.collect();
-    let (name, image) = (format!("--name={}", app.container(&spec)), image());
+    let name = format!("--name={}", app.container(&spec));
+    let image = image();
     let mut arguments = vec!["create", &name];
     arguments.extend(labels.iter().map(String::as_str));
     arguments.extend([image.as_str(), "sleep", "1000"]);
@@ -200,7 +203,7 @@ fn exit_codes_restarts_and_logs_are_kept() {
         ..RestartPolicy::default()
     };
     app.agent().start_task(&spec).unwrap();
-    // Follows until the task has ended for good.
+    // Following the log blocks until the task has exited for the last time.
     let follow = LogQuery { follow: true, ..LogQuery::default() };
     let mut lines = app.agent().logs(&spec.id, follow);
     lines.sort();
@@ -211,7 +214,7 @@ fn exit_codes_restarts_and_logs_are_kept() {
     assert_eq!(app.agent().logs(&spec.id, last).len(), 1);
 }
 
-/// The engine stores such a line in pieces of 16 KiB.
+/// Docker stores a long line in pieces of 16 KiB.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn long_line_of_a_log_arrives_whole() {
@@ -226,9 +229,10 @@ fn long_line_of_a_log_arrives_whole() {
     let last = LogQuery { tail: Some(1), ..LogQuery::default() };
     assert_eq!(app.agent().logs(&spec.id, last), [long.as_str()]);
 
-    // A follower gets it although nothing comes after it.
+    // A client that follows the log gets the long line, even if no output comes after it.
     let script = "head -c 40000 /dev/zero | tr '\\0' x; echo END; sleep 600";
-    let (spec, agent) = (app.spec("silent", &["sh", "-c", script]), app.agent());
+    let spec = app.spec("silent", &["sh", "-c", script]);
+    let agent = app.agent();
     agent.start_task(&spec).unwrap();
     let line = agent.run(async {
         let mut lines =
@@ -243,11 +247,11 @@ fn long_line_of_a_log_arrives_whole() {
 fn health_check_of_the_service_decides_whether_it_is_ready() {
     let app = App::new("health");
     let mut spec = app.server("web");
-    // No shell is needed for this form.
+    // This form of health check needs no shell.
     spec.service.healthcheck.test =
         HealthTest::Command(["test", "-e", "/tmp/ready"].map(str::to_owned).to_vec());
     app.agent().start_task(&spec).unwrap();
-    let status = app.agent().wait(&spec.id, "running", |it| it.phase == TaskPhase::Running);
+    let status = app.agent().wait(&spec.id, "running", |status| status.phase == TaskPhase::Running);
     assert_eq!(status.health, Health::Starting);
     app.exec(&spec, &["touch", "/tmp/ready"]).unwrap();
     app.agent().wait(&spec.id, "ready", is_ready);
@@ -306,7 +310,7 @@ fn container_gets_its_variables_secrets_files_and_volumes() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn stop_signal_and_grace_period_hold() {
+fn stop_signal_and_grace_period_are_respected() {
     let app = App::new("stop");
     let script = "trap 'echo bye; exit 5' INT; echo started; while :; do sleep 0.05; done";
     let mut spec = app.spec("web", &["sh", "-c", script]);
@@ -324,7 +328,7 @@ fn stop_signal_and_grace_period_hold() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn image_that_nobody_has_is_reported_with_the_registry_s_words() {
+fn missing_image_is_reported_with_the_error_from_the_registry() {
     let app = App::new("none");
     let mut spec = app.spec("web", &["true"]);
     let image = "localhost:1/no/such:image".to_owned();

@@ -1,4 +1,5 @@
-//! Copies of Docker volumes: of real databases under load, and after a power cut.
+//! Tests snapshots of Docker volumes, with real databases under load, on a full disk, and after a
+//! power cut.
 
 use std::fs;
 use std::time::Duration;
@@ -13,14 +14,17 @@ use crate::support::wait::{stays, wait_until};
 
 const DATABASES: &str = include_str!("../../../support/databases.dockerfile");
 
-/// `run NAME` moves money between accounts for ever, and `check NAME` ends with 0 if a copy is whole.
+/// `run NAME` moves money between accounts forever. `check NAME` exits with 0 if a copy of the
+/// database is consistent.
 const SCRIPT: &str = include_str!("../../../support/databases.sh");
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
-    let (app, image) = (Containers::new("banks"), image_with(DATABASES));
-    let (sandbox, names) = (&app.shop.sandbox, ["postgres", "mariadb", "sqlite"]);
+    let app = Containers::new("banks");
+    let image = image_with(DATABASES);
+    let sandbox = &app.shop.sandbox;
+    let names = ["postgres", "mariadb", "sqlite"];
     let label = format!("{LABEL}={}", run_name());
     docker(&["tag", &image, &app.name]);
     app.shop.write("databases.sh", SCRIPT);
@@ -37,8 +41,8 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
             app.name
         )
     };
-    let (services, volumes) =
-        (names.map(service).concat(), names.map(|it| format!("{it}: ")).join(", "));
+    let services = names.map(service).concat();
+    let volumes = names.map(|name| format!("{name}: ")).join(", ");
     let rest =
         format!("volumes: {{{volumes}}}\nx-raptor: {{volumes: {{pause: 30s, every: 1h}}}}\n");
     app.shop.write("compose.yaml", &format!("name: {}\nservices:\n{services}{rest}", app.name));
@@ -46,10 +50,11 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
 
     let volume = format!("{}_postgres", app.name);
     let script = sandbox.path().join("shop/databases.sh");
-    // `just snapshots` asks for 50.
+    // `just snapshots` sets this variable to 50.
     let count = std::env::var("RAPTOR_TEST_SNAPSHOTS").map_or(2, |count| count.parse().unwrap());
     for number in 0..count {
-        let (name, target) = (format!("number-{number}"), sandbox.path().join("restored"));
+        let name = format!("number-{number}");
+        let target = sandbox.path().join("restored");
         sandbox.raptor(["volume", "snapshot", &volume, &name]).limit(3 * WORK_LIMIT).success();
         restic(sandbox, &volume)(&[
             "restore",
@@ -68,7 +73,8 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
         fs::remove_dir_all(target).unwrap();
     }
 
-    // A deploy of another image that fails names the data from before it.
+    // If a deploy with another image fails, raptor shows how to restore the data from before that
+    // deploy.
     let file = fs::read_to_string(sandbox.path().join("shop/compose.yaml")).unwrap();
     let broken = format!(
         "  broken: {{image: {}, command: 'false', restart: always}}\nvolumes: {{post",
@@ -124,7 +130,8 @@ volumes: {data: {x-raptor: {pause: 30s}}}
     assert_eq!(standby.sh("cat /var/lib/raptor/volumes/saved/table").trim(), "new");
 }
 
-/// Fills its volume and its folder once, with what is hard to copy. Then it adds ten lines a second.
+/// A script that fills its volume and its project directory once, including files that are hard to
+/// copy. It then appends ten lines per second to a log.
 const WRITER: &str = "cd /data
 [ -e odd ] || {
     mkdir odd; echo secret > odd/file; ln odd/file odd/same; ln -s /etc/passwd odd/link; mkfifo odd/pipe
@@ -134,10 +141,12 @@ trap 'exit 0' TERM
 while :; do echo line >> /data/log; sleep 0.1; done
 ";
 
+/// Prints the metadata and contents that every copy of the data must preserve.
 const FACTS: &str = "cd /var/lib/docker/volumes/cut_data/_data && stat -c '%n %u:%g %a %h %F' . odd/* \
                      && cat odd/file /var/lib/raptor/volumes/cut.project/files/uploads/photo";
 
-fn lines(host: &Container, volume: &str) -> u64 {
+/// Returns the number of lines that [`WRITER`] has written to the log in `volume`.
+fn count_lines(host: &Container, volume: &str) -> u64 {
     host.sh(&format!("wc -l < /var/lib/docker/volumes/{volume}/_data/log")).trim().parse().unwrap()
 }
 
@@ -147,7 +156,8 @@ fn standby_alone_runs_the_app_after_a_power_cut_and_the_old_owner_waits_for_news
     let site = site();
     let hosts = [host(&site, "a"), host(&site, "b")];
     add(&site, &[&hosts[0], &hosts[1]]);
-    let (sandbox, directory) = (&site.sandbox, site.sandbox.path().join("cut"));
+    let sandbox = &site.sandbox;
+    let directory = site.sandbox.path().join("cut");
     fs::create_dir_all(directory.join("uploads")).unwrap();
     fs::write(directory.join("writer.sh"), WRITER).unwrap();
     let file = format!(
@@ -183,12 +193,12 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     let recovered = recover();
     assert!(recovered.status.success(), "{recovered:?}");
     assert_eq!(standby.sh(FACTS), facts);
-    let first = lines(standby, "cut_data");
+    let first = count_lines(standby, "cut_data");
     wait_until(WORK_LIMIT, "new lines", || {
-        (lines(standby, "cut_data") > first).then_some(()).ok_or("none")
+        (count_lines(standby, "cut_data") > first).then_some(()).ok_or("none")
     });
 
-    // It boots while it hears nobody.
+    // The old owner boots while no other member is reachable.
     standby.pause();
     owner.boot();
     allow_containers(owner);
@@ -197,9 +207,9 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
         let services = owner.sh("docker ps >/dev/null 2>&1 && raptor services 2>&1 || true");
         if services.contains("0/1") { Ok(()) } else { Err(services) }
     });
-    let last = lines(owner, "cut_data");
+    let last = count_lines(owner, "cut_data");
     stays(Duration::from_secs(3), "its old task to wait", || {
-        if lines(owner, "cut_data") == last { Ok(()) } else { Err("it writes") }
+        if count_lines(owner, "cut_data") == last { Ok(()) } else { Err("it writes") }
     });
     standby.unpause();
     wait_until(WORK_LIMIT, "the fork", || {
@@ -207,8 +217,8 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
         if status.contains("had diverging writes") { Ok(()) } else { Err(status) }
     });
     standby.sh("raptor volume restore cut_data --at fork --as lost");
-    assert_eq!([lines(standby, "lost"), lines(owner, "cut_data")], [last; 2]);
-    volume_that_was_made_again_by_hand_is_refused(standby);
+    assert_eq!([count_lines(standby, "lost"), count_lines(owner, "cut_data")], [last; 2]);
+    check_recreated_volume_is_rejected(standby);
     assert!(recover().status.success());
     // Without a label, the next replacement would go unnoticed.
     assert!(standby.sh("docker volume inspect cut_data").contains("raptor.volume"));
@@ -218,12 +228,13 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     standby.sh("rm /var/lib/raptor/volumes/cut.project/files/uploads/photo");
     standby.sh("raptor volume restore cut_data --at fork --all --yes");
     assert_eq!(standby.sh(FACTS), facts);
-    moves_take_all_along(standby, owner, &facts);
-    backup_target_has_the_volumes_and_the_image(standby, owner, &facts);
+    check_moves_keep_all_data(standby, owner, &facts);
+    check_recovery_from_backup_target(standby, owner, &facts);
 }
 
-/// The member that writes backups has the target in a folder, and is the only survivor. It has lost all else.
-fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Container, facts: &str) {
+/// Checks that a backup target alone can restore the app. The member that writes backups to a local
+/// directory is the only survivor, and it has lost its volume, snapshots and images.
+fn check_recovery_from_backup_target(owner: &Container, other: &Container, facts: &str) {
     owner.sh(r#"raptor config set backup.targets.nas '{"url": "/srv/nas", "volumes": true}'"#);
     wait_until(WORK_LIMIT, "the setting", || {
         let targets = other.sh("raptor config get backup.targets");
@@ -238,7 +249,7 @@ fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Contai
     wait_until(WORK_LIMIT, "the death", || {
         let members = writer.sh("raptor members || true");
         let is_dead =
-            members.lines().any(|it| it.starts_with(name.trim()) && it.contains("failed"));
+            members.lines().any(|line| line.starts_with(name.trim()) && line.contains("failed"));
         if is_dead { Ok(()) } else { Err(members) }
     });
     writer.sh("docker volume rm --force cut_data && docker rmi --force $(docker images --quiet)");
@@ -249,15 +260,17 @@ fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Contai
     assert_eq!(writer.sh(FACTS), facts);
 }
 
-fn moves_take_all_along(first: &Container, second: &Container, facts: &str) {
+/// Moves the service to the other member and back, and checks that all its data moves with it.
+fn check_moves_keep_all_data(first: &Container, second: &Container, facts: &str) {
     for (old, new) in [(first, second), (second, first)] {
-        let (name, last) = (new.sh("hostname"), lines(old, "cut_data"));
+        let name = new.sh("hostname");
+        let last = count_lines(old, "cut_data");
         old.sh(&format!("raptor service move cut/db {}", name.trim()));
         assert_eq!(new.sh(FACTS), facts);
-        let first = lines(new, "cut_data");
+        let first = count_lines(new, "cut_data");
         assert!(first >= last);
         wait_until(WORK_LIMIT, "new lines", || {
-            (lines(new, "cut_data") > first).then_some(()).ok_or("none")
+            (count_lines(new, "cut_data") > first).then_some(()).ok_or("none")
         });
         assert_eq!(
             old.sh("docker ps --all --quiet; docker volume ls --quiet --filter name=cut_data"),
@@ -266,7 +279,7 @@ fn moves_take_all_along(first: &Container, second: &Container, facts: &str) {
     }
 }
 
-fn volume_that_was_made_again_by_hand_is_refused(standby: &Container) {
+fn check_recreated_volume_is_rejected(standby: &Container) {
     standby.sh(
         "raptor service stop cut/db && docker volume rm cut_data && docker volume create cut_data",
     );

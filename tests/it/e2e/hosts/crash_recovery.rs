@@ -1,4 +1,4 @@
-//! Kills the process that creates a machine with `kill -9`, at each step.
+//! Tests that the cluster recovers when `raptor spawn` is killed with SIGKILL at any step.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,15 +26,15 @@ const STEPS: [&str; 6] = [
 /// The state of the machine `made`: the driver's machines, and the members as `made STATUS`.
 pub(super) type Seen = (BTreeSet<String>, BTreeSet<String>);
 
-/// The member that should be created.
+/// Returns the member `made` in the form `made STATUS`, or an empty set if there is no such member.
 pub(super) fn made(sandbox: &Sandbox) -> BTreeSet<String> {
     let members = sandbox.members();
     let members = members.iter().filter(|member| member["name"] == "made");
     members.map(|member| format!("{} {}", text(&member["name"]), text(&member["status"]))).collect()
 }
 
-/// The cluster's containers, and the member that should be created.
-fn there(sandbox: &Sandbox) -> Seen {
+/// Returns the cluster's containers, and the member `made` if it exists.
+fn observe(sandbox: &Sandbox) -> Seen {
     let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     let filter = format!("label=raptor.cluster={}", text(&status["cluster_id"]));
     let format = "{{.Label \"raptor.name\"}}";
@@ -45,12 +45,12 @@ fn there(sandbox: &Sandbox) -> Seen {
 
 /// Starts to create one machine, and kills the creating process when it prints this step.
 pub(super) fn kill_spawn_at(sandbox: &Sandbox, compute_type: &str, step: &str) {
-    let words = ["spawn", "--compute-type", compute_type, "--name", "made"];
-    kill_at(sandbox, &words, step, CONVERGENCE_LIMIT);
+    let arguments = ["spawn", "--compute-type", compute_type, "--name", "made"];
+    kill_at(sandbox, &arguments, step, CONVERGENCE_LIMIT);
 }
 
 /// Starts a command, and kills it when it prints this step.
-pub(super) fn kill_at(sandbox: &Sandbox, words: &[&str], step: &str, limit: Duration) {
+pub(super) fn kill_at(sandbox: &Sandbox, arguments: &[&str], step: &str, limit: Duration) {
     let progress = sandbox.path().join("progress");
     fs::write(&progress, "").unwrap();
     let script = "log=$1; shift; exec \"$0\" \"$@\" 2>\"$log\"";
@@ -58,7 +58,7 @@ pub(super) fn kill_at(sandbox: &Sandbox, words: &[&str], step: &str, limit: Dura
         .program("/bin/sh")
         .args(["-c", script, env!("CARGO_BIN_EXE_raptor")])
         .arg(&progress)
-        .args(words)
+        .args(arguments)
         .limit(WORK_LIMIT)
         .start();
     wait_until(limit, step, || {
@@ -67,7 +67,7 @@ pub(super) fn kill_at(sandbox: &Sandbox, words: &[&str], step: &str, limit: Dura
     });
     running.signal(Signal::KILL);
     let run = running.finish(CONVERGENCE_LIMIT);
-    // The last step takes a moment only, so the command may be done before the signal comes.
+    // The last step is so short that the command may finish before the signal arrives.
     let is_done = STEPS.last() == Some(&step) && run.code() == 0;
     if !is_done {
         run.status(-9);
@@ -80,8 +80,8 @@ pub(super) fn wait_until_settled(sandbox: &Sandbox, step: &str, see: impl Fn() -
         let left = sandbox.processes_with(&["ssh", "-M"]);
         if left.is_empty() { Ok(()) } else { Err(format!("{step}: {left:?}")) }
     });
-    // The driver and the agent may still complete the last request. What is too young to prune now is old
-    // enough in the next round.
+    // The driver and the agent may still complete the last request. Anything that is too recent to
+    // prune now is old enough in the next round.
     wait_until(CONVERGENCE_LIMIT, "members and machines that agree", || {
         let seen = see();
         let times = times_of(sandbox, "made").unwrap_or_default();
@@ -104,11 +104,11 @@ fn spawn_killed_at_any_step_leaves_a_member_or_nothing() {
     sandbox.spawn(1);
     for step in STEPS {
         kill_spawn_at(&sandbox, "docker", step);
-        wait_until_settled(&sandbox, step, || there(&sandbox));
-        if !there(&sandbox).0.is_empty() {
+        wait_until_settled(&sandbox, step, || observe(&sandbox));
+        if !observe(&sandbox).0.is_empty() {
             sandbox.raptor(["destroy", "made", "--yes"]).limit(WORK_LIMIT).success();
         }
-        let (containers, _) = there(&sandbox);
+        let (containers, _) = observe(&sandbox);
         assert!(containers.is_empty(), "{step}: {containers:?}");
     }
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();

@@ -1,5 +1,6 @@
-//! The last survivor among containers. Each can use the Docker engine through its socket. `docker ps` shows
-//! what exists, independently of raptor.
+//! Tests that the last surviving container rebuilds the fleet. Each container can use the Docker
+//! engine through its socket. The tests use `docker ps` to see which machines exist, independently
+//! of raptor.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,8 +14,8 @@ use crate::support::docker::{docker, image, try_docker};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
 
-/// Longest time for the last member to repair the fleet.
-const MENDED: Duration = Duration::from_secs(120);
+/// How long the last member may take to repair the fleet.
+const REPAIR_LIMIT: Duration = Duration::from_secs(120);
 
 /// The path of the Docker engine's socket.
 fn engine_socket() -> String {
@@ -23,7 +24,7 @@ fn engine_socket() -> String {
 }
 
 /// The path of the Docker client, which needs only the C library.
-fn client() -> String {
+fn docker_client() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|directory| directory.join("docker"));
     let found: Option<PathBuf> = found.into_iter().find(|file| file.is_file());
@@ -37,8 +38,8 @@ pub(super) fn containers(cluster: &str) -> (BTreeSet<String>, BTreeSet<String>) 
     let listed = docker(&["ps", "--all", "--filter", &filter, "--format", format]);
     let lines = listed.lines().filter_map(|line| line.split_once(' '));
     let (running, others): (Vec<_>, Vec<_>) = lines.partition(|(state, _)| *state == "running");
-    let names = |them: Vec<(&str, &str)>| -> BTreeSet<String> {
-        them.into_iter().map(|(_, name)| name.to_owned()).collect()
+    let names = |entries: Vec<(&str, &str)>| -> BTreeSet<String> {
+        entries.into_iter().map(|(_, name)| name.to_owned()).collect()
     };
     (names(running), names(others))
 }
@@ -46,33 +47,38 @@ pub(super) fn containers(cluster: &str) -> (BTreeSet<String>, BTreeSet<String>) 
 /// Kills several containers at once.
 pub(super) fn kill(cluster: &str, names: &[&String]) {
     let ids: Vec<String> = names.iter().map(|name| container(cluster, name)).collect();
-    let words = ["kill".to_owned()].into_iter().chain(ids);
-    let killed = Command::new("docker").args(words).output().unwrap();
+    let arguments = ["kill".to_owned()].into_iter().chain(ids);
+    let killed = Command::new("docker").args(arguments).output().unwrap();
     assert!(killed.status.success(), "{killed:?}");
 }
 
+/// Returns the ID of the container that runs the machine `name`.
 pub(super) fn container(cluster: &str, name: &str) -> String {
-    let (cluster, name) =
-        (format!("label=raptor.cluster={cluster}"), format!("label=raptor.name={name}"));
+    let cluster = format!("label=raptor.cluster={cluster}");
+    let name = format!("label=raptor.name={name}");
     docker(&["ps", "--all", "--quiet", "--filter", &cluster, "--filter", &name])
 }
 
-/// A cluster of containers that can create further ones, with a rule for `count` of them. `further` are
-/// additional arguments of `docker run`.
-pub(super) fn fleet_of(count: usize, further: &[&str]) -> (Sandbox, String) {
+/// Creates a cluster of `count` containers that can create more containers, with a rule that keeps
+/// this number. `run_arguments` is added to `docker run`. Returns the sandbox and the cluster ID.
+pub(super) fn fleet_of(count: usize, run_arguments: &[&str]) -> (Sandbox, String) {
     let sandbox = Sandbox::new();
     sandbox.destroys_on_drop();
     let socket = engine_socket();
-    let volumes =
-        [format!("{socket}:/var/run/docker.sock"), format!("{}:/usr/bin/docker:ro", client())];
-    let mut words: Vec<&str> = volumes.iter().flat_map(|it| ["--volume", it.as_str()]).collect();
-    words.extend(further);
-    let compute_type = json!({"driver": "docker", "image": image(), "run_arguments": words});
+    let volumes = [
+        format!("{socket}:/var/run/docker.sock"),
+        format!("{}:/usr/bin/docker:ro", docker_client()),
+    ];
+    let mut arguments: Vec<&str> =
+        volumes.iter().flat_map(|volume| ["--volume", volume.as_str()]).collect();
+    arguments.extend(run_arguments);
+    let compute_type = json!({"driver": "docker", "image": image(), "run_arguments": arguments});
     configure(&sandbox, &json!({"compute_types": {"docker": compute_type.clone()}}));
-    let words = ["spawn", "--compute-type", "docker", "--count", &count.to_string()];
-    sandbox.raptor(words).limit(WORK_LIMIT).success();
+    let arguments = ["spawn", "--compute-type", "docker", "--count", &count.to_string()];
+    sandbox.raptor(arguments).limit(WORK_LIMIT).success();
     sandbox.wait_for_alive(count);
-    // The members only know the document and have no access to this computer's files.
+    // The members cannot read the user's configuration file, so these settings must be in the
+    // document.
     let rule = json!({"min": count, "max": count, "compute_types": ["docker"]});
     for (path, value) in [
         ("compute_types.docker", compute_type),
@@ -89,13 +95,14 @@ pub(super) fn fleet_of(count: usize, further: &[&str]) -> (Sandbox, String) {
     (sandbox, cluster)
 }
 
-/// Waits until exactly `count` containers exist and are running, and checks that there were never more.
+/// Waits until exactly `count` containers exist and are running, and checks that there were never
+/// more.
 fn wait_for_exactly(cluster: &str, count: usize) -> BTreeSet<String> {
-    wait_until(MENDED, &format!("exactly {count} containers"), || {
+    wait_until(REPAIR_LIMIT, &format!("exactly {count} containers"), || {
         let (running, others) = containers(cluster);
         assert!(running.len() <= count, "more than were asked for: {running:?}");
-        let is_so = running.len() == count && others.is_empty();
-        if is_so { Ok(running) } else { Err(format!("{running:?} run, {others:?} do not")) }
+        let is_settled = running.len() == count && others.is_empty();
+        if is_settled { Ok(running) } else { Err(format!("{running:?} run, {others:?} do not")) }
     })
 }
 
@@ -104,8 +111,8 @@ fn wait_for_exactly(cluster: &str, count: usize) -> BTreeSet<String> {
 fn last_running_container_recreates_the_others() {
     const COUNT: usize = 3;
     let (sandbox, cluster) = fleet_of(COUNT, &[]);
-    // In the first round the first member survives. In the second round one that a container has created
-    // survives, which the user's computer does not know yet.
+    // In the first round, the first member survives. In the second round, the survivor is a machine
+    // that another container created, which the CLI does not know yet.
     for round in 0..2 {
         let before = wait_for_exactly(&cluster, COUNT);
         sandbox.wait_for_alive(COUNT);
@@ -121,11 +128,11 @@ fn last_running_container_recreates_the_others() {
         kill(&cluster, &dead);
         let started = Instant::now();
         // A container that could not become a member is destroyed, and another one is created.
-        let after = wait_until(MENDED, "as many members as containers, and the same", || {
-            let there = wait_for_exactly(&cluster, COUNT);
+        let after = wait_until(REPAIR_LIMIT, "as many members as containers, and the same", || {
+            let running = wait_for_exactly(&cluster, COUNT);
             let seen = sandbox.wait_for_alive(COUNT);
             let seen: BTreeSet<String> = seen.iter().map(|member| text(&member["name"])).collect();
-            if seen == there { Ok(seen) } else { Err(format!("{seen:?}, {there:?} run")) }
+            if seen == running { Ok(seen) } else { Err(format!("{seen:?}, {running:?} run")) }
         });
         eprintln!("{survivor} made {COUNT} after {:?}", started.elapsed());
         assert_eq!(before.intersection(&after).collect::<Vec<_>>(), [survivor]);
@@ -133,8 +140,8 @@ fn last_running_container_recreates_the_others() {
     }
     stays(Duration::from_secs(5), "as many as asked for", || {
         let (running, others) = containers(&cluster);
-        let is_so = running.len() == COUNT && others.is_empty();
-        if is_so { Ok(()) } else { Err(format!("{running:?}, {others:?}")) }
+        let is_settled = running.len() == COUNT && others.is_empty();
+        if is_settled { Ok(()) } else { Err(format!("{running:?}, {others:?}")) }
     });
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
     let left = try_docker(&[
@@ -147,7 +154,8 @@ fn last_running_container_recreates_the_others() {
     assert_eq!(left.as_deref(), Ok(""));
 }
 
-/// Kills all agents in a container, which keeps running. The quotes keep the script from finding itself.
+/// A script that kills all agents in a container, but leaves the container running. The quotes keep
+/// the script from matching itself.
 const KILL_AGENTS: &str = "pids=
 for process in /proc/[0-9]*; do
     case $(tr '\\0' ' ' <\"$process/cmdline\" 2>/dev/null) in
@@ -157,7 +165,7 @@ for process in /proc/[0-9]*; do
 done
 [ -n \"$pids\" ] && kill -9 $pids";
 
-/// The command lines of an agent's SSH connections in a container.
+/// A script that lists the SSH master processes in a container.
 const MASTERS: &str = "for process in /proc/[0-9]*; do
     case $(tr '\\0' ' ' <\"$process/cmdline\" 2>/dev/null) in 'ssh -M'*) echo \"$process\" ;; esac
 done";
@@ -171,7 +179,7 @@ fn another_member_takes_over_when_the_creator_of_a_machine_is_killed() {
     let lost = before.iter().next_back().unwrap();
     kill(&cluster, &[lost]);
     let masters = |id: &str| try_docker(&["exec", id, "sh", "-c", MASTERS]).unwrap_or_default();
-    let driver = wait_until(MENDED, "a member that makes another machine", || {
+    let driver = wait_until(REPAIR_LIMIT, "a member that makes another machine", || {
         let mut others = before.iter().filter(|name| *name != lost);
         let driver = others.find(|name| !masters(&container(&cluster, name)).is_empty());
         driver.ok_or("nobody is logged in anywhere")
@@ -188,14 +196,18 @@ fn another_member_takes_over_when_the_creator_of_a_machine_is_killed() {
         let members: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
         let alive = members.iter().filter(|member| member["status"] == "alive");
         let alive: BTreeSet<String> = alive.map(|member| text(&member["name"])).collect();
-        let is_so = &running - spared == alive && alive.len() == COUNT && others.is_empty();
-        if is_so { Ok(()) } else { Err(format!("{alive:?} alive, {running:?} run, {others:?}")) }
+        let is_settled = &running - spared == alive && alive.len() == COUNT && others.is_empty();
+        if is_settled {
+            Ok(())
+        } else {
+            Err(format!("{alive:?} alive, {running:?} run, {others:?}"))
+        }
     };
-    // Its machine is still running, so the cluster replaces the member but does not destroy the machine. The
-    // user does that.
+    // Its machine is still running, so the cluster replaces the member but does not destroy the
+    // machine. The user does that.
     let spared = [driver.clone()].into();
-    wait_until(MENDED, "as many members as containers, and the same", || agree(&spared));
+    wait_until(REPAIR_LIMIT, "as many members as containers, and the same", || agree(&spared));
     sandbox.raptor(["prune", "--yes"]).limit(WORK_LIMIT).success();
-    wait_until(MENDED, "nothing left behind", || agree(&BTreeSet::new()));
+    wait_until(REPAIR_LIMIT, "nothing left behind", || agree(&BTreeSet::new()));
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
 }

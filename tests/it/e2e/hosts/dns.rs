@@ -1,4 +1,5 @@
-//! Members' names on a machine with systemd. They resolve with any resolver while the agent is running.
+//! Tests that member names resolve on a machine with systemd while the agent is running, with and
+//! without systemd-resolved.
 
 use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, names};
 use crate::e2e::text;
@@ -7,11 +8,11 @@ use crate::support::wait::wait_until;
 
 const ORIGINAL: &str = "# the machine's own\nnameserver 192.0.2.1\noptions timeout:1 attempts:1\n";
 
-fn resolver(host: &Container, content: &str) {
+fn write_resolv_conf(host: &Container, content: &str) {
     host.input(&["sh", "-c", "cat >/etc/resolv.conf"], content.as_bytes());
 }
 
-/// Waits until programs on the machine can resolve `name` and its address.
+/// Waits until the machine resolves the member's names to `address`, and `address` back to a name.
 fn wait_for_name(host: &Container, address: &str) {
     for name in ["box.raptor", "box.default.raptor"] {
         wait_until(CONVERGENCE_LIMIT, "an address for a name", || {
@@ -34,13 +35,13 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
     let site = Site::new();
     let device = ["--device", "/dev/net/tun"];
     let host = Container::start_systemd_with("box", &site.network, &site.key, &device);
-    // systemd-resolved has public servers built in.
+    // Block outgoing DNS, because systemd-resolved has public servers built in.
     host.nft(
         "add table inet offline
          add chain inet offline out { type filter hook output priority 0; }
          add rule inet offline out oif != lo meta l4proto { tcp, udp } th dport { 53, 853 } drop",
     );
-    resolver(&host, "nameserver 127.0.0.53\n");
+    write_resolv_conf(&host, "nameserver 127.0.0.53\n");
     host.sh("systemctl start systemd-resolved.service");
     site.slave(&[&site.destination(&host)]).success();
     let members = site.sandbox.wait_for_alive(1);
@@ -55,7 +56,7 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
 
     // The agent's unit is sandboxed, but can write this file.
     host.sh("systemctl stop systemd-resolved.service");
-    resolver(&host, ORIGINAL);
+    write_resolv_conf(&host, ORIGINAL);
     host.sh("systemctl start raptor.service");
     wait_for_name(&host, &address);
     let wired = host.sh("cat /etc/resolv.conf");
@@ -66,7 +67,8 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
         "{wired}"
     );
 
-    // A firewall reloads its rules. The tables of names and of the mesh are there, but have no effect.
+    // Simulate a firewall that reloads its rules. The tables for DNS and for the mesh still exist,
+    // but are empty.
     let tables = host.nft("list tables");
     let tables = tables.lines().filter(|table| table.contains(" raptor"));
     let flushes: Vec<String> = tables.map(|table| format!("flush {table}")).collect();
@@ -78,9 +80,9 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
         if rules.contains("@members drop") { Ok(()) } else { Err(rules) }
     });
 
-    // It loads rules that were saved while an earlier agent ran.
+    // Simulate a firewall that loads rules which were saved while an earlier agent was running.
     let saved = host.nft("list table ip raptor_names");
-    // Only root can take this port while the agent restarts.
+    // The port is below 1024, so only root can take it while the agent restarts.
     assert!(saved.contains("redirect to :954"), "{saved}");
     host.nft(&format!("delete table ip raptor_names\n{}", saved.replace("954", "955")));
     wait_for_name(&host, &address);

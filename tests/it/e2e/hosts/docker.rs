@@ -1,4 +1,4 @@
-//! Machines from the driver `docker`.
+//! Tests machines that the `docker` driver creates.
 
 use std::process::Command;
 
@@ -123,10 +123,10 @@ fn containers_are_created_restarted_and_destroyed() {
     sandbox.wait_for_silence();
 }
 
-/// As on a Mac. The engine gives a container another port at each start.
+/// Uses published ports, as on a Mac. Docker gives a container a new port each time it starts.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn machines_are_reached_at_published_ports_also_after_a_restart() {
+fn machines_are_reached_at_published_ports_even_after_a_restart() {
     let sandbox = Sandbox::new();
     let settings = json!({"driver": "docker", "image": image(), "publish_ssh": true});
     configure(&sandbox, &json!({"compute_types": {"docker": settings}}));
@@ -136,13 +136,13 @@ fn machines_are_reached_at_published_ports_also_after_a_restart() {
     let cluster = cluster_id(&sandbox);
     let ids = containers(&cluster);
     for id in &ids {
-        let place = docker(&["port", id, "22"]);
-        assert!(place.starts_with("127.0.0.1:") && place.lines().count() == 1, "{place}");
+        let address = docker(&["port", id, "22"]);
+        assert!(address.starts_with("127.0.0.1:") && address.lines().count() == 1, "{address}");
     }
     let contexts = std::fs::read_to_string(sandbox.home().join("contexts.json")).unwrap();
     assert!(contexts.contains("127.0.0.1"), "{contexts}");
 
-    // One after the other, so that the members find each other at their old addresses.
+    // Restart one container at a time, so that the members find each other at their old addresses.
     for id in &ids {
         docker(&["restart", "--time", "0", id]);
     }
@@ -190,7 +190,8 @@ fn local_processes_and_containers_form_one_cluster() {
     sandbox.wait_for_silence();
 }
 
-/// The cluster id on the machines of an interrupted first `spawn`.
+/// Returns the cluster ID from the container that the first `spawn` requested, once that container
+/// exists.
 fn requested_cluster(sandbox: &Sandbox) -> Option<String> {
     let directory = sandbox.files();
     let file = directory.iter().find(|file| file.to_string_lossy().contains("founding"))?;
@@ -207,8 +208,8 @@ fn requested_cluster(sandbox: &Sandbox) -> Option<String> {
     (!cluster.is_empty()).then_some(cluster)
 }
 
-/// Starts `spawn` and kills it as soon as the first container exists.
-fn spawn_cut_off(sandbox: &Sandbox) -> String {
+/// Starts `spawn` and kills it as soon as the first container exists. Returns the cluster ID.
+fn interrupt_first_spawn(sandbox: &Sandbox) -> String {
     let running = spawn(sandbox, 2).start();
     let cluster = wait_until(CONVERGENCE_LIMIT, "a first container", || {
         requested_cluster(sandbox).ok_or("none yet")
@@ -222,7 +223,7 @@ fn spawn_cut_off(sandbox: &Sandbox) -> String {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn destroy_removes_the_machines_of_an_interrupted_first_spawn() {
     let sandbox = sandbox();
-    let cluster = spawn_cut_off(&sandbox);
+    let cluster = interrupt_first_spawn(&sandbox);
     // The engine may still complete the last request.
     wait_until(CONVERGENCE_LIMIT, "all of it destroyed", || {
         let _nothing_left = sandbox.raptor(["destroy", "--all", "--yes"]).run();
@@ -235,7 +236,7 @@ fn destroy_removes_the_machines_of_an_interrupted_first_spawn() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn next_spawn_continues_an_interrupted_first_spawn() {
     let sandbox = sandbox();
-    let cluster = spawn_cut_off(&sandbox);
+    let cluster = interrupt_first_spawn(&sandbox);
     spawn(&sandbox, 2).success();
     assert_eq!(cluster_id(&sandbox), cluster, "another cluster was founded beside it");
     assert_eq!(names(&sandbox.wait_for_alive(2)), ["docker-1", "docker-2"]);
@@ -291,7 +292,7 @@ fn stopped_containers_are_not_replaced_and_can_be_started_again() {
     planned.stdout_contains("start docker-2 on docker\n");
     sandbox.raptor(["start"]).success().stderr_contains("docker-2 on docker: starting it\n");
     sandbox.wait_for_alive(2);
-    // No member answers.
+    // `start` also works when no member is reachable.
     docker(&["stop", &machines[0], &machines[1]]);
     sandbox.raptor(["start"]).limit(WORK_LIMIT).success();
     sandbox.wait_for_alive(2);
@@ -327,8 +328,8 @@ fn cluster_lines(machine: &str) -> Vec<String> {
     text.lines().filter(|line| line.ends_with(" cluster-ssh")).map(str::to_owned).collect()
 }
 
-/// A later member, which only knows the cluster's key, logs in to a machine that was created before it
-/// joined.
+/// A later member, which only knows the cluster's key, logs in to a machine that was created before
+/// it joined.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn later_member_logs_in_to_older_machines_with_the_cluster_ssh_key() {
@@ -356,7 +357,7 @@ fn later_member_logs_in_to_older_machines_with_the_cluster_ssh_key() {
     });
     assert_eq!(clear, None);
 
-    // The evicted member knows the key. The output says so, and the key is replaced.
+    // The evicted member knows the key, so `secret ls` marks the key for rotation.
     sandbox.raptor(["evict", "local-1", "--yes"]).success();
     wait_until(CONVERGENCE_LIMIT, "it is listed", || {
         let rows = sandbox.raptor(["secret", "ls", "-o", "json"]).success().stdout_json();
@@ -398,7 +399,7 @@ fn ssh_keys_of_a_stolen_laptop_open_no_machine() {
     docker(&["rm", "--force", "--volumes", &machine]);
 }
 
-/// Engines before 20.10.10 refuse `clone3` with "not permitted".
+/// Docker versions before 20.10.10 fail `clone3` with "not permitted".
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn raptor_runs_in_docker_engines_that_refuse_clone3() {
@@ -409,35 +410,38 @@ fn raptor_runs_in_docker_engines_that_refuse_clone3() {
         "syscalls": [{"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": 1}],
     });
     std::fs::write(&profile, refused.to_string()).unwrap();
-    let program = format!("{}:/usr/bin/raptor:ro", env!("CARGO_BIN_EXE_raptor"));
+    let binary_mount = format!("{}:/usr/bin/raptor:ro", env!("CARGO_BIN_EXE_raptor"));
     let label = format!("raptor.test.run={}", run_name());
     let security = format!("seccomp={}", profile.display());
     let script = "raptor spawn --count 2 >&2 && raptor exec -- true && raptor destroy --all --yes";
     let options = ["run", "--rm", "--init", "--label", &label, "--security-opt", &security];
-    let output = docker(&[&options[..], &["-v", &program, &image(), "sh", "-c", script]].concat());
+    let output =
+        docker(&[&options[..], &["-v", &binary_mount, &image(), "sh", "-c", script]].concat());
     assert!(output.contains("2 / 2 node(s) completed"), "{output}");
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn cluster_restored_elsewhere_does_not_touch_the_running_original() {
-    let (real, other) = (sandbox(), sandbox());
+    let real = sandbox();
+    let other = sandbox();
     spawn(&real, 1).success();
     real.wait_for_alive(1);
-    let (cluster, container) = (cluster_id(&real), container_of(&real, "docker-1"));
+    let cluster = cluster_id(&real);
+    let container = container_of(&real, "docker-1");
     real.raptor(["config", "set", "default_compute_type", "\"docker\""]).success();
     real.raptor(["scale", "1"]).success();
-    let place = real.path().join("backups").display().to_string();
-    real.raptor(["backup", &place]).success();
+    let backups = real.path().join("backups").display().to_string();
+    real.raptor(["backup", &backups]).success();
     let key = real.raptor(["secret", "recovery"]).success().stdout.trim().to_owned();
-    let restore = ["restore", &place, "--key", &key, "--compute-type", "local"];
+    let restore = ["restore", &backups, "--key", &key, "--compute-type", "local"];
 
     let refused = other.raptor(restore).limit(WORK_LIMIT).run().status(1);
     refused.stderr_contains("cluster default still exists: 1 found");
     assert!(other.files().iter().all(|file| file.ends_with("mutable_config.json")));
     let forced = other.raptor(restore).arg("--force").limit(WORK_LIMIT).success();
     forced.stderr_contains("old machine, left as it is: docker-1 is running (docker, ");
-    // The old cluster's member keeps a rule on the same engine, and has already checked its containers.
+    // Give the restored cluster a rule too. It must still leave the original's container alone.
     other.raptor(["scale", "2"]).success();
     other.wait_for_alive(2);
     assert_eq!(containers(&cluster).len(), 1);

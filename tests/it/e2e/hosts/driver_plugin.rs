@@ -1,4 +1,4 @@
-//! Machines from a plug-in: the included example, which uses plain Docker.
+//! Tests driver plug-ins with the included example, which creates plain Docker containers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ fn example() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/drivers/raptor-driver-containers")
 }
 
-/// Arguments of `docker run` that mark the containers of this sandbox and of this test run.
-fn marks(sandbox: &Sandbox) -> [String; 2] {
+/// Returns the `docker run` arguments that label a container with this sandbox and this test run.
+fn label_arguments(sandbox: &Sandbox) -> [String; 2] {
     [format!("--label=lab={}", sandbox.path().display()), format!("--label={LABEL}={}", run_name())]
 }
 
@@ -23,7 +23,7 @@ fn containers(sandbox: &Sandbox) -> String {
     docker(&["ps", "--all", "--quiet", "--filter", &label])
 }
 
-/// A user with the plug-in.
+/// Returns a sandbox in which the plug-in is installed.
 fn sandbox() -> Sandbox {
     let sandbox = Sandbox::new();
     let drivers = sandbox.home().join("drivers");
@@ -39,7 +39,7 @@ fn sandbox() -> Sandbox {
 fn example_driver_plugin_passes_the_conformance_tests() {
     let sandbox = sandbox();
     let file = sandbox.path().join("settings.json");
-    let settings = json!({"image": image(), "arguments": marks(&sandbox)});
+    let settings = json!({"image": image(), "arguments": label_arguments(&sandbox)});
     fs::write(&file, settings.to_string()).unwrap();
     let test = ["compute", "conformance", "containers", "--settings"];
     let refused = sandbox.raptor(test).arg(&file).run().status(1);
@@ -72,7 +72,7 @@ fn driver_plugin_creates_machines_only_if_its_checksum_matches() {
     let configure_with = |sha256: &Value| {
         let lab = json!({
             "driver": "plugin", "plugin": "containers", "sha256": sha256,
-            "settings": {"image": image(), "arguments": marks(&sandbox)},
+            "settings": {"image": image(), "arguments": label_arguments(&sandbox)},
         });
         configure(&sandbox, &json!({"compute_types": {"lab": lab}}));
     };

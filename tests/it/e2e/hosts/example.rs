@@ -1,4 +1,4 @@
-//! The Compose example that the README shows, `examples/hello`.
+//! Tests the Compose example that the README shows, `examples/hello`.
 
 use std::fs;
 
@@ -70,7 +70,8 @@ fn readme_example_is_deployed_and_serves_its_page() {
     assert_eq!(get(app.shop.port).unwrap(), read_project_file(PAGE_FILE));
 }
 
-/// Follows the section "Use real machines". All steps share two hosts, because adding hosts is the slow part.
+/// Follows the section "Use real machines". All steps share two hosts, because adding hosts is the
+/// slow part.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn readme_session_works_on_ssh_hosts() {

@@ -1,4 +1,5 @@
-//! Who reaches a published port. The internet is a documentation network on the hosts' own bridge.
+//! Tests which clients can reach a published port. A documentation address range on the hosts'
+//! bridge stands in for the internet.
 
 use serde_json::{Value, json};
 
@@ -24,7 +25,8 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Prints the ports at which the service answers. Arguments: the own address, and the one to dial.
+/// A script that prints the ports at which the service responds. Its arguments are the source
+/// address and the destination address.
 const CLIENT: &str = r#"use IO::Socket::IP;
 use IO::Select;
 $SIG{PIPE} = 'IGNORE';
@@ -55,6 +57,8 @@ const FILE: &str = "services:
       - NAS:8084:8000
 ";
 
+/// Waits until exactly the `expected` ports respond when `client` connects from the address `from`
+/// to the address `to`.
 #[track_caller]
 fn wait_for_ports(client: &Container, from: &str, to: &str, expected: &str) {
     wait_until(WORK_LIMIT / 6, &format!("{expected:?} from {from} at {to}"), || {
@@ -63,41 +67,51 @@ fn wait_for_ports(client: &Container, from: &str, to: &str, expected: &str) {
     });
 }
 
-fn ask(host: &Container, command: &str) -> Value {
+fn raptor_json(host: &Container, command: &str) -> Value {
     serde_json::from_str(&host.sh(&format!("raptor -o json {command}"))).unwrap()
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
+fn ports_stay_closed_on_a_new_public_address_until_the_operator_consents() {
     let site = Site::new();
-    let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    let privileges = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
     let hosts = ["nas", "vps", "other"].map(|name| {
-        let host = Container::start_with(name, &site.network, &site.key, &rights);
+        let host = Container::start_with(name, &site.network, &site.key, &privileges);
         host.sh("ip route add 203.0.113.0/24 dev eth0");
         host
     });
     let [nas, vps, other] = &hosts;
-    let [at_nas, at_vps, neighbour] = &hosts.each_ref().map(|host| host.address(&site.network));
+    let [nas_address, vps_address, neighbour] =
+        &hosts.each_ref().map(|host| host.address(&site.network));
     other.sh(&format!("ip address add {STRANGER}/32 dev eth0"));
     site.slave(&[&site.destination(nas), &site.destination(vps)]).success();
     wait_for_agreement(&[nas, vps], 2);
     nas.input(&["sh", "-c", "mkdir /shop && cat >/shop/server.pl"], SERVER.as_bytes());
-    nas.input(&["sh", "-c", "cat >/shop/compose.yaml"], FILE.replace("NAS", at_nas).as_bytes());
+    nas.input(
+        &["sh", "-c", "cat >/shop/compose.yaml"],
+        FILE.replace("NAS", nas_address).as_bytes(),
+    );
     nas.sh("raptor deploy /shop/compose.yaml");
 
-    wait_for_ports(other, neighbour, at_vps, "80/tcp 8080/tcp 8080/udp 8083/tcp");
-    // As if a router forwarded the ports. The private host name is not for strangers.
-    wait_for_ports(other, STRANGER, at_nas, "8080/tcp 8080/udp 8082/tcp 8084/tcp");
-    let members = ask(nas, "members");
-    let [own, far] = [0, 1].map(|index| text(&members[index]["address"]));
-    wait_for_ports(nas, &own, &far, "80/tcp 8080/tcp 8080/udp 8081/tcp 8083/tcp");
+    wait_for_ports(other, neighbour, vps_address, "80/tcp 8080/tcp 8080/udp 8083/tcp");
+    // Connect as if a router forwarded the ports. The private host name must not be served to the
+    // internet.
+    wait_for_ports(other, STRANGER, nas_address, "8080/tcp 8080/udp 8082/tcp 8084/tcp");
+    let members = raptor_json(nas, "members");
+    let [nas_mesh_address, vps_mesh_address] = [0, 1].map(|index| text(&members[index]["address"]));
+    wait_for_ports(
+        nas,
+        &nas_mesh_address,
+        &vps_mesh_address,
+        "80/tcp 8080/tcp 8080/udp 8081/tcp 8083/tcp",
+    );
 
     vps.sh(&format!("ip address add {PUBLIC}/32 dev eth0"));
     wait_until(WORK_LIMIT, "the closed ports in `services`", || {
-        let web = ask(nas, "services")[0].clone();
+        let web = raptor_json(nas, "services")[0].clone();
         let mut open = web["open"].as_array().unwrap().iter();
-        let closed = open.find(|it| it["awaits_consent"] == true).ok_or(web.to_string())?;
+        let closed = open.find(|port| port["awaits_consent"] == true).ok_or(web.to_string())?;
         assert_eq!(closed["members"], json!(["vps"]));
         assert_eq!(closed["public_addresses"], json!([PUBLIC]));
         assert_eq!(web["note"], "", "nobody misses the address that only nas has");
@@ -105,10 +119,10 @@ fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
         Ok::<_, String>(())
     });
     wait_for_ports(other, STRANGER, PUBLIC, "");
-    // As behind the NAT of a cloud.
-    wait_for_ports(other, STRANGER, at_vps, "");
+    // Connect to the private address, as if through a cloud provider's NAT.
+    wait_for_ports(other, STRANGER, vps_address, "");
     wait_until(WORK_LIMIT, "the question in the plan", || {
-        let plan = ask(nas, "deploy --dry-run /shop/compose.yaml");
+        let plan = raptor_json(nas, "deploy --dry-run /shop/compose.yaml");
         let expected = json!([format!("web 8080/tcp, 8080/udp on vps ({PUBLIC})")]);
         if plan["needs_consent"] == expected { Ok(()) } else { Err(plan.to_string()) }
     });
@@ -118,15 +132,15 @@ fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
 
     nas.sh("raptor deploy --yes /shop/compose.yaml");
     wait_for_ports(other, STRANGER, PUBLIC, "80/tcp 8080/tcp 8080/udp");
-    assert_eq!(ask(nas, "deploy /shop/compose.yaml")["result"], "already_deployed");
+    assert_eq!(raptor_json(nas, "deploy /shop/compose.yaml")["result"], "already_deployed");
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn deploy_and_doctor_name_the_port_that_a_firewall_blocks() {
     let site = Site::new();
-    let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
-    let nas = Container::start_with("nas", &site.network, &site.key, &rights);
+    let privileges = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    let nas = Container::start_with("nas", &site.network, &site.key, &privileges);
     nas.sh("iptables -A INPUT -p tcp --dport 8082 -j DROP");
     site.slave(&[&site.destination(&nas)]).success();
 

@@ -1,4 +1,4 @@
-//! Automatic failover of a container, with cut cables and a boot.
+//! Tests the automatic failover of a container whose host loses its network, reboots or shuts down.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,14 +11,15 @@ use crate::support::container::Container;
 use crate::support::docker::{docker, image_with, small_image};
 use crate::support::wait::{stays, wait_until};
 
-/// All hosts have the clock of this computer's kernel.
+/// A script that logs its container's ID and the uptime ten times per second. The times of all
+/// hosts are comparable, because the hosts share one kernel.
 const WRITER: &str = "trap 'exit 0' TERM
 while :; do read now _ < /proc/uptime; echo $HOSTNAME $now >> /data/log; sleep 0.1; done
 ";
 
 const LOG: &str = "/var/lib/docker/volumes/cut_data/_data/log";
 
-/// Each line's container and time.
+/// Returns the container ID and the time of each line that [`WRITER`] has logged on `host`.
 fn log(host: &Container) -> Vec<(String, f64)> {
     parse_log(&host.sh(&format!("cat {LOG} 2>/dev/null || true")))
 }
@@ -42,8 +43,8 @@ fn wait_for_status(host: &Container, part: &str) {
     });
 }
 
-/// Drops what `host` sends and gets, or mends that.
-fn cut(host: &Container, is_cut: bool) {
+/// Drops all traffic to and from `host`, or restores its network if `is_cut` is false.
+fn set_cut_off(host: &Container, is_cut: bool) {
     let chain = |hook, side| {
         format!("chain {hook} {{ type filter hook {hook} priority 0; {side}name eth0 drop; }}")
     };
@@ -59,9 +60,11 @@ fn container_of_an_owner_that_is_cut_off_ends_first_and_stays_down_after_a_boot(
     let names = ["a", "b", "c"];
     let hosts = names.map(|name| host(&site, name));
     add(&site, &hosts.each_ref());
-    let (sandbox, directory) = (&site.sandbox, site.sandbox.path().join("cut"));
-    // `just snapshots` asks for 120.
-    let seconds = std::env::var("RAPTOR_TEST_FAILOVER").map_or(20, |it| it.parse().unwrap());
+    let sandbox = &site.sandbox;
+    let directory = site.sandbox.path().join("cut");
+    // `just snapshots` sets this variable to 120.
+    let seconds =
+        std::env::var("RAPTOR_TEST_FAILOVER").map_or(20, |seconds| seconds.parse().unwrap());
     fs::create_dir_all(&directory).unwrap();
     fs::write(directory.join("writer.sh"), WRITER).unwrap();
     let file = format!(
@@ -85,15 +88,18 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
                 .clone();
         if copy["failover"]["is_ready"] == true { Ok(copy) } else { Err(copy) }
     });
-    let find = |name: &Value| &hosts[names.iter().position(|it| *it == text(name)).unwrap()];
-    let (owner, standby) = (find(&copy["owner"]), find(&copy["standbys"][0]));
+    let find = |name: &Value| &hosts[names.iter().position(|known| *known == text(name)).unwrap()];
+    let owner = find(&copy["owner"]);
+    let standby = find(&copy["standbys"][0]);
     wait_until(WORK_LIMIT, "the image on the standby", || {
         if standby.sh("docker images --quiet").is_empty() { Err("none") } else { Ok(()) }
     });
 
-    // Neither its agent nor its engine can help, and the engine then wants to start the container again.
-    let (writer, cut_at) = (log(owner).remove(0).0, Instant::now());
-    cut(owner, true);
+    // Suspend the owner's agent and engine, so that neither can stop the task. When the engine
+    // resumes, it wants to restart the container.
+    let writer = log(owner).remove(0).0;
+    let cut_at = Instant::now();
+    set_cut_off(owner, true);
     owner.sh("pkill -STOP -f 'agent (run|supervise)'; pkill -STOP -x dockerd");
     let first = wait_until(WORK_LIMIT + Duration::from_secs(seconds), "the failover", || {
         log(standby).into_iter().find(|line| line.0 != writer).ok_or("none")
@@ -108,17 +114,17 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
 
     owner.kill();
     owner.boot();
-    cut(owner, true);
+    set_cut_off(owner, true);
     allow_containers(owner);
     owner.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     wait_for_status(owner, "has stopped its tasks with data");
     wait_until(WORK_LIMIT, "its engine", || {
-        let answer = owner.sh("docker ps 2>/dev/null || true");
-        if answer.is_empty() { Err("no answer") } else { Ok(()) }
+        let output = owner.sh("docker ps 2>/dev/null || true");
+        if output.is_empty() { Err("no answer") } else { Ok(()) }
     });
     stays(Duration::from_secs(2), "its old task", is_down);
 
-    cut(owner, false);
+    set_cut_off(owner, false);
     wait_for_status(standby, "had diverging writes");
     wait_for_lines(standby);
     assert_eq!(is_down(), Ok(()));

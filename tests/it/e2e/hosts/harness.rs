@@ -1,4 +1,4 @@
-//! Tests of the test harness itself: hosts, users, network failures.
+//! Tests the test harness itself: its hosts, users and network failures.
 
 use tempfile::TempDir;
 
@@ -14,7 +14,7 @@ fn key() -> (TempDir, KeyPair) {
     (directory, key)
 }
 
-/// Plain `ssh` as `user` to `host`, without prompts.
+/// Returns a plain `ssh` command that logs in to `host` as `user` without prompts.
 fn ssh(sandbox: &Sandbox, user: &str, host: &Container, network: &Network) -> Invocation {
     sandbox
         .program("ssh")
@@ -51,14 +51,20 @@ fn test_harness_creates_hosts_users_and_partitions() {
 
     let address = two.address(&network);
     let connect = format!("bash -c 'exec 3<>/dev/tcp/{address}/22'");
-    // Only the attempts that must fail are cut short.
-    let reach = format!("timeout 1 {connect}");
+    // Only the attempts that must fail have a timeout.
+    let connect_with_timeout = format!("timeout 1 {connect}");
     one.sh(&connect);
     two.disconnect(&network);
-    assert!(!one.try_input(&["sh", "-c", &reach], b"").status.success(), "still reachable");
+    assert!(
+        !one.try_input(&["sh", "-c", &connect_with_timeout], b"").status.success(),
+        "still reachable"
+    );
     two.connect(&network, Some(&address));
     one.sh(&connect);
     two.kill();
-    assert!(!one.try_input(&["sh", "-c", &reach], b"").status.success(), "killed and reachable");
+    assert!(
+        !one.try_input(&["sh", "-c", &connect_with_timeout], b"").status.success(),
+        "killed and reachable"
+    );
     two.boot();
 }

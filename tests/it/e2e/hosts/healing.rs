@@ -1,4 +1,5 @@
-//! Survivors rebuild the cluster with what they have, and raptor predicts that.
+//! Tests that surviving members rebuild the cluster from what is available, and that raptor
+//! predicts the outcome.
 
 mod forecast;
 mod pool;
@@ -12,12 +13,12 @@ use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
 impl Site {
-    /// Splits `line` at spaces.
+    /// Returns a raptor command whose arguments are `line`, split at spaces.
     fn raptor(&self, line: &str) -> Invocation {
         self.sandbox.raptor(line.split(' ')).limit(WORK_LIMIT)
     }
 
-    /// A host that keeps its address when it boots again.
+    /// Starts a host that keeps its address across reboots.
     fn numbered_host(&self, number: u8) -> Container {
         let address = self.network.address(100 + number);
         Container::start_with(&format!("h{number}"), &self.network, &self.key, &["--ip", &address])
@@ -42,19 +43,20 @@ impl Site {
     }
 }
 
-/// A service that needs no Docker.
+/// Returns the Compose definition of a service that only sleeps, and needs no Docker.
 fn idle_service(replicas: u32) -> Value {
     json!({"provider": {"type": "process", "options": {"command": "sleep 3600"}}, "deploy": {"replicas": replicas}})
 }
 
-/// The JSON output of a command on a member.
+/// Runs a raptor command on a member and returns its JSON output.
 fn json_on(host: &Container, line: &str) -> Result<Value, String> {
     let output = host.try_input(&["sh", "-c", &format!("raptor -o json {line}")], b"");
     serde_json::from_slice(&output.stdout)
         .map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Waits until the running members that `host` sees have exactly these compute types, and returns them.
+/// Waits until the running members that `host` sees have exactly these compute types, and returns
+/// them.
 fn wait_for_members(host: &Container, compute_types: &[&str]) -> Vec<Value> {
     wait_until(WORK_LIMIT, &format!("members of the types {compute_types:?}"), || {
         let mut members = members_seen_by(host)?;
@@ -69,7 +71,7 @@ fn wait_for_members(host: &Container, compute_types: &[&str]) -> Vec<Value> {
     })
 }
 
-/// The sorted members of the ready tasks of a service of `shop`.
+/// Returns the member of each ready task of a service in `shop`, sorted by name.
 fn task_members(host: &Container, service: &str) -> Result<Vec<String>, String> {
     let tasks = json_on(host, &format!("service tasks shop/{service}"))?;
     let ready = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "ready");

@@ -1,10 +1,11 @@
-//! Hosts with a false key, and hosts that were reinstalled.
+//! Tests hosts that present a false or copied key, and hosts that were reinstalled.
 
 use crate::e2e::hosts::{Site, assert_sound, names, text, traces};
 use crate::support::container::Container;
 use crate::support::doctor::{mend, wait_for_finding, wait_for_health};
 
-/// Replaces the host's `tr` to change its output: a host controls the programs on it.
+/// Makes the host lie by wrapping its `tr` in a script that replaces `from` with `to`. A malicious
+/// host controls every binary on it.
 fn make_lie(host: &Container, from: &str, to: &str) {
     host.sh("mv /usr/bin/tr /usr/bin/tr.honest");
     let script = format!("#!/bin/sh\n/usr/bin/tr.honest \"$@\" | sed 's/{from}/{to}/'\n");
@@ -15,7 +16,8 @@ fn make_lie(host: &Container, from: &str, to: &str) {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn host_cannot_impersonate_another_member() {
     let site = Site::new();
-    let (honest, liar) = (site.host("honest"), site.host("liar"));
+    let honest = site.host("honest");
+    let liar = site.host("liar");
     site.slave(&[&site.destination(&honest)]).success();
     let member = site.sandbox.wait_for_alive(1).remove(0);
     let id = text(&member["id"]);
@@ -35,7 +37,8 @@ fn host_cannot_impersonate_another_member() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn host_with_a_copied_member_key_is_refused() {
     let site = Site::new();
-    let (first, copy) = (site.host("first"), site.host("copy"));
+    let first = site.host("first");
+    let copy = site.host("copy");
     site.slave(&[&site.destination(&first)]).success();
     let key = first.sh("base64 /var/lib/raptor/agent/identity.key");
     copy.sh("install -d -m 0700 /var/lib/raptor /var/lib/raptor/agent");
@@ -54,15 +57,17 @@ fn host_with_a_copied_member_key_is_refused() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn every_member_checks_the_host_keys_that_the_cluster_recorded() {
     let site = Site::new();
-    let (one, two) = (site.host("one"), site.host("two"));
-    let (first, second) = (site.destination(&one), site.destination(&two));
+    let one = site.host("one");
+    let two = site.host("two");
+    let first = site.destination(&one);
+    let second = site.destination(&two);
     site.slave(&[&first, &second]).success();
     site.sandbox.wait_for_alive(2);
     // A member that has never connected to the host knows its key, and accepts no other.
     one.copy(&site.key.secret, "/root/.ssh/id_ed25519");
     one.sh("chmod 0600 /root/.ssh/id_ed25519");
-    let way = one.sh("raptor ssh two --info-only");
-    assert!(way.contains("StrictHostKeyChecking=yes"), "{way}");
+    let ssh_command = one.sh("raptor ssh two --info-only");
+    assert!(ssh_command.contains("StrictHostKeyChecking=yes"), "{ssh_command}");
     one.sh(&format!("raptor --yes slave --no-provision {second}"));
     assert_eq!(one.input(&["raptor", "-q", "ssh", "two", "--", "hostname"], b""), "two\n");
     two.sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null");
@@ -79,7 +84,8 @@ fn every_member_checks_the_host_keys_that_the_cluster_recorded() {
     let shell = one.try_input(&["raptor", "-q", "ssh", "two", "--", "hostname"], b"");
     assert!(!shell.status.success() && shell.stdout.is_empty(), "{shell:?}");
 
-    // Its agent knows the new keys. They are those of a clone next.
+    // The agent knows the new keys, so the doctor's fix can record them. Then give the host another
+    // member's key, as if it were a clone.
     let doctor = || site.sandbox.raptor([""; 0]);
     mend(&site.sandbox, &wait_for_finding(doctor, "ssh", "two"));
     wait_for_health(&site.sandbox);

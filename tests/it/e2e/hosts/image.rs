@@ -1,4 +1,4 @@
-//! `raptor compute image`: an image with everything except a machine's identity.
+//! Tests `raptor compute image`, which builds an image with everything except a machine's identity.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::support::docker::{docker, try_docker};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// An image that is removed when the test ends.
+/// A Docker image that is removed when it is dropped.
 pub(super) struct CreatedImage(pub(super) String);
 
 impl Drop for CreatedImage {
@@ -23,7 +23,7 @@ impl Drop for CreatedImage {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn machines_from_one_image_have_different_identities_and_host_keys() {
-    // Dropped last, when no machine uses the image.
+    // The image is declared first so that it is dropped last, when no machine uses it.
     let image = CreatedImage(format!("raptor-test-image:{}", std::process::id()));
     let sandbox = Sandbox::new();
     sandbox.destroys_on_drop();
@@ -44,7 +44,7 @@ fn machines_from_one_image_have_different_identities_and_host_keys() {
         run("cat /etc/counted; ls /etc/ssh/ssh_host_* /root/.ssh/* 2>/dev/null || true"),
         "counted"
     );
-    // The other test's machine has the same name, and goes soon.
+    // The other test's machine has the same name, so wait until that machine is gone too.
     wait_until(CONVERGENCE_LIMIT, "no machine", || {
         let left = docker(&["ps", "--all", "--quiet", "--filter", "label=raptor.name=image"]);
         if left.is_empty() { Ok(()) } else { Err(left) }
@@ -56,8 +56,8 @@ fn machines_from_one_image_have_different_identities_and_host_keys() {
     sandbox.raptor(spawn).limit(WORK_LIMIT).success();
     let members = sandbox.wait_for_alive(2);
     assert_ne!(members[0]["id"], members[1]["id"]);
-    let outputs = |words: &str| {
-        let run = sandbox.raptor(["-o", "json", "exec", "--", "sh", "-c", words]).success();
+    let outputs = |script: &str| {
+        let run = sandbox.raptor(["-o", "json", "exec", "--", "sh", "-c", script]).success();
         let lines = run.stdout_json_lines();
         let mut outputs: Vec<String> =
             lines.iter().map(|line| crate::e2e::hosts::text(&line["stdout"])).collect();
@@ -82,8 +82,9 @@ fn prune_destroys_the_machine_of_a_killed_image_build() {
     let sandbox = Sandbox::new();
     sandbox.destroys_on_drop();
     configure(&sandbox, &json!({}));
-    let words = ["compute", "image", "--compute-type", "docker", "--image", "raptor-test-never"];
-    kill_at(&sandbox, &words, "copying raptor", WORK_LIMIT);
+    let arguments =
+        ["compute", "image", "--compute-type", "docker", "--image", "raptor-test-never"];
+    kill_at(&sandbox, &arguments, "copying raptor", WORK_LIMIT);
     let notes = || fs::read_dir(sandbox.home().join("temporary_machines")).unwrap().flatten();
     let note = notes().next().unwrap().path();
     let filter = format!("label=raptor.request_id={}", note.file_stem().unwrap().to_str().unwrap());

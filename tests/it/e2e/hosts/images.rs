@@ -1,4 +1,4 @@
-//! Images of services on hosts that have a Docker engine each.
+//! Tests how the images of services reach hosts that each have their own Docker engine.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -14,21 +14,22 @@ use crate::support::container::{Container, NESTING_RIGHTS};
 use crate::support::docker::{docker, image_with, small_image, try_docker};
 use crate::support::wait::{check_duration, wait_until};
 
-/// What else the interface may carry meanwhile, in bytes: also the agents talk. On a calm machine it is less
-/// than 64 KiB.
-const SLACK: u64 = 512 * 1024;
+/// How many bytes a host may receive in addition to a layer, since the agents keep talking to each
+/// other. On an idle host, this traffic is less than 64 KiB.
+const OTHER_TRAFFIC_MAX: u64 = 512 * 1024;
 
 /// The secret of the app.
 const SECRET: &str = "correct-horse";
 
-/// Longest time until a container without data runs again after its machine died.
+/// How long it may take until a stateless container runs again after its machine has died.
 const FAILOVER_MAX: Duration = Duration::from_secs(12);
 
-/// Size of the file that changes.
-const SMALL: u64 = 300_000;
+/// The size in bytes of the file that changes between images.
+const SMALL_FILE_BYTES: u64 = 300_000;
 
-/// Sends a request to the API of the agent on this machine. Its status decides about the exit status.
-const ASK: &str = r#"use IO::Socket::UNIX;
+/// A script that posts a request to the local agent's API. It exits with 0 if the response has a
+/// 2xx status.
+const POST_TO_AGENT: &str = r#"use IO::Socket::UNIX;
 my ($path, $body) = @ARGV;
 my $agent = IO::Socket::UNIX->new(Peer => '/var/lib/raptor/agent/agent.sock') or die $!;
 print $agent "POST $path HTTP/1.1\r\nHost: agent\r\nConnection: close\r\n",
@@ -38,15 +39,15 @@ print $answer;
 exit($answer =~ m{^HTTP/1.1 2} ? 0 : 1);
 "#;
 
-/// The packages of an engine and a registry, installed once for all hosts. `modules.rs` tests that raptor
-/// installs an engine.
+/// The packages of an engine and a registry, installed once for all hosts. `modules.rs` tests that
+/// raptor installs an engine.
 pub(super) const PACKAGES: &str = "RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \\
  && apt-get -qq install -y --no-install-recommends docker.io iptables docker-registry apache2-utils \\
  && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; } \\
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 ";
 
-/// A user, and hosts that start an engine when they are added.
+/// Returns a site with the server type `engine`, which starts Docker on a host.
 pub(super) fn site() -> Site {
     let site = Site::new();
     configure(&site.sandbox, &json!({"server_types": {"engine": {"modules": ["docker"]}}}));
@@ -65,36 +66,38 @@ pub(super) fn host(site: &Site, name: &str) -> Container {
     host
 }
 
-/// Lets the engine of this host make control groups, until the host restarts.
+/// Allows the Docker engine on this host to create cgroups, until the host restarts.
 pub(super) fn allow_containers(host: &Container) {
     host.sh("for place in /sys/fs/cgroup /sys/fs/cgroup/*; do
                  mount -o remount,bind,rw \"$place\" 2>/dev/null || true
              done");
 }
 
+/// Adds the hosts to the cluster with the server type `engine`.
 pub(super) fn add(site: &Site, hosts: &[&Container]) {
     let destinations: Vec<String> = hosts.iter().map(|host| site.destination(host)).collect();
-    let words = ["--server-type", "engine"].into_iter();
-    let words: Vec<&str> = words.chain(destinations.iter().map(String::as_str)).collect();
-    site.slave(&words).success();
+    let arguments = ["--server-type", "engine"].into_iter();
+    let arguments: Vec<&str> = arguments.chain(destinations.iter().map(String::as_str)).collect();
+    site.slave(&arguments).success();
 }
 
-/// What the coordinator asks of the member that would run an image next.
+/// Asks a member to fetch an image, as the coordinator asks the member that would run the image
+/// next.
 fn prefetch(host: &Container, image: &str) -> Result<(), String> {
     let body = json!({"image": image}).to_string();
-    let output = host.try_input(&["perl", "-e", ASK, "/v1/images/prefetch", &body], b"");
-    let answer = String::from_utf8_lossy(&output.stdout).into_owned();
-    if output.status.success() { Ok(()) } else { Err(answer) }
+    let output = host.try_input(&["perl", "-e", POST_TO_AGENT, "/v1/images/prefetch", &body], b"");
+    let response = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.success() { Ok(()) } else { Err(response) }
 }
 
-fn received(host: &Container) -> u64 {
+fn received_bytes(host: &Container) -> u64 {
     host.sh("cat /sys/class/net/eth0/statistics/rx_bytes").trim().parse().unwrap()
 }
 
-/// An image of this computer.
+/// An image that was built on the host that runs the test.
 struct ChangedImage {
     name: String,
-    /// The same with its id.
+    /// The name with the image ID, as `NAME@ID`.
     pinned: String,
 }
 
@@ -105,14 +108,15 @@ impl ChangedImage {
     }
 }
 
-/// An app whose image is built on this computer.
+/// An app whose image is built on the host that runs the test.
 pub(super) struct BuiltApp<'a> {
     site: &'a Site,
     pub(super) name: String,
 }
 
 impl<'a> BuiltApp<'a> {
-    /// Writes an image whose unchanged layers are far larger than [`SLACK`].
+    /// Writes a project whose image has unchanged layers that are far larger than
+    /// [`OTHER_TRAFFIC_MAX`].
     pub(super) fn new(site: &'a Site) -> Self {
         let app = Self { site, name: format!("travel{}", std::process::id()) };
         fs::create_dir(app.directory()).unwrap();
@@ -144,28 +148,30 @@ secrets: {{password: {{file: ./password}}}}
         fs::write(self.directory().join(name), content).unwrap();
     }
 
-    /// Random bytes, so that no compression helps.
+    /// Writes a file of random bytes, which cannot be compressed.
     fn write_random(&self, name: &str, length: u64) {
         let mut bytes = Vec::new();
         File::open("/dev/urandom").unwrap().take(length).read_to_end(&mut bytes).unwrap();
         self.write(name, &bytes);
     }
 
-    /// Builds the image with another small file, without deploying it.
+    /// Builds the image with new contents in the small file, without deploying it.
     fn build_changed(&self) -> ChangedImage {
-        self.write_random("small", SMALL);
-        // Without compression, these zeros would be more than a member may receive.
+        self.write_random("small", SMALL_FILE_BYTES);
+        // Pad the file with zeros. Unless the transfer is compressed, they exceed what a member may
+        // receive.
         let small = File::options().write(true).open(self.directory().join("small")).unwrap();
-        small.set_len(SMALL + 2 * SLACK).unwrap();
-        let (name, directory) = (format!("{}-web:changed", self.name), self.directory());
+        small.set_len(SMALL_FILE_BYTES + 2 * OTHER_TRAFFIC_MAX).unwrap();
+        let name = format!("{}-web:changed", self.name);
+        let directory = self.directory();
         docker(&["build", "--quiet", "--tag", &name, directory.to_str().unwrap()]);
         let id = docker(&["image", "inspect", "--format", "{{.Id}}", &name]);
         ChangedImage { pinned: format!("{name}@{id}"), name }
     }
 
-    /// Deploys the app with another small file. Returns the image's reference.
+    /// Deploys the app with new contents in the small file. Returns the image's reference.
     fn deploy_changed(&self) -> String {
-        self.write_random("small", SMALL);
+        self.write_random("small", SMALL_FILE_BYTES);
         let file = self.directory().join("compose.yaml");
         let deploy = self.site.sandbox.raptor(["deploy", "-o", "json"]).arg(file);
         let done = deploy.limit(WORK_LIMIT).success().stdout_json();
@@ -173,7 +179,7 @@ secrets: {{password: {{file: ./password}}}}
         text(&self.image()["image"])
     }
 
-    /// The row of `image ls`.
+    /// Returns the app's row in `image ls`.
     fn image(&self) -> Value {
         let images =
             self.site.sandbox.raptor(["image", "ls", "-o", "json"]).success().stdout_json();
@@ -201,7 +207,7 @@ secrets: {{password: {{file: ./password}}}}
         Err(found + &String::from_utf8_lossy(&output.stderr))
     }
 
-    /// Removes the image from this computer.
+    /// Removes the app's images from the host that runs the test.
     fn forget_images(&self) {
         let built = format!("reference={}-web", self.name);
         let format = "{{.Repository}}:{{.Tag}}";
@@ -237,27 +243,34 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
         prefetch(host, &first).unwrap();
     }
     assert_eq!(app.image()["nodes"].as_array().unwrap().len(), 3);
-    check_names(&site);
+    check_service_discovery(&site);
 
-    // A small change reaches all three: one of them from this computer, the others from it.
+    // A small change reaches all three hosts. One host gets it from the CLI, and the others get it
+    // from that host.
     let changed = app.build_changed();
-    let before = hosts.each_ref().map(received);
+    let before = hosts.each_ref().map(received_bytes);
     site.sandbox.raptor(["image", "push", &changed.name]).limit(WORK_LIMIT).success();
-    let after = hosts.each_ref().map(received);
+    let after = hosts.each_ref().map(received_bytes);
     let mut bytes: Vec<u64> =
         iter::zip(after, before).map(|(after, before)| after - before).collect();
-    // The bytes do not tell: on a busy computer the push takes long, and the agents talk meanwhile.
+    // The byte counts cannot show which host got the push. Under load, the push takes long, and the
+    // agents exchange other traffic meanwhile.
     let target = hosts.iter().position(|host| changed.is_on(host)).unwrap();
     for (number, host) in hosts.iter().enumerate().filter(|(number, _)| *number != target) {
-        let before = received(host);
+        let before = received_bytes(host);
         prefetch(host, &changed.pinned).unwrap();
-        bytes[number] = received(host) - before;
+        bytes[number] = received_bytes(host) - before;
     }
-    println!("received for a file of {SMALL} bytes: {bytes:?}");
-    assert!(bytes.iter().all(|bytes| (SMALL..SMALL + SLACK).contains(bytes)), "{bytes:?}");
+    println!("received for a file of {SMALL_FILE_BYTES} bytes: {bytes:?}");
+    assert!(
+        bytes
+            .iter()
+            .all(|bytes| (SMALL_FILE_BYTES..SMALL_FILE_BYTES + OTHER_TRAFFIC_MAX).contains(bytes)),
+        "{bytes:?}"
+    );
 
-    // The member with the newest image dies after one other has got it. There is no registry, and the image
-    // is not on this computer any more.
+    // The member with the newest image dies after one other member has fetched it. There is no
+    // registry, and the test's own host no longer has the image.
     let newest = app.build_changed();
     site.sandbox.raptor(["image", "push", &newest.name]).limit(WORK_LIMIT).success();
     let (with, without): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| newest.is_on(host));
@@ -268,7 +281,7 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     first.kill();
     app.forget_images();
     prefetch(last, &newest.pinned).unwrap();
-    // The last member has nobody to ask for an image.
+    // Now the last member has no other member from which to fetch an image.
     next.kill();
     let killed = Instant::now();
     wait_until(WORK_LIMIT, "the service on the last member", || app.secret_on(last));
@@ -280,9 +293,9 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     let compose = ORDERED.replace("IMAGE", &newest.pinned);
     last.input(&["raptor", "deploy", "--app", "ordered", "-"], compose.as_bytes());
 
-    // The secret is there after a reboot, also without a network. A server ends with status 0 when its
-    // machine shuts down. The agent is suspended first, or it could replace the stopped containers before the
-    // machine is killed.
+    // The secret is available after a reboot, even without a network. A server exits with status 0
+    // when its machine shuts down. Suspend the agent first, or it could replace the stopped
+    // containers before the machine is killed.
     last.sh(&format!("kill -STOP {}", pid_of_agent(last)));
     last.sh("docker stop $(docker ps --quiet --filter label=raptor.service=web)");
     last.kill();
@@ -299,7 +312,8 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     });
 }
 
-/// At each start, `web` notes outside of any volume whether its slow database answers.
+/// An app in which `web` records at each start whether its slow database is reachable. The record
+/// is outside any volume.
 const ORDERED: &str = r"services:
   db:
     image: IMAGE
@@ -319,8 +333,9 @@ const ORDERED: &str = r"services:
 volumes: {jobs: }
 ";
 
-/// Two services whose file names no port. Each runs on a machine of its own.
-fn check_names(site: &Site) {
+/// Checks that a service can reach another by name on a different machine, even if the Compose file
+/// lists no ports.
+fn check_service_discovery(site: &Site) {
     let name = format!("names{}", std::process::id());
     let server = "use IO::Socket::INET; my $$server = IO::Socket::INET->new(Listen => 9, \
                   LocalPort => 9000, ReuseAddr => 1); 1 while $$server->accept";
@@ -343,18 +358,19 @@ services:
     let file = site.sandbox.path().join("names.yaml");
     fs::write(&file, text).unwrap();
     site.sandbox.raptor(["deploy"]).arg(file).limit(WORK_LIMIT).success();
-    let knock = "use IO::Socket::INET; exit(IO::Socket::INET->new(PeerAddr => 'api', \
+    let probe = "use IO::Socket::INET; exit(IO::Socket::INET->new(PeerAddr => 'api', \
                  PeerPort => 9000, Timeout => 2) ? 0 : 1)";
     let web = format!("{name}/web");
     wait_until(WORK_LIMIT, "the other machine's port", || {
-        let exec = site.sandbox.raptor(["service", "exec", &web, "--", "perl", "-e", knock]);
+        let exec = site.sandbox.raptor(["service", "exec", &web, "--", "perl", "-e", probe]);
         let run = exec.run();
         if run.code() == 0 { Ok(()) } else { Err(run.stderr) }
     });
     site.sandbox.raptor(["service", "rm", &name]).success();
 }
 
-/// Starts a registry on the host's loopback interface that asks for a password, with the tests' image.
+/// A script that starts a password-protected registry on the host's loopback interface, and pushes
+/// the test image to it.
 const REGISTRY: &str = "htpasswd -Bbc /etc/registry-users ann 'open sesame' 2>/dev/null
 cat >/etc/registry.yml <<end
 version: 0.1
@@ -374,7 +390,8 @@ docker image prune --all --force";
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn image_of_a_registry_with_a_password_is_pinned_and_survives_its_registry() {
     let site = site();
-    let (one, other) = (host(&site, "one"), host(&site, "other"));
+    let one = host(&site, "one");
+    let other = host(&site, "other");
     add(&site, &[&one]);
     site.sandbox.wait_for_alive(1);
     let load =
@@ -394,7 +411,7 @@ fn image_of_a_registry_with_a_password_is_pinned_and_survives_its_registry() {
     let pinned = text(&images[0]["image"]);
     let digest = one.sh("docker image ls --digests --format '{{.Digest}}' 127.0.0.1:5000/web");
     assert_eq!(pinned, format!("127.0.0.1:5000/web:1@{}", digest.trim()));
-    // Another member does not reach the registry.
+    // Another member cannot reach the registry, so it must get the image from the first member.
     add(&site, &[&other]);
     wait_until(Duration::from_secs(60), "the image on the other member", || {
         prefetch(&other, &pinned)
@@ -404,7 +421,8 @@ fn image_of_a_registry_with_a_password_is_pinned_and_survives_its_registry() {
     check_dead_engine(&site, &one);
 }
 
-/// Kills the engine under the service, and keeps it from coming back.
+/// Kills the Docker engine that runs the service, keeps it from restarting, and checks that
+/// `status` reports this.
 fn check_dead_engine(site: &Site, one: &Container) {
     one.sh("printf '#!/bin/sh\\nexec sleep 1000\\n' >/usr/local/lib/raptor-docker
             kill -9 $(cat /run/docker.pid)");

@@ -1,4 +1,4 @@
-//! `join`: a machine joins a cluster by itself.
+//! Tests `raptor join`, with which a machine joins a cluster by itself.
 
 use std::path::Path;
 
@@ -47,8 +47,9 @@ fn machine_that_accepts_no_connections_can_join() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn machines_join_through_ssh_or_with_a_ticket() {
     let site = Site::new();
-    let (member, through_ssh, invited) =
-        (site.host("member"), site.host("through-ssh"), site.host("invited"));
+    let member = site.host("member");
+    let through_ssh = site.host("through-ssh");
+    let invited = site.host("invited");
     site.slave(&[&site.destination(&member)]).success();
     for host in [&through_ssh, &invited] {
         put_raptor_on(host);
@@ -69,7 +70,7 @@ fn machines_join_through_ssh_or_with_a_ticket() {
     run.stdout_contains("    invited: invited\n")
         .stdout_contains("3 / 3 node(s) completed / acknowledged\n");
 
-    // A ticket for one machine admits only one.
+    // The ticket is for one machine, so a second machine cannot use it.
     let late = site.host("late");
     put_raptor_on(&late);
     let output = late.try_input(&["raptor", "join", "-"], format!("{text}\n").as_bytes());

@@ -1,4 +1,4 @@
-//! The life of a host with raptor: changed, upgraded, reinstalled, removed.
+//! Tests the lifecycle of a host with raptor: renaming, relabelling, cloning, cleaning and removal.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ fn wait_for_label(site: &Site, (name, key, value): (&str, &str, &str), count: us
     wait_until(CONVERGENCE_LIMIT, &format!("{key}={value} on {name}"), || {
         let members = site.sandbox.wait_for_alive(count);
         let member = members.iter().find(|member| member["name"] == name);
-        let has = member.is_some_and(|member| member["labels"][key] == value);
-        if has { Ok(()) } else { Err(format!("{members:?}")) }
+        let has_label = member.is_some_and(|member| member["labels"][key] == value);
+        if has_label { Ok(()) } else { Err(format!("{members:?}")) }
     });
 }
 
@@ -25,9 +25,11 @@ fn members_keep_running_after_their_name_or_labels_change() {
     let small = ["--tmpfs", "/var/lib/raptor:exec,size=40m"];
     let one = Container::start_with("one", &site.network, &site.key, &small);
     let two = site.host("two");
-    let (first, second) = (site.destination(&one), site.destination(&two));
+    let first = site.destination(&one);
+    let second = site.destination(&two);
     site.slave(&[&first]).success();
-    // This is the only member, so the agent that answers is the one that is changed.
+    // This is the only member, so the agent that handles the command is also the agent that is
+    // changed.
     site.slave(&["--label", "rack=1", &first]).success();
     wait_for_label(&site, ("one", "rack", "1"), 1);
     site.slave(&[&second]).success();
@@ -61,8 +63,10 @@ fn members_keep_running_after_their_name_or_labels_change() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn copied_disk_of_a_member_can_join_only_after_raptor_clean() {
     let site = Site::new();
-    let (web, copy) = (site.host("web"), site.host("web"));
-    let (first, second) = (site.destination(&web), site.destination(&copy));
+    let web = site.host("web");
+    let copy = site.host("web");
+    let first = site.destination(&web);
+    let second = site.destination(&copy);
     site.slave(&[&first]).success();
     let disk =
         ["tar", "-cC", "/", "var/lib/raptor", "usr/local/lib/raptor", "usr/local/bin/raptor"];
@@ -91,8 +95,10 @@ fn copied_disk_of_a_member_can_join_only_after_raptor_clean() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn machine_that_is_cleaned_and_added_again_keeps_its_name() {
     let site = Site::new();
-    let (web, desk) = (site.host("web"), site.host("desk"));
-    let (first, second) = (site.destination(&web), site.destination(&desk));
+    let web = site.host("web");
+    let desk = site.host("desk");
+    let first = site.destination(&web);
+    let second = site.destination(&desk);
     site.slave(&[&first, &second]).success();
     site.sandbox.wait_for_alive(2);
     desk.input(&["raptor", "clean", "--yes"], b"");

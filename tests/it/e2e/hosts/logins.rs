@@ -1,5 +1,6 @@
-//! `slave` with the logins that people have: shell files that print text, sshd and sudo as in hardening
-//! guides, a small jump host. Logins that cannot work are reported with a solution.
+//! Tests `raptor slave` with real-world logins: shell startup files that print text, hardened sshd
+//! and sudo settings, and a jump host that limits connections. If a login cannot work, raptor must
+//! suggest a fix.
 
 use std::io::Write as _;
 use std::process::Command;
@@ -18,38 +19,41 @@ fn set_sshd(host: &Container, lines: &str) {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn hosts_with_unusual_ssh_and_sudo_settings_can_be_added() {
     let site = Site::new();
-    let [jump, loud, single, narrow] = ["jump", "loud", "single", "narrow"].map(|it| site.host(it));
+    let [jump, loud, single, narrow] =
+        ["jump", "loud", "single", "narrow"].map(|name| site.host(name));
     set_sshd(&jump, "MaxStartups 2:60:4");
-    // Debian's bash reads this file for commands too, and root's has no check for interactive shells.
+    // Debian's bash reads this file even for non-interactive commands, and root's copy does not
+    // check for an interactive shell.
     loud.sh("cat >/root/.bashrc <<'END'
 seq 3000; echo hello >&2; umask 077; read -r -p 'press enter' line; printf 'no line end'
 END");
     set_sshd(&single, "MaxSessions 1");
     narrow.add_user("rocky", Sudo::Free);
-    // The settings of older and newer Red Hat releases.
+    // Combine the sudo settings of older and newer Red Hat releases.
     narrow.sh("cat >/etc/sudoers.d/hard <<'END'
 Defaults secure_path=\"/sbin:/bin:/usr/sbin:/usr/bin\"
 Defaults requiretty
 END");
     let rocky = format!("rocky@{}", narrow.address(&site.network));
     let jumps = format!("{0},{0}", site.destination(&jump));
-    let (loud_at, single_at) = (site.destination(&loud), site.destination(&single));
-    // Each creates a cluster or joins one, so that all cases are tested.
-    site.slave(&["--via", &jumps, &rocky, &loud_at, &single_at]).success();
+    let loud_destination = site.destination(&loud);
+    let single_destination = site.destination(&single);
+    // Each host either creates the cluster or joins it, so that both cases are tested.
+    site.slave(&["--via", &jumps, &rocky, &loud_destination, &single_destination]).success();
     assert_eq!(names(&site.sandbox.wait_for_alive(3)), ["loud", "narrow", "single"]);
     wait_for_agreement(&[&loud, &single, &narrow], 3);
-    for login in [&rocky, &loud_at, &single_at] {
-        let way = format!("{login} -i {}", site.key.secret.display());
-        let run = site.sandbox.raptor(["--connect", &way, "-o", "json", "members"]).success();
+    for login in [&rocky, &loud_destination, &single_destination] {
+        let connect = format!("{login} -i {}", site.key.secret.display());
+        let run = site.sandbox.raptor(["--connect", &connect, "-o", "json", "members"]).success();
         assert_eq!(run.stdout_json().as_array().unwrap().len(), 3);
     }
-    // Other users than root can run it too.
+    // Users other than root can run raptor too.
     loud.sh("su nobody -s /bin/sh -c 'raptor version'");
     assert_sound(&[&loud, &single, &narrow]);
 
     narrow.sh("rm -rf /usr/local/lib/raptor");
-    let way = format!("{rocky} -i {}", site.key.secret.display());
-    let run = site.sandbox.raptor(["--connect", &way, "members"]).run().status(1);
+    let connect = format!("{rocky} -i {}", site.key.secret.display());
+    let run = site.sandbox.raptor(["--connect", &connect, "members"]).run().status(1);
     run.stderr_contains("raptor is not installed there");
 }
 
@@ -62,8 +66,9 @@ fn unusable_ssh_login_is_reported_with_a_fix() {
     host.add_user("bob", Sudo::Refused);
     host.input(&["chpasswd"], b"bob:open sesame\n");
     let address = host.address(&site.network);
-    let (ann, bob, root) =
-        (format!("ann@{address}"), format!("bob@{address}"), site.destination(&host));
+    let ann = format!("ann@{address}");
+    let bob = format!("bob@{address}");
+    let root = site.destination(&host);
     site.slave(&[&ann])
         .run()
         .status(1)
@@ -97,15 +102,17 @@ fn unusable_ssh_login_is_reported_with_a_fix() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn ssh_command_goes_through_the_agent_when_sshd_refuses_the_login() {
     let site = Site::new();
-    // The user's computer reaches the cluster through the other member.
-    let (host, other) = (site.host("web"), site.host("other"));
+    // The CLI reaches the cluster through the other member.
+    let host = site.host("web");
+    let other = site.host("other");
     site.slave(&[&site.destination(&host), &site.destination(&other)]).success();
     site.sandbox.wait_for_alive(2);
     let run = |command: &str| site.sandbox.raptor(["ssh", "web", "--", command]).run();
     let instead = "ssh cannot log in to web; its agent opens the session instead\n";
-    // A command can end with the exit status of a failed ssh. It must not run a second time.
-    let ended = run("echo x >>/tmp/runs; exit 255").status(255);
-    assert!(!ended.stderr.contains(instead), "{ended:?}");
+    // A command can exit with 255, as ssh does when it fails. raptor must not run the command a
+    // second time.
+    let failed = run("echo x >>/tmp/runs; exit 255").status(255);
+    assert!(!failed.stderr.contains(instead), "{failed:?}");
     assert_eq!(host.sh("cat /tmp/runs"), "x\n");
     for lines in ["PermitRootLogin no", "AuthorizedKeysFile none\\nPasswordAuthentication no"] {
         set_sshd(&host, lines);
@@ -122,7 +129,8 @@ fn ssh_command_goes_through_the_agent_when_sshd_refuses_the_login() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn ssh_key_passphrase_is_asked_for_only_once() {
     let site = Site::new();
-    let (one, two) = (site.host("one"), site.host("two"));
+    let one = site.host("one");
+    let two = site.host("two");
     let hosts = [site.destination(&one), site.destination(&two)];
     let lock = ["-q", "-p", "-P", "", "-N", "correct horse", "-f"];
     assert!(

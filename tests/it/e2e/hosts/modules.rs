@@ -1,4 +1,4 @@
-//! The included modules that can be installed on test machines, and a user's own module.
+//! Tests the bundled modules that can be installed on test hosts, and a user's own module.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::source;
 use crate::support::container::{Container, NESTING_RIGHTS};
 use crate::support::wait::wait_until;
 
-/// How long to wait for an answer from a machine that may block connections.
+/// How long to wait for a connection to a host that may drop it.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-fn lets_in(site: &Site, host: &Container, port: u16) -> bool {
+fn accepts_connection(site: &Site, host: &Container, port: u16) -> bool {
     let address = SocketAddr::new(host.address(&site.network).parse().unwrap(), port);
     TcpStream::connect_timeout(&address, CONNECT_LIMIT).is_ok()
 }
@@ -33,7 +33,8 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
         "provision": {"variables": {"hardening": {"max_auth_tries": 3}}},
     });
     configure(&site.sandbox, &extra);
-    // The cluster has copied the file, so later changes are made in its own configuration.
+    // The cluster has copied the user's configuration file, so later changes must go to the
+    // cluster's own configuration.
     let change = |firewall: serde_json::Value| {
         let path = "server_types.guarded.variables.firewall";
         site.sandbox.raptor(["config", "set", path, &firewall.to_string()]).success();
@@ -44,18 +45,22 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
     slave().success().stderr_contains("reconnecting");
     site.sandbox.wait_for_alive(1);
 
-    // The firewall allows only the configured ports, also after a reboot.
+    // The firewall allows only the configured ports, even after a reboot.
     host.sh("for port in 8080 8081; do
                  systemd-run --quiet python3 -m http.server --bind 0.0.0.0 \"$port\"
              done
              until [ \"$(ss -Hltn | grep -c ':808[01] ')\" = 2 ]; do sleep 0.1; done");
-    assert!(lets_in(&site, &host, 22) && lets_in(&site, &host, 8080), "{}", rules(&host));
-    assert!(!lets_in(&site, &host, 8081), "{}", rules(&host));
+    assert!(
+        accepts_connection(&site, &host, 22) && accepts_connection(&site, &host, 8080),
+        "{}",
+        rules(&host)
+    );
+    assert!(!accepts_connection(&site, &host, 8081), "{}", rules(&host));
     host.sh("systemctl is-enabled --quiet raptor-firewall.service
              nft delete table inet raptor; systemctl start raptor-firewall.service");
-    assert!(!lets_in(&site, &host, 8081), "{}", rules(&host));
+    assert!(!accepts_connection(&site, &host, 8081), "{}", rules(&host));
 
-    // The other modules.
+    // Check the effects of the other modules.
     let sshd = host.sh("sshd -T");
     assert!(
         sshd.contains("passwordauthentication no") && sshd.contains("maxauthtries 3"),
@@ -71,7 +76,7 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
         if listening.contains(&exporter) { Ok(()) } else { Err(listening) }
     });
 
-    // The second time all modules are skipped.
+    // A second run skips all modules.
     let again = slave().success();
     assert!(!again.stderr.contains("reconnecting"), "{again:?}");
 
@@ -93,7 +98,7 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
     let refused = slave().run().status(1);
     refused.stderr_contains("reconnecting");
     assert!(rules(&host).contains("dport 22 "), "{}", rules(&host));
-    assert!(lets_in(&site, &host, 22));
+    assert!(accepts_connection(&site, &host, 22));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! `raptor top` beside `docker stats` and `free`, and `examples/monitoring` with the real Prometheus.
+//! Compares `raptor top` with `docker stats` and `free`, and tests `examples/monitoring` with a
+//! real Prometheus.
 
 use std::fs;
 use std::time::Duration;
@@ -170,7 +171,8 @@ fn compare_with_docker_stats(app: &Containers) {
     let receiver = docker(&["inspect", "--format", format, &container_of(app, "hog")]);
     docker(&["exec", &busy, "perl", "-e", SENDER, &receiver]);
 
-    // The two tools measure one after the other, so they agree only once the container's load is steady.
+    // The two tools measure one after the other, so they agree only once the container's load is
+    // steady.
     let (task, stats) = wait_until(LIMIT, "a steady load", || {
         let stats = DockerStats::of(&busy);
         let task = row_of(&top(sandbox, &[&app.name])["tasks"], "busy").clone();
@@ -186,7 +188,8 @@ fn compare_with_docker_stats(app: &Containers) {
     assert!(stats.sent_bytes > 1e5, "{}", stats.sent_bytes);
     compare("sent", &sent, stats.sent_bytes).unwrap();
 
-    // With cgroup v1, the kernel may count no disk traffic. Docker then shows zero, and raptor shows nothing.
+    // With cgroup v1, the kernel may count no disk traffic. Docker then shows zero, and raptor
+    // shows nothing.
     let written = metric_of_busy(sandbox, "raptor_task_disk_written_bytes_total");
     if stats.written_bytes > 0.0 || !written.is_null() {
         compare("written", &written, stats.written_bytes).unwrap();
@@ -243,7 +246,7 @@ fn check_out_of_memory(app: &Containers) {
     }
 }
 
-/// `examples/monitoring` in a cluster of a full member and a worker, with free ports and the host's Prometheus.
+/// A deployment of `examples/monitoring` that uses free ports and the host's Prometheus binary.
 struct Monitoring {
     app: Containers,
     /// This field is dropped after `app`, whose container uses the volume.

@@ -1,4 +1,4 @@
-//! Docker machines that run services, and `spawn --keep`.
+//! Tests Docker machines that run services in a nested engine, and `spawn --keep`.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,7 +12,8 @@ use crate::support::docker::{docker, image_with, try_docker};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// An image of a few megabytes, because it travels to each engine. Its server answers `hello`.
+/// An image whose server responds with `hello`. It has only a few megabytes, because it is copied
+/// to each engine.
 const SERVER: &str = r#"RUN mkdir /small \
  && cp --parents -L /usr/bin/perl $(ldd /usr/bin/perl | grep -o '/[^ ]*') /small
 FROM scratch
@@ -22,7 +23,7 @@ setsockopt S, 1, 2, 1; bind S, pack 'Snx12', 2, 8000; listen S, 9; \
 while (accept C, S) { sysread C, $_, 9999; syswrite C, qq(HTTP/1.0 200 OK\\r\\n\\r\\nhello); close C }"]
 "#;
 
-/// A tag that is removed when the test ends.
+/// An image tag that is removed when it is dropped.
 struct Tag(String);
 
 impl Drop for Tag {
@@ -38,19 +39,19 @@ fn container_of(sandbox: &Sandbox, name: &str) -> String {
     docker(&["ps", "--quiet", "--filter", &cluster, "--filter", &name])
 }
 
-/// Waits until this computer gets the service's answer at the address of `container`.
+/// Waits until the service responds at the address of `container`.
 fn wait_for_hello(container: &str) {
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
     let address = docker(&["inspect", "--format", format, container]);
-    let ask = || {
+    let request = || {
         let mut stream = TcpStream::connect((address.as_str(), 8080))?;
         stream.set_read_timeout(Some(CONVERGENCE_LIMIT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
     };
-    wait_until(WORK_LIMIT, "the published port", || match ask() {
-        Ok(answer) if answer.ends_with("hello") => Ok(()),
+    wait_until(WORK_LIMIT, "the published port", || match request() {
+        Ok(response) if response.ends_with("hello") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }
@@ -68,7 +69,8 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
     fs::create_dir(&directory).unwrap();
     let file = format!("services: {{web: {{image: '{}', ports: ['8080:8000']}}}}", server.0);
     fs::write(directory.join("compose.yaml"), file).unwrap();
-    let raptor = |words: &[&str]| sandbox.raptor(words).current_dir(&directory).limit(WORK_LIMIT);
+    let raptor =
+        |arguments: &[&str]| sandbox.raptor(arguments).current_dir(&directory).limit(WORK_LIMIT);
 
     raptor(&["spawn", "--compute-type", "docker"]).success();
     let refused = raptor(&["deploy"]).run().status(1).stderr_contains("docker-1 has no Docker");
@@ -77,7 +79,8 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
     let spawn = ["spawn", "--compute-type", "nesting", "--server-type", "docker", "--count", "2"];
     raptor(&spawn).success().stderr_contains("can become root on this computer");
     raptor(&["deploy"]).success();
-    let (one, two) = (container_of(&sandbox, "nesting-1"), container_of(&sandbox, "nesting-2"));
+    let one = container_of(&sandbox, "nesting-1");
+    let two = container_of(&sandbox, "nesting-2");
     wait_for_hello(&one);
     let tasks = |machine: &str| docker(&["exec", machine, "docker", "ps", "--quiet"]);
     let (drained, other) =
@@ -98,20 +101,21 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn keep_adds_a_rule_and_what_cannot_work_is_refused_at_once() {
+fn keep_adds_a_rule_and_unsupported_server_types_are_rejected_at_once() {
     let sandbox = Sandbox::new();
-    for (words, reason) in [
+    for (options, reason) in [
         ("--server-type firewall", "processes on this computer"),
         ("--compute-type docker --server-type hardening", "changes the kernel"),
         ("--compute-type docker --keep 2 --server-type fail2ban", "needs an init system"),
     ] {
-        let spawn = sandbox.raptor(["spawn"]).args(words.split(' '));
+        let spawn = sandbox.raptor(["spawn"]).args(options.split(' '));
         spawn.run().status(1).stderr_contains(reason);
     }
     sandbox.raptor(["spawn", "--keep", "1", "--ttl", "1h"]).success();
     let rules = || sandbox.raptor(["rule", "ls", "-o", "json"]).success().stdout_json();
     assert!(rules()["default"]["expires_at"].is_string(), "{}", rules());
-    // The command creates none, because it has its one machine; the rule creates the second.
+    // The command creates no machine, because `local-1` already exists. The rule creates the second
+    // machine.
     sandbox.raptor(["spawn", "--keep", "2", "--name", "local-1"]).success();
     sandbox.wait_for_alive(2);
     assert_eq!(rules()["default"]["min"], 2);

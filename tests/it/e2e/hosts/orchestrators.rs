@@ -1,4 +1,5 @@
-//! A real Docker Swarm and a real Nomad on the mesh: they form, replace a dead server, and recover.
+//! Tests that a real Docker Swarm and a real Nomad form a cluster on the mesh, replace a dead
+//! server, and recover.
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
@@ -13,8 +14,8 @@ use crate::support::docker::image_with;
 use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
-/// Longest time for elections and for members to join, one after the other.
-const SETTLED: Duration = Duration::from_secs(300);
+/// The timeout for elections and for members to join, which happen one after another.
+const SETTLE_LIMIT: Duration = Duration::from_secs(300);
 
 const TOOLS: &str = "RUN apt-get -qq update \\
  && apt-get -qq install -y --no-install-recommends nftables jq busybox-static \\
@@ -39,13 +40,13 @@ const JOB: &str = r#"job "web" {
 /// Four full members and a worker, all of one server type.
 struct Cluster {
     module: &'static str,
-    /// The first is the founder, and the last the worker.
+    /// The first host is the founder, and the last host is the worker.
     hosts: [Container; 5],
     site: Site,
 }
 
 impl Cluster {
-    /// `arguments` gives those of `docker run` for a host.
+    /// Starts the hosts. `arguments` returns the additional `docker run` arguments for a host name.
     fn start(
         module: &'static str,
         variables: &Value,
@@ -55,19 +56,19 @@ impl Cluster {
         configure(&site.sandbox, &json!({"provision": {"variables": {module: variables}}}));
         let image = image_with(&format!("{PACKAGES}{TOOLS}"));
         let hosts = ["a", "b", "c", "d", "worker"].map(|name| {
-            let own = arguments(name);
-            let mut rights = [&NESTING_RIGHTS[..], &["--device", "/dev/net/tun"]].concat();
-            rights.extend(own.iter().map(String::as_str));
-            Container::start_from(&image, name, &site.network, &site.key, &rights)
+            let extra = arguments(name);
+            let mut options = [&NESTING_RIGHTS[..], &["--device", "/dev/net/tun"]].concat();
+            options.extend(extra.iter().map(String::as_str));
+            Container::start_from(&image, name, &site.network, &site.key, &options)
         });
         Self { module, hosts, site }
     }
 
-    /// Adds all hosts, and expects that the user is told `notice`.
+    /// Adds all hosts, and checks that raptor prints `notice`.
     fn form(&self, notice: &str) {
         let [a, b, c, d, worker] = self.hosts.each_ref().map(|host| self.site.destination(host));
-        let slave = |words: &[&str]| {
-            self.site.slave(&[&["--server-type", self.module][..], words].concat()).success()
+        let slave = |args: &[&str]| {
+            self.site.slave(&[&["--server-type", self.module][..], args].concat()).success()
         };
         slave(&[&a, &b, &c, &d]).stderr_contains(notice);
         slave(&["--role", "worker", &worker]);
@@ -80,13 +81,13 @@ impl Cluster {
         self.hosts.iter().find(|host| host.name == name).unwrap()
     }
 
-    fn raptor(&self, words: &[&str]) -> Invocation {
-        self.site.sandbox.raptor(words).limit(WORK_LIMIT)
+    fn raptor(&self, args: &[&str]) -> Invocation {
+        self.site.sandbox.raptor(args).limit(WORK_LIMIT)
     }
 
-    /// Runs a program of this computer that is connected to the orchestrator.
-    fn connect(&self, words: &[&str]) -> Invocation {
-        self.raptor(&["net", "connect", self.module, "--"]).args(words)
+    /// Returns a command that runs locally, connected to the orchestrator by `raptor net connect`.
+    fn connect(&self, args: &[&str]) -> Invocation {
+        self.raptor(&["net", "connect", self.module, "--"]).args(args)
     }
 
     fn status(&self) -> Value {
@@ -94,11 +95,12 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
-    /// Waits until `count` servers and `nodes` nodes work, and all servers say so. Returns the servers.
+    /// Waits until the status reports `count` healthy servers and `nodes` ready nodes. Returns the
+    /// names of the servers.
     fn wait_for(&self, count: usize, nodes: usize) -> Vec<String> {
-        let word = if self.module == "swarm" { "managers" } else { "servers" };
-        let summary = format!("{count} of {count} {word}, {nodes} nodes ready");
-        wait_until(SETTLED, &summary, || {
+        let server_noun = if self.module == "swarm" { "managers" } else { "servers" };
+        let summary = format!("{count} of {count} {server_noun}, {nodes} nodes ready");
+        wait_until(SETTLE_LIMIT, &summary, || {
             let status = self.status();
             let health = &status["modules"][0];
             let servers: Vec<String> =
@@ -112,13 +114,14 @@ impl Cluster {
     }
 
     fn wait_for_note(&self, part: &str) {
-        wait_until(SETTLED, part, || {
+        wait_until(SETTLE_LIMIT, part, || {
             let details = self.status()["details"].to_string();
             if details.contains(part) { Ok(()) } else { Err(details) }
         });
     }
 
-    /// Nothing from this computer passes the keeper's rules, as a counter behind them shows.
+    /// Checks that the module's firewall rules drop packets from outside the cluster to these
+    /// ports. Counters behind the rules must stay at zero.
     fn check_ports(&self, tcp: &[u16], udp: &[u16]) {
         let host = &self.hosts[0];
         let list = |ports: &[u16]| ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
@@ -141,7 +144,7 @@ impl Cluster {
         for port in udp.iter().chain(&[9]) {
             socket.send_to(b"stranger", (address, *port)).unwrap();
         }
-        let counters = wait_until(SETTLED, "the packet to an open port", || {
+        let counters = wait_until(SETTLE_LIMIT, "the packet to an open port", || {
             let counters = host.nft("list table inet behind");
             if counters.contains("dport 9 counter packets 1") {
                 Ok(counters)
@@ -152,6 +155,7 @@ impl Cluster {
         assert_eq!(counters.matches("packets 0").count(), 2, "{counters}");
     }
 
+    /// Checks that a full member can read these secrets, and that the worker cannot.
     fn check_secrets(&self, names: &[&str]) {
         for name in names {
             let read =
@@ -160,7 +164,8 @@ impl Cluster {
         }
     }
 
-    /// Kills one server, and then all but the founder. Returns one of the last.
+    /// Kills one server and waits for its replacement, and then kills all servers except the
+    /// founder. Returns one of the servers that were killed last.
     fn lose_servers(&self, servers: &[String]) -> &Container {
         self.host(&servers[1]).kill();
         let next = self.wait_for(3, 4);
@@ -170,7 +175,8 @@ impl Cluster {
         self.host(&next[1])
     }
 
-    /// A server from before the recovery keeps a copy of its data, and joins.
+    /// Boots a server from before the recovery. It must set its old data aside and join the
+    /// recovered cluster.
     fn bring_back(&self, host: &Container) {
         host.boot();
         host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
@@ -180,7 +186,7 @@ impl Cluster {
 }
 
 fn wait_for_hello(host: &Container, command: &str) {
-    wait_until(SETTLED, "the service on another host", || {
+    wait_until(SETTLE_LIMIT, "the service on another host", || {
         let output = host.try_input(&["sh", "-c", command], b"");
         if output.stdout == b"hello\n" { Ok(()) } else { Err(format!("{output:?}")) }
     });
@@ -206,18 +212,17 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
         "docker run --rm --network back web:1 /busybox timeout 5 /busybox wget -qO- http://web/";
     wait_for_hello(cluster.host("a"), fetch);
 
-    // With an empty one, Docker does not start while the manager that invited it has no route.
+    // If this address is empty, Docker cannot start while there is no route to the manager that
+    // invited it.
     let local_address = "jq -r .LocalAddr /var/lib/docker/swarm/docker-state.json";
     assert_ne!(cluster.host("worker").sh(local_address).trim(), "");
 
     let token = || cluster.host("a").sh("docker swarm join-token --quiet manager");
     let stolen = token();
     cluster.raptor(&["secret", "rotate", "swarm-join-token"]).stdin("new").success();
-    wait_until(
-        SETTLED,
-        "a new token",
-        || if token() == stolen { Err("the old one") } else { Ok(()) },
-    );
+    wait_until(SETTLE_LIMIT, "a new token", || {
+        if token() == stolen { Err("the old one") } else { Ok(()) }
+    });
     let worker = cluster.site.destination(cluster.host("worker"));
     let other_type = cluster.site.slave(&["--role", "worker", "--server-type", "docker", &worker]);
     other_type.run().stderr_contains("does not start with live-restore");
@@ -226,7 +231,7 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
     cluster.raptor(&recover).run().status(3).stderr_contains("nothing was changed");
     cluster.raptor(&recover).args(["--empty"]).run().status(3).stderr_contains("has a leader");
 
-    // Somebody founds a new swarm on one manager. The others must not be led into it.
+    // An operator creates a new swarm on one manager. The other members must not join that swarm.
     cluster
         .host(&servers[1])
         .sh("docker swarm leave --force; docker swarm init --advertise-addr raptor0");
@@ -235,14 +240,14 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
 
     cluster.host("worker").sh("docker volume create data");
     cluster.host("a").sh("nft flush chain inet raptor_swarm input");
-    wait_until(SETTLED, "the rules, and the record of the volume", || {
+    wait_until(SETTLE_LIMIT, "the rules, and the record of the volume", || {
         let rules = cluster.host("a").nft("list chain inet raptor_swarm input");
         let plan = cluster.raptor(&["evict", "worker", "--dry-run"]).run();
-        let said = format!("{rules} {plan:?}");
-        if said.contains("jump peers") && said.contains("volumes of swarm") {
+        let output = format!("{rules} {plan:?}");
+        if output.contains("jump peers") && output.contains("volumes of swarm") {
             Ok(())
         } else {
-            Err(said)
+            Err(output)
         }
     });
 
@@ -270,7 +275,7 @@ fn nomad_forms_behind_closed_ports_replaces_a_server_and_recovers_by_a_setting()
     let variables = json!({
         "replace_after_s": 5, "recover_after_s": 10, "url": "file:///srv/nomad", "sha256": sha256,
     });
-    // One host downloads the program, and the others have it.
+    // One host downloads the Nomad binary, and the others already have it.
     let cluster = Cluster::start("nomad", &variables, |host| {
         let directory = if host == "d" { "/srv" } else { "/usr/local/bin" };
         vec!["--volume".to_owned(), format!("{nomad}:{directory}/nomad:ro")]
@@ -287,15 +292,15 @@ fn nomad_forms_behind_closed_ports_replaces_a_server_and_recovers_by_a_setting()
     assert!(worker.sh("curl -s http://127.0.0.1:4646/v1/nodes").contains("Permission denied"));
 
     cluster.wait_for_note("a raptor worker is a client (worker)");
-    // Only root may answer on the port to which tokens are sent.
-    let answers = |user: u32, address: &str| {
+    // Only root may serve the port to which tokens are sent.
+    let response_from = |user: u32, address: &str| {
         let script = format!(
             "setpriv --reuid {user} busybox httpd -p {address}:4646 -h /image </dev/null >/dev/null 2>&1 &&
             {{ curl --silent --max-time 2 http://{address}:4646/ || true; }}"
         );
         worker.sh(&script)
     };
-    assert_eq!([answers(0, "127.0.0.2"), answers(65534, "127.0.0.3")], ["hello\n", ""]);
+    assert_eq!([response_from(0, "127.0.0.2"), response_from(65534, "127.0.0.3")], ["hello\n", ""]);
 
     let job = cluster.site.sandbox.path().join("web.nomad");
     std::fs::write(&job, JOB).unwrap();

@@ -1,4 +1,4 @@
-//! Networks in which some members cannot reach each other directly, and networks that fail.
+//! Tests networks in which some members cannot reach each other directly, and links that fail.
 
 use serde_json::json;
 
@@ -11,9 +11,9 @@ use crate::support::docker::Network;
 use crate::support::wait::wait_until;
 
 /// Runs a command on one member through the agent of another.
-fn exec_through(host: &Container, node: &str, words: &str) -> String {
+fn exec_through(host: &Container, node: &str, script: &str) -> String {
     let on = format!("name={node}");
-    let output = host.try_input(&["raptor", "exec", "--on", &on, "--", "sh", "-c", words], b"");
+    let output = host.try_input(&["raptor", "exec", "--on", &on, "--", "sh", "-c", script], b"");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -26,14 +26,16 @@ fn members_without_a_direct_path_communicate_through_others() {
     let middle = site.host("middle");
     middle.connect(&far_network, None);
     let far = Container::start("far", &far_network, &site.key);
-    // Check that Docker blocks packets between its bridges. Otherwise this test would prove nothing.
-    let reach = format!("timeout 1 bash -c 'exec 3<>/dev/tcp/{}/22'", far.address(&far_network));
-    assert!(!near.try_input(&["sh", "-c", &reach], b"").status.success(), "near reaches far");
+    // Check that Docker blocks packets between its bridges. Otherwise this test would prove
+    // nothing.
+    let probe = format!("timeout 1 bash -c 'exec 3<>/dev/tcp/{}/22'", far.address(&far_network));
+    assert!(!near.try_input(&["sh", "-c", &probe], b"").status.success(), "near reaches far");
 
-    let (a, b) = (site.destination(&near), site.destination(&middle));
-    let c = format!("root@{}", far.address(&far_network));
-    site.slave(&[&a, &b]).success();
-    site.slave(&[&c]).success();
+    let near_destination = site.destination(&near);
+    let middle_destination = site.destination(&middle);
+    let far_destination = format!("root@{}", far.address(&far_network));
+    site.slave(&[&near_destination, &middle_destination]).success();
+    site.slave(&[&far_destination]).success();
     let hosts = [&near, &middle, &far];
     wait_for_agreement(&hosts, 3);
 
@@ -76,13 +78,16 @@ fn members_without_a_direct_path_communicate_through_others() {
 fn one_slave_command_adds_a_chain_of_hosts_in_any_order() {
     let site = Site::new();
     let far_network = Network::create();
-    let (near, middle) = (site.host("near"), site.host("middle"));
+    let near = site.host("near");
+    let middle = site.host("middle");
     middle.connect(&far_network, None);
     let far = Container::start("far", &far_network, &site.key);
-    let (a, b) = (site.destination(&near), site.destination(&middle));
-    let c = format!("root@{}", far.address(&far_network));
+    let near_destination = site.destination(&near);
+    let middle_destination = site.destination(&middle);
+    let far_destination = format!("root@{}", far.address(&far_network));
     // Add one at a time. When the far machine joins, it only knows the near one.
-    site.slave(&["--concurrent", "1", &a, &c, &b]).success();
+    site.slave(&["--concurrent", "1", &near_destination, &far_destination, &middle_destination])
+        .success();
     wait_for_agreement(&[&near, &middle, &far], 3);
     assert_sound(&[&near, &middle, &far]);
 }

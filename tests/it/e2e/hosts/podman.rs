@@ -1,4 +1,4 @@
-//! A member with systemd whose `docker` command is Podman.
+//! Tests an app on a member with systemd whose `docker` command is Podman.
 
 use std::fs;
 
@@ -10,7 +10,8 @@ use crate::support::wait::wait_until;
 const PACKAGES: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends \
     podman podman-docker aardvark-dns nftables docker-registry\n";
 
-/// A nested engine cannot set its default limits. A registry on loopback stands in for Docker's registry.
+/// A script that configures Podman. It overrides the default limits, which a nested engine cannot
+/// set, and starts a registry on loopback that stands in for Docker Hub.
 const CONFIGURE: &str = r#"cat >/etc/containers/containers.conf <<'END'
 [containers]
 pids_limit = 0
@@ -25,7 +26,8 @@ END
 echo '{version: 0.1, storage: {inmemory: {}}, http: {addr: "127.0.0.1:5001"}}' >/etc/registry.yml
 systemd-run docker-registry serve /etc/registry.yml"#;
 
-/// Serves its secret. It takes a while to stop, and then records which processes of the host still run.
+/// A server that responds with its secret. It takes a while to stop, and then records which
+/// processes of the host are still running.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{TERM} = sub { sleep 3; system 'cat /host/[0-9]*/cmdline >/data/seen'; exit };
 $SIG{PIPE} = 'IGNORE';

@@ -1,4 +1,4 @@
-//! Hosts that shut down or lose their power.
+//! Tests hosts that shut down or lose power.
 
 use std::fs;
 
@@ -62,7 +62,8 @@ fn agent_and_gateway_outlive_the_tasks_even_with_live_restore() {
     shut_down_and_destroy(r#"{"live-restore": true}"#);
 }
 
-/// `settings` is the content of Docker's `daemon.json`.
+/// Checks that the agent and the gateway outlive a task during a shutdown, and then destroys the
+/// cluster. `settings` is the content of Docker's `daemon.json`.
 fn shut_down_and_destroy(settings: &str) {
     let site = Site::new();
     let host =

@@ -1,9 +1,9 @@
-//! Hosts from which raptor was removed.
+//! Tests that `destroy` and `clean` remove raptor from hosts.
 
 use crate::e2e::hosts::{Site, WORK_LIMIT, traces};
 use crate::support::container::Container;
 
-/// Files and processes that [`traces`] does not find.
+/// Lists raptor's log and runtime directories on a host, which [`traces`] does not cover.
 fn remains(host: &Container) -> String {
     host.sh("for place in /var/log/raptor /tmp/raptor-0 /run/raptor-0; do
          if [ -e \"$place\" ]; then echo \"$place\"; fi
@@ -14,7 +14,8 @@ fn remains(host: &Container) -> String {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn destroy_and_clean_uninstall_raptor_completely() {
     let site = Site::new();
-    let (destroyed, cleaned) = (site.host("destroyed"), site.host("cleaned"));
+    let destroyed = site.host("destroyed");
+    let cleaned = site.host("cleaned");
     site.slave(&[&site.destination(&destroyed), &site.destination(&cleaned)]).success();
     site.sandbox.wait_for_alive(2);
     let run = site.sandbox.raptor(["-o", "json", "destroy", "destroyed", "--yes"]).success();
@@ -29,9 +30,10 @@ fn destroy_and_clean_uninstall_raptor_completely() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn cluster_with_rules_ends_only_when_all_members_know_it() {
+fn cluster_with_rules_is_destroyed_only_after_all_members_are_notified() {
     let site = Site::new();
-    let (one, two) = (site.host("one"), site.host("two"));
+    let one = site.host("one");
+    let two = site.host("two");
     site.slave(&[&site.destination(&one), &site.destination(&two)]).success();
     site.sandbox.wait_for_alive(2);
     site.sandbox.raptor(["scale", "2"]).success();
@@ -51,8 +53,8 @@ fn cluster_with_rules_ends_only_when_all_members_know_it() {
 fn destroy_all_keeps_the_cluster_until_raptor_is_off_every_machine() {
     let site = Site::new();
     let hosts = ["one", "two", "three"].map(|name| site.host(name));
-    let places = hosts.each_ref().map(|host| site.destination(host));
-    site.slave(&places.each_ref().map(String::as_str)).success();
+    let destinations = hosts.each_ref().map(|host| site.destination(host));
+    site.slave(&destinations.each_ref().map(String::as_str)).success();
     site.sandbox.wait_for_alive(3);
     hosts[2].pause();
     let run = site.sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).run().status(3);

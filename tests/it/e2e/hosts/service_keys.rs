@@ -1,4 +1,4 @@
-//! Keys of a Compose file whose effect only a real container shows.
+//! Tests the keys of a Compose file whose effect is only visible in a real container.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -13,7 +13,10 @@ const PROFILE: &str = r#"{"defaultAction": "SCMP_ACT_ALLOW",
     "syscalls": [{"names": ["symlink", "symlinkat"], "action": "SCMP_ACT_ERRNO"}]}"#;
 
 fn compose_file(app: &Containers) -> String {
-    let (name, port, image, run) = (&app.name, app.shop.port, image(), run_name());
+    let name = &app.name;
+    let port = app.shop.port;
+    let image = image();
+    let run = run_name();
     format!(
         "name: {name}
 services:
@@ -49,7 +52,8 @@ networks: {{default: {{labels: {{team: red}}}}}}
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn keys_reach_the_container_as_under_compose() {
     let app = Containers::new("keys");
-    // No other test's image may begin with the same step: its removal would take that from under this build.
+    // The first build step must differ from that of every other test's image. Otherwise, removing
+    // that image could delete a layer that this build is using.
     let dockerfile = format!(
         "FROM {}\nENV WORD=keys BIND=0.0.0.0\nCOPY --chown=1234 server.pl /\nUSER 1234\n",
         image()

@@ -1,4 +1,5 @@
-//! Services on separate machines: requests from any member, a member that dies, and a network that splits.
+//! Tests services on separate machines: requests through any member, the death of a member, and a
+//! network partition.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +11,10 @@ use crate::support::container::Container;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::{check_duration, stays, wait_until};
 
-/// Longest time until a service without data answers again after its machine died.
+/// How long it may take until a stateless service responds again after its machine has died.
 const FAILOVER_MAX: Duration = Duration::from_secs(12);
 
-/// Answers with its word and the name of its machine. It gets the port as its argument.
+/// A server that responds with `$WORD` and its host name. Its argument is the port.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{PIPE} = 'IGNORE';
 chomp(my $name = `hostname`);
@@ -27,8 +28,9 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Asks once, or until the file in its argument is there. Then it prints each failure, the number of
-/// requests, and the longest time.
+/// A client that sends one request if it has no argument. Otherwise, it sends requests until the
+/// file in its argument exists, and prints each failure, the number of requests and the longest
+/// response time.
 const CLIENT: &str = r#"use IO::Socket::INET;
 $| = 1;
 sub now { open my $file, '<', '/proc/uptime'; (split ' ', <$file>)[0] }
@@ -55,13 +57,13 @@ until (-e $ARGV[0]) {
 printf "requests: %d longest: %.2f\n", $count, $longest;
 "#;
 
-/// Deploys `web` from this machine's shell.
+/// Deploys `web` from a shell on `host`.
 fn deploy(host: &Container, word: &str, replicas: u32) {
     write_app(host, word, replicas, "");
     host.sh("raptor deploy /root/shop/compose.yaml");
 }
 
-/// Writes the app with further services.
+/// Writes the app's files to `host`. `more` is appended to the Compose file.
 fn write_app(host: &Container, word: &str, replicas: u32, more: &str) {
     let file = format!(
         "services:
@@ -78,7 +80,8 @@ fn write_app(host: &Container, word: &str, replicas: u32, more: &str) {
     write(host, &file, "/root/shop/compose.yaml");
 }
 
-/// A service that is healthy only while it reaches the database, which runs on `left`.
+/// A database that runs on `left`, and a service that is healthy only while it can reach the
+/// database.
 const DATABASE: &str = "  db:
     provider: {type: process, options: {command: 'perl server.pl $$PORT', files: [server.pl]}}
     ports: ['8081:8000']
@@ -91,7 +94,7 @@ const DATABASE: &str = "  db:
 volumes: {db: {}}
 ";
 
-/// Whether the database answers.
+/// A health check that passes if the database responds.
 const CHECK: &str = r#"use IO::Socket::INET;
 alarm 2;
 my $db = IO::Socket::INET->new(PeerAddr => '127.0.0.1', PeerPort => 8081) or exit 1;
@@ -99,7 +102,7 @@ print $db "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 exit(<$db> =~ m{^HTTP/1.1 200} ? 0 : 1);
 "#;
 
-/// Deploys `web` with a service that needs its database.
+/// Deploys `web` together with the services in [`DATABASE`].
 fn deploy_with_database(host: &Container, word: &str, options: &str) {
     write(host, CHECK, "/srv/check.pl");
     write_app(host, word, 2, &DATABASE.replace("'WORD'", word));
@@ -110,11 +113,11 @@ fn write(host: &Container, text: &str, path: &str) {
     host.input(&["sh", "-c", "cat >\"$0\"", path], text.as_bytes());
 }
 
-/// What a program on the machine gets from the published port.
-fn ask(host: &Container) -> Result<String, String> {
+/// Sends one request from `host` to the published port, and returns the body of the response.
+fn request(host: &Container) -> Result<String, String> {
     let run = host.try_input(&["perl", "-"], CLIENT.as_bytes());
-    let answer = String::from_utf8_lossy(&run.stdout).into_owned();
-    if answer.is_empty() || answer.starts_with("failed") { Err(answer) } else { Ok(answer) }
+    let response = String::from_utf8_lossy(&run.stdout).into_owned();
+    if response.is_empty() || response.starts_with("failed") { Err(response) } else { Ok(response) }
 }
 
 fn start_client(host: &Container) {
@@ -123,7 +126,8 @@ fn start_client(host: &Container) {
              setsid perl /root/client.pl /root/stop >/root/client.log 2>&1 </dev/null &");
 }
 
-/// Ends the client, and returns its longest wait in seconds. No request may have failed.
+/// Stops the client, checks that no request has failed, and returns the longest response time in
+/// seconds.
 fn stop_client(host: &Container) -> f64 {
     host.sh("touch /root/stop");
     let log = wait_until(WORK_LIMIT, "the client's last line", || {
@@ -153,14 +157,14 @@ fn wait_for_ready(host: &Container, count: u64) {
 fn service_answers_at_every_member_and_outlives_its_machine() {
     let site = Site::new();
     let hosts = ["one", "two", "three"].map(|name| site.host(name));
-    let places = hosts.each_ref().map(|host| site.destination(host));
-    site.slave(&places.each_ref().map(String::as_str)).success();
+    let destinations = hosts.each_ref().map(|host| site.destination(host));
+    site.slave(&destinations.each_ref().map(String::as_str)).success();
     wait_for_agreement(&hosts.each_ref(), 3);
-    // A user of one member has the port first.
+    // An unprivileged user on one member takes the port before the deploy.
     write(&hosts[2], SERVER, "/srv/thief.pl");
     let thief = hosts[2]
         .sh("setpriv --reuid 77 perl /srv/thief.pl 8080 >/dev/null 2>&1 </dev/null & echo $!");
-    wait_until(WORK_LIMIT, "the user's server", || ask(&hosts[2]));
+    wait_until(WORK_LIMIT, "the user's server", || request(&hosts[2]));
     write_app(&hosts[0], "first", 1, "");
     let failed = hosts[0].sh("! raptor deploy /root/shop/compose.yaml 2>&1");
     assert!(failed.contains("port 8080 is taken"), "{failed}");
@@ -168,12 +172,12 @@ fn service_answers_at_every_member_and_outlives_its_machine() {
     let home = text(&web(&hosts[0])["nodes"][0]);
     for host in &hosts {
         wait_until(WORK_LIMIT, "an answer", || {
-            let answer = ask(host)?;
-            if answer == format!("first {home}") { Ok(()) } else { Err(answer) }
+            let response = request(host)?;
+            if response == format!("first {home}") { Ok(()) } else { Err(response) }
         });
     }
 
-    // An update loses no request, wherever it comes from.
+    // A rolling update loses no request, whichever member receives it.
     hosts.iter().for_each(start_client);
     deploy(&hosts[0], "second", 1);
     let waits: Vec<f64> = hosts.iter().map(stop_client).collect();
@@ -185,7 +189,7 @@ fn service_answers_at_every_member_and_outlives_its_machine() {
     dead[0].kill();
     let killed = Instant::now();
     for host in &living {
-        wait_until(CONVERGENCE_LIMIT, "an answer", || ask(host));
+        wait_until(CONVERGENCE_LIMIT, "an answer", || request(host));
     }
     check_duration("the failover", killed.elapsed(), FAILOVER_MAX);
 }
@@ -194,7 +198,8 @@ fn service_answers_at_every_member_and_outlives_its_machine() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn both_halves_of_a_split_network_serve_and_the_later_deploy_holds() {
     let site = Site::new();
-    let (left, right) = (site.host("left"), site.host("right"));
+    let left = site.host("left");
+    let right = site.host("right");
     site.slave(&[&site.destination(&left), &site.destination(&right)]).success();
     wait_for_agreement(&[&left, &right], 2);
     write(&right, CHECK, "/srv/check.pl");
@@ -207,15 +212,16 @@ fn both_halves_of_a_split_network_serve_and_the_later_deploy_holds() {
     for host in [&left, &right] {
         wait_for_ready(host, 2);
     }
-    // The half without the database deploys, too. What does not get ready there may miss it.
+    // Deploy in the half without the database too. A task that does not become ready there may only
+    // lack the database, so the deploy must not count as failed.
     deploy_with_database(&right, "half", "--detach");
-    let answers = |host, word: &str| {
+    let wait_for_response = |host, word: &str| {
         wait_until(WORK_LIMIT, word, || {
-            let answer = ask(host)?;
-            if answer.starts_with(word) { Ok(()) } else { Err(answer) }
+            let response = request(host)?;
+            if response.starts_with(word) { Ok(()) } else { Err(response) }
         });
     };
-    answers(&right, "half ");
+    wait_for_response(&right, "half ");
     stays(Duration::from_secs(10), "nothing is called failed", || {
         match value_on(&right, "apps.shop.failed") {
             Some(failed) if failed != json!({}) => Err(failed.to_string()),
@@ -223,12 +229,12 @@ fn both_halves_of_a_split_network_serve_and_the_later_deploy_holds() {
         }
     });
     deploy_with_database(&left, "new", "");
-    answers(&left, "new ");
-    assert!(ask(&right).unwrap().starts_with("half "));
+    wait_for_response(&left, "new ");
+    assert!(request(&right).unwrap().starts_with("half "));
     right.connect(&site.network, Some(&address));
     wait_for_agreement(&[&left, &right], 2);
     for host in [&left, &right] {
-        answers(host, "new ");
+        wait_for_response(host, "new ");
         wait_for_ready(host, 2);
         let rows: Value = serde_json::from_str(&host.sh("raptor services -o json")).unwrap();
         let rows = rows.as_array().unwrap();

@@ -1,4 +1,4 @@
-//! Services in Docker containers, deployed by a local member.
+//! Tests services in Docker containers, deployed by a local member.
 
 mod nested_mounts;
 mod project_directory;
@@ -13,7 +13,7 @@ use crate::support::load::{Load, get};
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
-/// An app whose containers and networks are removed with it.
+/// An app whose containers, networks and built images are removed when it is dropped.
 pub(super) struct Containers {
     pub(super) shop: Shop,
     pub(super) name: String,
@@ -25,7 +25,7 @@ impl Containers {
         Self { shop: Shop::new(1), name }
     }
 
-    /// The file with `web`, which answers `word`.
+    /// Writes a Compose file in which `web` responds with `word`. `more` is appended to the file.
     fn write(&self, word: &str, replicas: u32, more: &str) {
         let text = format!(
             "name: {}
@@ -49,6 +49,7 @@ services:
         self.shop.write("compose.yaml", &text);
     }
 
+    /// Runs a Docker list command such as `ps` for this app, and returns the IDs.
     pub(super) fn list(&self, what: &[&str]) -> Vec<String> {
         let filter = format!("label=raptor.app={}", self.name);
         let found = docker(&[what, &["--quiet", "--filter", &filter]].concat());
@@ -58,9 +59,11 @@ services:
 
 impl Drop for Containers {
     fn drop(&mut self) {
-        // Its member would replace the containers. The test may have removed the app itself.
+        // Remove the app first, or its member would replace the containers. This fails if the test
+        // has already removed the app.
         let _removed = self.shop.sandbox.raptor(["service", "rm", &self.name]).run();
-        // The member may be removing the same things. A panic here would abort a test that fails.
+        // Ignore errors, because the member may be removing the same objects. A panic here would
+        // abort a test that is already failing.
         for container in self.list(&["ps", "--all"]) {
             let _ = try_docker(&["rm", "--force", "--volumes", &container]);
         }
@@ -89,7 +92,7 @@ fn containers_are_updated_without_losing_a_request() {
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
     assert!(after.starts_with("two "), "{after}");
 
-    // One that ends at once, and one that never listens.
+    // Try a server that exits at once, and a server that never listens.
     for script in ["print \"no such table\\n\"; exit 3;\n", "sleep 1000;\n"] {
         app.shop.write("server.pl", script);
         let failed = app.shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
@@ -127,7 +130,8 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
 
     assert_eq!(files_with(sandbox, SECRET), Vec::<String>::new());
 
-    // As at a boot: the memory is empty, and the engine tries to start the container before the agent.
+    // Simulate a boot: the secrets in memory are gone, and Docker tries to start the container
+    // before the agent is running.
     let home = sandbox.machine("local-1");
     let memory = || fs::read_link(home.join("services/memory")).unwrap();
     sandbox.kill_machine("local-1");
@@ -139,7 +143,7 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
         try_docker(&read).map(|text| assert_eq!(text, SECRET))
     });
 
-    // Nothing of it outlives the cluster.
+    // Destroying the cluster removes the containers, the networks and the secrets.
     let memory = memory();
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     for what in [&["ps", "--all"][..], &["network", "ls"]] {
@@ -204,7 +208,8 @@ volumes: {{data: }}
     );
     app.write("one", 1, &more);
     app.shop.deploy(&[]).success();
-    let (db, volume) = (format!("{}/db", app.name), format!("{}_data", app.name));
+    let db = format!("{}/db", app.name);
+    let volume = format!("{}_data", app.name);
     let shell = |script: &str| {
         let run = sandbox.raptor(["service", "exec", &db, "--", "sh", "-c", script]).success();
         run.stdout.trim().to_owned()
@@ -226,7 +231,7 @@ volumes: {{data: }}
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn service_uses_the_network_of_another_also_after_its_update() {
+fn service_uses_the_network_of_another_even_after_its_update() {
     let app = Containers::new("shared");
     let more = format!(
         "  side:
@@ -249,7 +254,8 @@ fn service_uses_the_network_of_another_also_after_its_update() {
     }
 }
 
-/// Passes requests on as nginx does: it looks the name up once, when it starts, and speaks HTTP/1.0.
+/// A reverse proxy that behaves like nginx: it resolves the backend's name only once, at startup,
+/// and speaks HTTP/1.0.
 const PROXY: &str = r#"use IO::Socket::INET;
 use Socket;
 $SIG{PIPE} = 'IGNORE';
@@ -273,8 +279,8 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Says whether a port accepts within two seconds.
-const KNOCK: &str = "use IO::Socket::INET; print IO::Socket::INET->new(PeerAddr => $ARGV[0], \
+/// A script that prints whether port 8000 accepts a connection within two seconds.
+const PROBE_PORT: &str = "use IO::Socket::INET; print IO::Socket::INET->new(PeerAddr => $ARGV[0], \
                      PeerPort => 8000, Timeout => 2) ? 'open' : 'closed';";
 
 #[test]
@@ -322,19 +328,19 @@ services:
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
     assert_eq!(web(), before, "the proxy was replaced");
 
-    // The address belongs to the app's network alone.
+    // The address is reachable only from the app's own network.
     let hosts = docker(&["inspect", "--format", "{{json .HostConfig.ExtraHosts}}", before.trim()]);
     let (_, address) = hosts.split('"').nth(1).unwrap().split_once(':').unwrap();
-    let knock = |network: &[&str]| {
+    let probe = |network: &[&str]| {
         let label = format!("{LABEL}={}", run_name());
         let run = ["run", "--rm", "--label", &label];
-        docker(&[&run[..], network, &[&image(), "perl", "-e", KNOCK, address]].concat())
+        docker(&[&run[..], network, &[&image(), "perl", "-e", PROBE_PORT, address]].concat())
     };
     let own = app.list(&["network", "ls"]).remove(0);
-    assert_eq!(knock(&["--network", &own]).trim(), "open");
-    // Docker takes its isolation rules out for a moment whenever another test creates a network. An address
-    // that is open to other networks answers every time.
-    assert!((0..3).any(|_| knock(&[]).trim() == "closed"), "it is open to other networks");
+    assert_eq!(probe(&["--network", &own]).trim(), "open");
+    // Docker briefly removes its isolation rules whenever another test creates a network, so try
+    // three times. An address that is really open to other networks is reachable every time.
+    assert!((0..3).any(|_| probe(&[]).trim() == "closed"), "it is open to other networks");
 }
 
 #[test]
@@ -375,7 +381,7 @@ secrets: {{key: {{file: ./key}}}}
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn old_task_answers_while_an_update_names_a_wrong_port() {
+fn old_task_keeps_serving_while_an_update_names_a_wrong_port() {
     let app = Containers::new("port");
     app.write("one", 1, "");
     app.shop.deploy(&[]).success();

@@ -1,4 +1,4 @@
-//! `slave` of existing hosts, without errors.
+//! Tests the cases in which `raptor slave` adds existing hosts successfully.
 
 use std::fs;
 use std::io::Write as _;
@@ -19,9 +19,11 @@ pub(super) fn pid_of_agent(host: &Container) -> String {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
     let site = Site::new();
-    let (one, two) = (site.host("one"), site.host("two"));
-    let (first, second) = (site.destination(&one), site.destination(&two));
-    // Uses the default server type, so that its modules are tested too.
+    let one = site.host("one");
+    let two = site.host("two");
+    let first = site.destination(&one);
+    let second = site.destination(&two);
+    // Use raptor's default server type, so that its modules are tested too.
     let run = site.slave(&["--server-type", "headless", "--label", "zone=home", &first, &second]);
     let run = run.success().stderr_contains("copying raptor");
     let warnings = run.stderr.matches("warning: this is a development build").count();
@@ -47,9 +49,9 @@ fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
     assert!(members.iter().all(|member| member["labels"]["zone"] == "home"), "{members:?}");
     assert!(members.iter().all(|member| member["type"] == "headless"), "{members:?}");
 
-    // Break the machine: delete the program and kill the agent with its supervisor.
+    // Break the machine: delete the binary, and kill the agent and its supervisor.
     one.sh("pkill -9 raptor; rm -rf /usr/local/lib/raptor/current /usr/local/lib/raptor/releases");
-    // The key of the first time is used again.
+    // Without `-i`, raptor reuses the SSH key from the first command.
     let repaired = site.sandbox.raptor(["slave", &first]).limit(WORK_LIMIT).success();
     repaired.stderr_contains("copying raptor").stderr_contains("reinstalled raptor");
     let back = site.sandbox.wait_for_alive(2);
@@ -64,8 +66,8 @@ fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
     site.slave(&["--label", "zone=lab", &first]).success();
     wait_until(CONVERGENCE_LIMIT, "the new label", || {
         let members = site.sandbox.members();
-        let has = members.iter().any(|member| member["labels"]["zone"] == "lab");
-        if has { Ok(()) } else { Err(format!("{members:?}")) }
+        let has_label = members.iter().any(|member| member["labels"]["zone"] == "lab");
+        if has_label { Ok(()) } else { Err(format!("{members:?}")) }
     });
     site.sandbox.wait_for_alive(2);
     site.sandbox.raptor(["ssh", "two", "--", "hostname"]).success().stdout_is("two\n");
@@ -76,7 +78,8 @@ fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn hosts_can_be_added_through_sudo_with_or_without_a_password() {
     let site = Site::new();
-    let (free, asked) = (site.host("free"), site.host("asked"));
+    let free = site.host("free");
+    let asked = site.host("asked");
     free.add_user("ann", Sudo::Free);
     asked.add_user("bob", Sudo::Password("open sesame"));
     let ann = format!("ann@{}", free.address(&site.network));
@@ -138,9 +141,11 @@ fn typed_sudo_password_is_not_shown() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn inventory_sets_jump_hosts_names_ports_and_labels() {
     let site = Site::new();
-    let (jump, behind, moved) = (site.host("jump"), site.host("behind"), site.host("moved"));
+    let jump = site.host("jump");
+    let behind = site.host("behind");
+    let moved = site.host("moved");
     moved.sh("/usr/sbin/sshd -p 2222");
-    // It detaches before it listens.
+    // sshd detaches before it listens.
     wait_until(CONVERGENCE_LIMIT, "the second sshd", || {
         if moved.sh("ss -Hltn 'sport = :2222'").is_empty() { Err("nobody listens") } else { Ok(()) }
     });
@@ -163,7 +168,7 @@ fn inventory_sets_jump_hosts_names_ports_and_labels() {
     assert_eq!(moved_row["type"], "headless");
     assert_eq!(behind.sh("who 2>/dev/null | wc -l"), "0\n");
 
-    // The same with JSON output. The machine is repaired, and both keep their identity.
+    // Add the same hosts again from a JSON inventory. No new members appear.
     let json = format!(
         r#"[{{"dst":"root@{}","via":"root@{}","name":"deep"}},{{"dst":"root@{}:2222"}}]"#,
         address(&behind),

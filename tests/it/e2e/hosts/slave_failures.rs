@@ -1,5 +1,5 @@
-//! `slave` of hosts on which it fails. Each is restored to its previous state, the others continue, and the
-//! report is exact.
+//! Tests the cases in which `raptor slave` fails. A host that fails is restored to its previous
+//! state, the other hosts continue, and the error says exactly what went wrong.
 
 use std::fs;
 
@@ -16,19 +16,26 @@ use crate::support::wait::wait_until;
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn unreachable_hosts_do_not_stop_others_from_being_added() {
     let site = Site::new();
-    let (closed, one, two) = (site.host("closed"), site.host("one"), site.host("two"));
+    let closed = site.host("closed");
+    let one = site.host("one");
+    let two = site.host("two");
     closed.sh(": >/root/.ssh/authorized_keys");
     let dead = format!("root@{}:1", one.address(&site.network));
-    let shut = site.destination(&closed);
+    let closed_destination = site.destination(&closed);
     two.sh(r#"mkdir -p /var/lib/raptor
         echo '{"mesh": {"listen": "[::]:4999"}}' >/var/lib/raptor/mutable_config.json"#);
-    // The first host should create the cluster. Another one replaces it.
-    let arguments =
-        [&shut, &dead, "root@nowhere.invalid", &site.destination(&one), &site.destination(&two)];
+    // The first host would create the cluster, but its login fails, so another host must do that.
+    let arguments = [
+        &closed_destination,
+        &dead,
+        "root@nowhere.invalid",
+        &site.destination(&one),
+        &site.destination(&two),
+    ];
     let run = site.slave(&arguments).run().status(3);
     assert_eq!(run.stderr.matches("cannot resolve the host name").count(), 1, "{run:?}");
     run.stderr_contains(&format!(
-        "error: {shut}: log in: the login was refused; the host accepts: publickey"
+        "error: {closed_destination}: log in: the login was refused; the host accepts: publickey"
     ))
     .stderr_contains(&format!("error: {dead}: log in: the connection was refused ("))
     .stderr_contains(
@@ -40,15 +47,16 @@ fn unreachable_hosts_do_not_stop_others_from_being_added() {
     assert_eq!(traces(&closed), "");
     assert!(two.sh("raptor agent status -o json").contains(":4999"), "its own port is not used");
 
-    let run = site.slave(&["-o", "json", &shut, &site.destination(&one)]).run().status(3);
+    let run =
+        site.slave(&["-o", "json", &closed_destination, &site.destination(&one)]).run().status(3);
     let outcomes = run.stdout_json();
-    assert_eq!(outcomes[0]["machine"], shut.as_str());
+    assert_eq!(outcomes[0]["machine"], closed_destination.as_str());
     assert_eq!(outcomes[0]["step"], "log in");
     assert_eq!(outcomes[1]["error"], json!(null));
     assert_sound(&[&one, &two]);
 }
 
-/// A server type with one module, whose last step fails.
+/// Defines the server type `broken`, whose only module fails in its last step.
 fn write_failing_module(sandbox: &Sandbox) {
     let directory = sandbox.home().join("modules/provisioning/breaks");
     fs::create_dir_all(&directory).unwrap();
@@ -75,7 +83,8 @@ fn write_failing_module(sandbox: &Sandbox) {
 fn failed_module_is_rolled_back_on_the_host() {
     let site = Site::new();
     write_failing_module(&site.sandbox);
-    let (bad, good) = (site.host("bad"), site.host("good"));
+    let bad = site.host("bad");
+    let good = site.host("good");
     let before = bad.sh("find /etc /usr/local /root /home -xdev | sort");
     let inventory = site.sandbox.path().join("hosts.json");
     let hosts = json!([
@@ -114,14 +123,19 @@ fn full_disk_wrong_clock_and_noexec_are_reported_before_any_change() {
 case $* in +%s) echo 1000000000 ;; *) exec date.real \"$@\" ;; esac
 CLOCK
         chmod 0755 /usr/bin/date");
-    let (a, b, c) = (site.destination(&full), site.destination(&barred), site.destination(&late));
-    let run = site.slave(&[&a, &b, &c]).run().status(1);
-    run.stderr_contains(&format!("error: {a}: checking: 16 MiB are free, 100 MiB are needed\n"))
-        .stderr_contains(&format!(
-            "error: {b}: checking: binaries cannot be run from /usr/local/lib\n"
-        ))
-        .stderr_contains(&format!("error: {c}: checking: the clock is "))
-        .stderr_contains("hint: set the machine's clock");
+    let full_destination = site.destination(&full);
+    let barred_destination = site.destination(&barred);
+    let late_destination = site.destination(&late);
+    let run =
+        site.slave(&[&full_destination, &barred_destination, &late_destination]).run().status(1);
+    run.stderr_contains(&format!(
+        "error: {full_destination}: checking: 16 MiB are free, 100 MiB are needed\n"
+    ))
+    .stderr_contains(&format!(
+        "error: {barred_destination}: checking: binaries cannot be run from /usr/local/lib\n"
+    ))
+    .stderr_contains(&format!("error: {late_destination}: checking: the clock is "))
+    .stderr_contains("hint: set the machine's clock");
     for host in [&full, &barred, &late] {
         assert_eq!(traces(host), "");
     }
@@ -130,9 +144,9 @@ CLOCK
     run.stderr_contains("checking: /usr/local/lib/raptor is on a read-only file system\n");
     let known = fs::read_to_string(site.sandbox.home().join("known_hosts")).unwrap_or_default();
     assert_eq!(known.trim(), "", "a host key was left");
-    // The disk check succeeds, but the disk becomes full while the program is copied.
+    // The disk check succeeds, but the disk fills up while the binary is copied.
     configure(&site.sandbox, &json!({"provision": {"free_disk_mb": 1}}));
-    let run = site.slave(&[&a]).run().status(1);
+    let run = site.slave(&[&full_destination]).run().status(1);
     run.stderr_contains("the disk is full").stderr_contains("hint: free some disk space on");
     assert_eq!(traces(&full), "");
     assert_eq!(full.sh("find /usr/local -type f"), "");
@@ -142,10 +156,11 @@ CLOCK
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn a_changed_host_key_is_refused() {
     let site = Site::new();
-    let (host, other) = (site.host("one"), site.host("other"));
+    let host = site.host("one");
+    let other = site.host("other");
     let destination = site.destination(&host);
     site.slave(&[&site.destination(&other), &destination]).success();
-    // For others the host looks reinstalled, because it creates new keys when it starts.
+    // The host creates new keys when it boots, so it looks as if it had been reinstalled.
     host.sh("rm /etc/ssh/ssh_host_*");
     host.kill();
     host.boot();
@@ -160,7 +175,8 @@ fn a_changed_host_key_is_refused() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn member_of_another_cluster_is_moved_only_with_force() {
-    let (first, second) = (Site::new(), Site::new());
+    let first = Site::new();
+    let second = Site::new();
     let host = first.host("one");
     let destination = first.destination(&host);
     first.slave(&[&destination]).success();
@@ -173,7 +189,7 @@ fn member_of_another_cluster_is_moved_only_with_force() {
         .stderr_contains(": checking: it is a member of another cluster (")
         .stderr_contains("hint: pass --force to move it to this cluster");
     assert_eq!(names(&first.sandbox.wait_for_alive(1)), ["one"]);
-    // The same if its agent does not run.
+    // `--force` is needed even if the host's agent is not running.
     host.sh("pkill -9 -f 'agent (run|supervise)'");
     take(&[]).status(1).stderr_contains("hint: pass --force to move it to this cluster");
     take(&["--force"]).status(0);
@@ -184,8 +200,10 @@ fn member_of_another_cluster_is_moved_only_with_force() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn an_evicted_host_founds_another_cluster() {
-    let (first, second) = (Site::new(), Site::new());
-    let (host, other) = (first.host("one"), first.host("two"));
+    let first = Site::new();
+    let second = Site::new();
+    let host = first.host("one");
+    let other = first.host("two");
     first.slave(&[&first.destination(&host), &first.destination(&other)]).success();
     first.sandbox.wait_for_alive(2);
     for extra in [&[][..], &["--force"]] {
@@ -200,7 +218,7 @@ fn an_evicted_host_founds_another_cluster() {
         // The new cluster has the settings of its creator, and accepts changes.
         assert_eq!(value_on(&host, "default_server_type"), Some(json!("bare")));
         second.sandbox.raptor(["config", "set", "user.motto", "1"]).success();
-        // Back to the first cluster, for the next round.
+        // Return the host to the first cluster for the next round.
         second.sandbox.raptor(["destroy", "--all", "--yes"]).success();
         first.slave(&[&first.destination(&host)]).success();
         first.sandbox.wait_for_alive(2);
@@ -217,7 +235,8 @@ fn host_that_has_not_learned_of_its_eviction_is_added_through_another_member() {
     site.slave(&[&stays]).success();
     super::wait_for_agreement(&[&hosts[0], &hosts[1]], 2);
 
-    // Without UDP no notice arrives, and this home still asks the evicted member first.
+    // Without UDP, the member does not learn of its eviction. The CLI still contacts that member
+    // first.
     hosts[0].nft(
         "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
          add rule inet cut input iifname != lo meta l4proto udp drop",

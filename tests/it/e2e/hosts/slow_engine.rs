@@ -1,4 +1,4 @@
-//! Services beside a Docker engine that is slow or hangs.
+//! Tests services on a member whose Docker engine is slow or hangs.
 
 use std::fs;
 use std::net::Shutdown;
@@ -13,10 +13,11 @@ use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::load::get;
 use crate::support::wait::wait_until;
 
-/// Less than the 60 s after which an agent gives up a request to the engine.
+/// This is less than the 60 s timeout of an agent's requests to the engine.
 const LIMIT: Duration = Duration::from_secs(45);
 
-/// Stands for a slow engine: a container with `SLOW` in its command is made only when the file `go` is there.
+/// A wrapper for the `docker` command that simulates a slow engine. A container with `SLOW` in its
+/// command is not created until the file `go` exists.
 const CLIENT: &str = r#"#!/bin/sh
 case "$*" in run*SLOW* | create*SLOW*)
     touch "${0%/*}/waits"
@@ -37,7 +38,9 @@ impl<'a> Writer<'a> {
     }
 
     fn deploy(&self, word: &str, arguments: &[&str]) {
-        let (name, image, run) = (&self.name, image(), run_name());
+        let name = &self.name;
+        let image = image();
+        let run = run_name();
         let text = format!(
             "name: {name}
 services:
@@ -73,7 +76,7 @@ volumes: {{data: }}
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        // Its member would replace the containers.
+        // Remove the app first, or its member would replace the containers.
         let _removed = self.shop.sandbox.raptor(["service", "rm", &self.name]).run();
         for container in self.containers() {
             let _ = try_docker(&["rm", "--force", &container]);
@@ -107,11 +110,13 @@ fn task_that_is_replaced_while_its_container_is_created_never_starts() {
     assert_eq!(log.split_whitespace().collect::<Vec<_>>(), ["one", "three"]);
 }
 
-/// Passes the connections to `socket` on to the engine. New ones hang while the result is locked for writing.
+/// Forwards connections from `socket` to the Docker engine. New connections hang while the returned
+/// lock is held for writing.
 fn engine_proxy(socket: &Path) -> Arc<RwLock<()>> {
     let host = docker(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]);
     let engine = host.trim().strip_prefix("unix://").unwrap().to_owned();
-    let (listener, gate) = (UnixListener::bind(socket).unwrap(), Arc::new(RwLock::new(())));
+    let listener = UnixListener::bind(socket).unwrap();
+    let gate = Arc::new(RwLock::new(()));
     let passing = Arc::clone(&gate);
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {

@@ -1,4 +1,5 @@
-//! The agent as a unit of a real systemd. The agent is sandboxed, but users' programs are not.
+//! Tests the agent as a unit of a real systemd. The agent is sandboxed, but the commands and
+//! services that it runs are not.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -11,8 +12,8 @@ use crate::support::container::Container;
 use crate::support::run::Run;
 use crate::support::wait::wait_until;
 
-fn exec(site: &Site, words: &str) -> Run {
-    site.sandbox.raptor(["-o", "json", "exec", "--", "sh", "-c", words]).run()
+fn exec(site: &Site, script: &str) -> Run {
+    site.sandbox.raptor(["-o", "json", "exec", "--", "sh", "-c", script]).run()
 }
 
 fn property(host: &Container, unit: &str, name: &str) -> String {
@@ -40,7 +41,7 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
     let exposure = rating.split_whitespace().find_map(|word| word.parse::<f64>().ok()).unwrap();
     assert!(exposure < 2.0, "{rating}");
 
-    // Programs that run through the agent are not restricted by its sandbox.
+    // Commands that run through the agent are not restricted by its sandbox.
     let run = exec(
         &site,
         "touch /etc/made && chmod u+s /etc/made && unshare --mount true && \
@@ -69,11 +70,11 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
     site.sandbox.raptor(["agent", "logs", "box"]).success().stdout_contains("the agent is running");
     assert_eq!(host.sh("raptor agent logs -n 1").lines().count(), 1);
 
-    files_of_services_are_not_limited_by_the_sandbox(&site, &host);
+    check_service_files_are_not_sandboxed(&site, &host);
     check_users_of_processes(&site, &host);
 }
 
-/// Its program leaves files of another user in its volume and in its working folder.
+/// An app whose process leaves files of another user in its volume and in its working directory.
 const SHOP: &str = "services:
   web:
     provider:
@@ -88,13 +89,14 @@ volumes: {db: {}}
 secrets: {key: {file: key}}
 ";
 
-fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Container) {
+fn check_service_files_are_not_sandboxed(site: &Site, host: &Container) {
     let directory = site.sandbox.path().join("shop");
     let write = |name: &str, text: &str| {
         let path = directory.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
-        // Who cannot give it away is not root either.
+        // This fails only if the test does not run as root, and then the file already has an
+        // unprivileged owner.
         let _ = chown(&path, Some(1234), None);
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
     };
@@ -119,7 +121,8 @@ fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Containe
     assert_eq!(in_task("stat -c %u data/a && cat data/a"), "77\n2");
 
     let volumes = site.sandbox.raptor(["-o", "json", "volume", "ls"]).success().stdout_json();
-    let measured = volumes.as_array().unwrap().iter().filter(|it| it["size_bytes"].is_u64());
+    let measured =
+        volumes.as_array().unwrap().iter().filter(|volume| volume["size_bytes"].is_u64());
     assert_eq!(measured.count(), 2, "{volumes}");
     site.sandbox.raptor(["service", "rm", "shop", "--volumes", "--yes"]).success();
     site.sandbox.raptor(["volume", "rm", "shop.project", "--yes"]).success();
@@ -130,7 +133,8 @@ fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Containe
     });
 }
 
-/// `USER` is replaced. `web` is ready when it listens, and `tool` by a command.
+/// An app in which the test replaces `USER` with a `user:` line. `web` is ready when it listens,
+/// and `tool` has a health check command.
 const USERS: &str = "services:
   web:
     provider: {type: process, options: {command: 'sh run.sh $$PORT', files: [run.sh]}}
@@ -153,7 +157,8 @@ exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(Listen => 9, LocalPo
     1 while $s->accept' "$1"
 "#;
 
-/// The sandbox restricts `/proc` and `/sys`, and the tasks of [`USERS`] belong to other users than the agent.
+/// Checks that `top` can measure all tasks, although the sandbox restricts `/proc` and `/sys`, and
+/// the tasks of [`USERS`] run as other users than the agent.
 fn check_usage_is_readable(host: &Container) {
     let usage: Value = serde_json::from_str(&host.sh("raptor top -o json")).unwrap();
     let tasks = usage["tasks"].as_array().unwrap();
@@ -174,7 +179,8 @@ fn check_users_of_processes(site: &Site, host: &Container) {
         host.input(&["sh", "-c", "cat >/users/compose.yaml"], file.as_bytes());
         host.sh("raptor deploy --yes /users/compose.yaml");
     }
-    // This sets the mode of the home.
+    // Adding the host again sets the mode of raptor's home directory, which must not lock the tasks
+    // out.
     site.slave(&["--server-type", "headless", &site.destination(host)]).success();
     let run = |service: &str, script: &str| {
         host.sh(&format!("raptor service exec users/{service} -- sh -c '{script}'"))
@@ -193,9 +199,9 @@ fn check_users_of_processes(site: &Site, host: &Container) {
 
     check_usage_is_readable(host);
 
-    // A new supervisor finds the program of the old one.
-    let program = "pgrep -u nobody perl";
-    let before = host.sh(program);
+    // A new supervisor adopts the process of the old supervisor.
+    let find_process = "pgrep -u nobody perl";
+    let before = host.sh(find_process);
     let supervisor = "pgrep -f 'task supervis[e].*users.web'";
     let old = host.sh(supervisor);
     host.sh(&format!("kill -9 {old}"));
@@ -204,7 +210,7 @@ fn check_users_of_processes(site: &Site, host: &Container) {
         if new.is_empty() || new == old { Err(new) } else { Ok(()) }
     });
     host.sh("raptor deploy --yes /users/compose.yaml");
-    assert_eq!(host.sh(program), before);
+    assert_eq!(host.sh(find_process), before);
     host.input(
         &["sh", "-c", "cat >/users/compose.yaml"],
         USERS.replace("USER", "user: ann").as_bytes(),
@@ -212,7 +218,7 @@ fn check_users_of_processes(site: &Site, host: &Container) {
     let refused = host.sh("! raptor deploy --yes /users/compose.yaml 2>&1");
     assert!(refused.contains("ann cannot enter a volume of the user 65534"), "{refused}");
     host.sh("raptor service rm users --volumes --yes");
-    assert_eq!(host.sh(&format!("{program} || true")), "");
+    assert_eq!(host.sh(&format!("{find_process} || true")), "");
     wait_until(CONVERGENCE_LIMIT, "all files of the app are gone", || {
         let left = host.sh("cd /var/lib/raptor/services && find tasks /run/raptor -name '*users*'");
         if left.is_empty() { Ok(()) } else { Err(left) }
@@ -221,7 +227,7 @@ fn check_users_of_processes(site: &Site, host: &Container) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn exec_timeout_ends_the_program_and_ssh_opens_a_terminal() {
+fn exec_timeout_terminates_the_command_and_ssh_opens_a_terminal() {
     let site = Site::new();
     let host = Container::start_systemd("box", &site.network, &site.key);
     site.slave(&[&site.destination(&host)]).success();
@@ -242,7 +248,7 @@ fn exec_timeout_ends_the_program_and_ssh_opens_a_terminal() {
     let shell = host.input(&["script", "--quiet", "--command", line, "/dev/null"], b"");
     assert!(shell.contains("/dev/pts/") && shell.contains("term="), "{shell}");
 
-    // A copy reaches what the agent's sandbox forbids.
+    // `cp` can write to a directory that is read-only in the agent's sandbox.
     host.sh("raptor cp /etc/passwd box:/usr/local/copied && cmp /etc/passwd /usr/local/copied");
 
     // After it is killed, the agent restarts by itself and still knows all members.
@@ -262,7 +268,7 @@ fn exec_timeout_ends_the_program_and_ssh_opens_a_terminal() {
 fn agent_runs_where_systemd_cannot_sandbox_it() {
     let site = Site::new();
     let host = Container::start_systemd("ct101", &site.network, &site.key);
-    // Lets every start fail with status 226/NAMESPACE, as in a container without nesting.
+    // Make every start fail with status 226/NAMESPACE, as in a container without nesting.
     host.sh(
         "mkdir -p /etc/systemd/system/raptor.service.d
          printf '[Service]\\nBindPaths=/not/there\\n' >/etc/systemd/system/raptor.service.d/x.conf",
@@ -276,7 +282,8 @@ fn agent_runs_where_systemd_cannot_sandbox_it() {
         .success()
         .stdout_contains("/root");
 
-    // After a change the agent runs again, and an evicted member has no failed unit.
+    // The agent starts again after a change to the member, and uninstalling it leaves no failed
+    // unit.
     site.slave(&["--label", "rack=1", &site.destination(&host)]).success();
     site.sandbox.wait_for_alive(1);
     site.sandbox.raptor(["destroy", "--all", "--yes"]).success();

@@ -1,4 +1,5 @@
-//! An app that Compose runs is taken over. Its container is made here, with the labels of Compose 5.5.
+//! Tests the takeover of an app that Docker Compose runs. The test creates the app's container
+//! itself, with the labels of Compose 5.5.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,10 +10,10 @@ use crate::support::load::get;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
-/// The places at which `web` has data: a named volume, an anonymous one, and `./data`.
-const PLACES: &str = "/db /unnamed /data";
+/// The directories in which `web` has data: a named volume, an anonymous volume, and `./data`.
+const DATA_DIRECTORIES: &str = "/db /unnamed /data";
 
-/// A Compose project on the computer of two members.
+/// A Compose project on a host that two members share.
 struct Project {
     shop: Shop,
     name: String,
@@ -21,12 +22,14 @@ struct Project {
 }
 
 impl Project {
-    /// Its folder is not the one from which it is deployed.
+    /// Starts Compose's container. Its project directory differs from the directory from which
+    /// raptor deploys the app.
     fn start() -> Self {
         let name = format!("taken{}", std::process::id());
         let mut project = Self { shop: Shop::new(2), name, container: String::new() };
         fs::create_dir_all(project.directory().join("data")).unwrap();
-        let (name, directory) = (&project.name, project.directory().display().to_string());
+        let name = &project.name;
+        let directory = project.directory().display().to_string();
         let labels = [
             format!("project={name}"),
             format!("project.working_dir={directory}"),
@@ -35,8 +38,9 @@ impl Project {
             "container-number=1".to_owned(),
             "oneoff=False".to_owned(),
         ];
-        let mut words = labels.map(|label| format!("--label=com.docker.compose.{label}")).to_vec();
-        words.extend([
+        let mut options =
+            labels.map(|label| format!("--label=com.docker.compose.{label}")).to_vec();
+        options.extend([
             format!("--label={LABEL}={}", run_name()),
             format!("--name={name}-web-1"),
             format!("--publish={}:8000", project.shop.port),
@@ -49,7 +53,7 @@ impl Project {
         ]);
         let image = image();
         let mut run = vec!["run", "--detach", "--init", "--restart=always", "--volume=/unnamed"];
-        run.extend(words.iter().map(String::as_str));
+        run.extend(options.iter().map(String::as_str));
         run.extend([
             "--env=WORD=compose",
             "--env=BIND=0.0.0.0",
@@ -59,7 +63,7 @@ impl Project {
             "8000",
         ]);
         project.container = docker(&run);
-        let fill = format!("for place in {PLACES}; do echo kept > $place/file; done");
+        let fill = format!("for place in {DATA_DIRECTORIES}; do echo kept > $place/file; done");
         docker(&["exec", &project.container, "sh", "-c", &fill]);
         project
     }
@@ -91,17 +95,15 @@ volumes: {{db: }}
         self.shop.write("compose.yaml", &text);
     }
 
-    /// Whether Compose's container runs, and its restart policy.
+    /// Returns whether Compose's container is running, and its restart policy, as in `true always`.
     fn state(&self) -> String {
         let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}}";
         docker(&["inspect", "--format", format, &self.container])
     }
 
-    fn files(&self, places: &str) -> String {
-        let (web, script) = (
-            format!("{}/web", self.name),
-            format!("for place in {places}; do cat $place/file; done"),
-        );
+    fn files(&self, directories: &str) -> String {
+        let web = format!("{}/web", self.name);
+        let script = format!("for place in {directories}; do cat $place/file; done");
         self.shop
             .sandbox
             .raptor(["service", "exec", &web, "--", "sh", "-c", &script])
@@ -124,10 +126,11 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     const SERVE: &str = "perl /server.pl 8000";
     const MOUNTS: &str = "'/unnamed', './data:/data'";
     let project = Project::start();
-    let (shop, name) = (&project.shop, project.name.as_str());
+    let shop = &project.shop;
+    let name = project.name.as_str();
     let data = project.directory().join("data");
 
-    // Only the name is the same.
+    // An app that has only its name in common with the project is rejected.
     project.write(SERVE, "'./other:/other'");
     let refused = shop.deploy(&["--yes"]).run().status(1).stderr_contains("--app NAME");
     refused.stderr_contains(&format!("the container {name}-web-1 on local-"));
@@ -144,21 +147,21 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
         .status(1)
         .stderr_contains("Compose's containers are running again");
     assert_eq!(project.state(), "true always");
-    let answer = wait_until(CONVERGENCE_LIMIT, "Compose's answer", || get(shop.port));
-    assert!(answer.starts_with("compose "), "{answer}");
+    let response = wait_until(CONVERGENCE_LIMIT, "Compose's answer", || get(shop.port));
+    assert!(response.starts_with("compose "), "{response}");
 
     project.write(SERVE, MOUNTS);
     shop.deploy(&["--yes"]).success().stderr_contains("your files are not sent");
     assert_eq!(project.state(), "false no");
     assert!(get(shop.port).unwrap().starts_with("raptor "));
-    assert_eq!(project.files(PLACES), "kept\nkept\nkept\n");
+    assert_eq!(project.files(DATA_DIRECTORIES), "kept\nkept\nkept\n");
     shop.deploy(&[]).success().stdout_contains("already deployed");
 
-    // As `docker compose run` does it.
+    // Start a one-off container, as `docker compose run` does.
     let labels = [format!("project={name}"), "oneoff=True".to_owned()];
     let [of_project, one_off] = labels.map(|label| format!("--label=com.docker.compose.{label}"));
-    let (run, volume) =
-        (format!("--label={LABEL}={}", run_name()), format!("--volume={name}_db:/db"));
+    let run = format!("--label={LABEL}={}", run_name());
+    let volume = format!("--volume={name}_db:/db");
     let beside = docker(&[
         "run",
         "--detach",
@@ -180,7 +183,8 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     });
     docker(&["rm", "--force", &beside]);
 
-    // The member remembers the folder when nothing else does.
+    // The member still remembers Compose's project directory after the app and the container are
+    // gone.
     shop.sandbox.raptor(["service", "rm", name]).success();
     assert_eq!(project.state(), "false no");
     docker(&["rm", "--volumes", &project.container]);

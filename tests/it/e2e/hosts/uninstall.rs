@@ -1,4 +1,4 @@
-//! What `destroy` leaves on an added machine that is a standby.
+//! Tests what `destroy` leaves on an added machine that is a standby.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Volumes that the file does not name live as long as under Compose, and none comes back empty.
+//! Tests that anonymous volumes live as long as they do under Compose, and that a missing volume is
+//! never silently recreated empty.
 
 use crate::e2e::services::Shop;
 use crate::e2e::text;
@@ -6,7 +7,7 @@ use crate::support::docker::{LABEL, docker, image_with, run_name, try_docker};
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
-/// An app whose image has a `VOLUME`. Dropping it removes what it has made.
+/// An app whose image has a `VOLUME`. Dropping it removes its image, volumes and networks.
 struct Database {
     shop: Shop,
     name: String,
@@ -63,7 +64,8 @@ impl Drop for Database {
 fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
     let app = Database { shop: Shop::new(1), name: format!("unnamed{}", std::process::id()) };
     docker(&["tag", &image_with("VOLUME /var/lib/db"), &app.name]);
-    let (sandbox, db) = (&app.shop.sandbox, format!("{}/db", app.name));
+    let sandbox = &app.shop.sandbox;
+    let db = format!("{}/db", app.name);
     app.deploy("one");
     app.shell("echo a >/var/lib/db/f; echo b >/cache/f");
     app.deploy("two");
@@ -91,7 +93,7 @@ fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
     starting.finish(CONVERGENCE_LIMIT).success();
     assert_eq!(app.shell("ls /var/lib/db; cat /cache/f"), "b");
 
-    // As after `docker compose down`: the next ones are empty, and the old ones stay.
+    // As after `docker compose down`, the next deploy gets empty volumes, and the old volumes stay.
     sandbox.raptor(["service", "rm", &app.name]).success();
     app.deploy("two");
     assert_eq!(app.shell("ls /cache"), "");

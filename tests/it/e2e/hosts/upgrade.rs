@@ -1,4 +1,5 @@
-//! `raptor upgrade` of installed members: one under systemd, and a worker under raptor's own supervisor.
+//! Tests `raptor upgrade` on installed members: a full member under systemd, and a worker under
+//! raptor's own supervisor.
 
 use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, wait_for_agreement};
 use crate::support::binaries::NextBinary;
@@ -17,7 +18,8 @@ $server = IO::Socket::INET->new(Listen => 64, LocalPort => shift, ReuseAddr => 1
 while (1) { $client = $server->accept or next; fork or do { print $client $_ while <$client>; exit } }
 ";
 
-/// Until `/stop` exists, it uses one connection that stays open and a new one each time.
+/// A client that runs until `/stop` exists. In each round it uses one long-lived connection and one
+/// new connection.
 const CLIENT: &str = r#"use IO::Socket::INET; $| = 1; $SIG{PIPE} = 'IGNORE';
 sub open_one { IO::Socket::INET->new('127.0.0.1:8080') }
 $kept = open_one;
@@ -31,7 +33,8 @@ until (-e '/stop') {
 print "ended\n";
 "#;
 
-/// The SHA-256 of the command, and of the processes of the agent.
+/// Returns the distinct SHA-256 digests of the installed `raptor` command and of the running agent
+/// processes.
 fn binaries(host: &Container) -> String {
     host.sh(
         "for pid in $(pgrep -f 'agent (ru[n]|supervis[e])'); do set -- \"$@\" /proc/$pid/exe; done
@@ -43,9 +46,9 @@ fn binaries(host: &Container) -> String {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
     let site = Site::new();
-    let rights = ["--device", "/dev/net/tun", "--cap-add", "NET_ADMIN"];
-    let near = Container::start_systemd_with("near", &site.network, &site.key, &rights[..2]);
-    let far = Container::start_with("far", &site.network, &site.key, &rights);
+    let privileges = ["--device", "/dev/net/tun", "--cap-add", "NET_ADMIN"];
+    let near = Container::start_systemd_with("near", &site.network, &site.key, &privileges[..2]);
+    let far = Container::start_with("far", &site.network, &site.key, &privileges);
     site.slave(&[&site.destination(&near)]).success();
     site.slave(&["--role", "worker", &site.destination(&far)]).success();
     wait_for_agreement(&[&near, &far], 2);
@@ -54,13 +57,14 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
     }
     near.sh("raptor deploy --yes /app/compose.yaml");
     let task = || far.sh("pgrep -o -f 'perl ech[o]'");
-    let (before, old) = (task(), binaries(&near));
+    let before = task();
+    let old = binaries(&near);
     near.sh("systemd-run --quiet --property=StandardOutput=file:/client.log perl /app/client.pl");
     let upgrade = |binary: &NextBinary| {
         site.sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&binary.path).limit(WORK_LIMIT).run()
     };
 
-    // systemd would not restart an agent after this status.
+    // The broken binary exits with status 78, after which systemd would not restart the agent.
     let broken = NextBinary::broken(site.sandbox.path(), "return 78;");
     upgrade(&broken).status(1).stderr_contains("has stopped at near: it rolled back");
     assert_eq!(binaries(&near), old);

@@ -1,4 +1,4 @@
-//! Machines from Vagrant with its provider `docker`, which needs no hypervisor.
+//! Tests machines that Vagrant creates with its `docker` provider, which needs no hypervisor.
 
 use std::fs;
 
@@ -18,7 +18,8 @@ struct Site {
 }
 
 impl Site {
-    /// Uses the defaults, and thus the image of the compute type `docker`.
+    /// Creates a site with the default settings, whose machines use the image of the compute type
+    /// `docker`.
     fn new() -> Self {
         let site = Self { sandbox: Sandbox::new(), image: None };
         site.configure(json!({}), &[]);
@@ -26,15 +27,17 @@ impl Site {
         site
     }
 
-    /// Uses an image that is made for Vagrant, and starts its own SSH server.
+    /// Creates a site with an image that is built for Vagrant and starts its own SSH server.
     fn with_own_image() -> Self {
         let sandbox = Sandbox::new();
-        // On its first run Vagrant writes its well-known key, which it needs to log in to new machines.
+        // On its first run Vagrant writes its well-known key, which it needs to log in to new
+        // machines.
         sandbox.program("vagrant").args(["global-status"]).limit(WORK_LIMIT).success();
         let key = sandbox.path().join("home/.vagrant.d/insecure_private_key");
         let public = sandbox.program("ssh-keygen").args(["-y", "-f"]).arg(key).success().stdout;
-        // The label keeps the engine from giving two tests one image, which the first to end would remove.
-        // Vagrant's own SSH library lacks the algorithms to which the tests' image is limited.
+        // The label keeps Docker from giving two tests the same image, which the first test to
+        // finish would remove. The sshd settings of the test image are deleted, because Vagrant's
+        // own SSH library lacks the algorithms that they allow.
         let dockerfile = format!(
             "FROM {}\nLABEL vagrant.image={}\nRUN useradd --create-home --shell /bin/bash vagrant \
              && rm -f /etc/ssh/sshd_config.d/90-tests.conf \
@@ -59,38 +62,41 @@ impl Site {
         site
     }
 
-    /// Names the provider, because this computer may have a hypervisor, and labels the containers.
+    /// Configures the compute type `vagrant` and labels its containers. The provider is explicit,
+    /// because the host may have a hypervisor that Vagrant would prefer.
     fn configure(&self, mut settings: Value, more: &[&str]) {
-        let (label, mark) = (format!("{LABEL}={}", run_name()), self.mark());
-        let mut arguments = vec!["--label", &label, "--label", &mark];
+        let label = format!("{LABEL}={}", run_name());
+        let site_label = self.site_label();
+        let mut arguments = vec!["--label", &label, "--label", &site_label];
         arguments.extend(more);
         settings["create_args"] = json!(arguments);
         let vagrant = json!({"provider": "docker", "provider_settings": settings});
         configure(&self.sandbox, &json!({"compute_types": {"vagrant": vagrant}}));
     }
 
-    /// Runs a command that creates machines, while no other test does. Vagrant chooses a free port some time
-    /// before the engine takes it, and knows only the choices that were made in the same home.
-    fn spawn(&self, words: &[&str]) {
-        let turn = fs::File::create(std::env::temp_dir().join("raptor-test-vagrant.lock")).unwrap();
-        flock(&turn, FlockOperation::LockExclusive).unwrap();
-        self.sandbox.raptor(words).limit(WORK_LIMIT).success();
+    /// Runs a command that creates machines, while holding a lock that all Vagrant tests share.
+    /// Vagrant chooses a free port some time before Docker binds it, and only knows the ports that
+    /// were chosen in the same Vagrant home.
+    fn spawn(&self, command: &[&str]) {
+        let lock = fs::File::create(std::env::temp_dir().join("raptor-test-vagrant.lock")).unwrap();
+        flock(&lock, FlockOperation::LockExclusive).unwrap();
+        self.sandbox.raptor(command).limit(WORK_LIMIT).success();
     }
 
-    /// The label of its containers.
-    fn mark(&self) -> String {
+    /// Returns the label that identifies this site's containers.
+    fn site_label(&self) -> String {
         format!("vagrant.home={}", self.sandbox.path().display())
     }
 
     fn containers(&self) -> String {
-        docker(&["ps", "--all", "--quiet", "--filter", &format!("label={}", self.mark())])
+        docker(&["ps", "--all", "--quiet", "--filter", &format!("label={}", self.site_label())])
     }
 
-    /// Number of machine folders.
+    /// Returns the number of machine directories.
     fn directories(&self) -> usize {
         let entries =
             fs::read_dir(self.sandbox.home().join("vagrant")).into_iter().flatten().flatten();
-        // Names with a leading dot are Vagrant's own folders.
+        // Names with a leading dot are Vagrant's own directories.
         let is_machine = |entry: &fs::DirEntry| {
             entry.path().is_dir() && !entry.file_name().to_string_lossy().starts_with('.')
         };
@@ -149,11 +155,12 @@ fn vagrant_machines_are_created_joined_and_destroyed() {
 fn vagrant_machine_creates_docker_machines_inside_itself() {
     let site = Site::new();
     let sandbox = &site.sandbox;
-    // There is no registry, so the command sends the tests' image to the machine's engine.
-    let scene = ["spawn", "--compute-type", "vagrant", "--server-type", "docker", "--keep", "3"];
-    site.spawn(&scene);
-    let (members, outer) = (sandbox.wait_for_alive(3), site.containers());
-    let again = sandbox.raptor(scene).arg("--dry-run").success();
+    // There is no registry, so the command sends the test image to the machine's engine.
+    let spawn = ["spawn", "--compute-type", "vagrant", "--server-type", "docker", "--keep", "3"];
+    site.spawn(&spawn);
+    let members = sandbox.wait_for_alive(3);
+    let outer = site.containers();
+    let again = sandbox.raptor(spawn).arg("--dry-run").success();
     again.stdout_is("add rule default: keep 3 machines, new ones on docker (--keep was given)\n");
     let mut types: Vec<&str> =
         members.iter().filter_map(|member| member["compute_type"].as_str()).collect();
@@ -168,7 +175,8 @@ fn vagrant_machine_creates_docker_machines_inside_itself() {
     assert_eq!((site.containers(), site.directories()), (String::new(), 0));
 }
 
-/// Runs the lines of `docs/internals/origins.md`. Only the provider and the base image are configured.
+/// Runs the commands that `docs/internals/origins.md` shows. Only the provider and the base image
+/// are configured.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
@@ -203,7 +211,7 @@ fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
     assert_eq!(site.containers(), "");
 }
 
-/// As in a virtual machine, Vagrant logs in and runs raptor's scripts.
+/// Vagrant logs in and runs raptor's scripts, as it does in a virtual machine.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn machine_from_an_own_image_gets_keys_and_its_lifetime_from_vagrant() {
@@ -228,7 +236,7 @@ fn vagrant_errors_are_reported_and_leave_no_machine() {
     let run = failed();
     let run = run.stderr_contains("could not get its image").stderr_contains(setting);
     run.stderr_contains("raptor-test-no-such-image");
-    // A container that ends is not waited for.
+    // raptor does not wait for a container that has exited.
     site.configure(json!({}), &["--tmpfs", "/etc/ssh:ro"]);
     failed()
         .stderr_contains("could not boot it: it stopped while booting")

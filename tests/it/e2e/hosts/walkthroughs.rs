@@ -1,6 +1,7 @@
 //! Follows the tutorial and the READMEs in `examples/` on SSH hosts that have a Docker engine each.
 //!
-//! The tests use no registry, so they build replacements for the public images from Debian's packages.
+//! The tests use no registry, so they build replacements for the public images from Debian's
+//! packages.
 
 use serde_json::json;
 
@@ -10,7 +11,8 @@ use crate::support::container::{Container, NESTING_RIGHTS};
 use crate::support::docker::{docker, image, image_with, try_docker};
 use crate::support::walkthrough::Walkthrough;
 
-/// Replaces `nginx:stable`. The image has only nginx, curl and a shell, because raptor copies it to each host.
+/// Replaces `nginx:stable`. The image has only nginx, curl and a shell, because raptor copies it to
+/// each host.
 const NGINX: &str = r#"RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nginx \
  && mkdir -p /small/usr/lib /small/usr/lib64 /small/usr/bin /small/usr/share/nginx/html /small/etc/nginx \
       /small/run /small/var/lib/nginx /small/var/log/nginx \
@@ -25,7 +27,8 @@ COPY --from=0 /small /
 CMD ["nginx"]
 "#;
 
-/// Replaces `postgres:17`. Its script does what the entrypoint of the official image does for the example.
+/// Replaces `postgres:17`. Its script does what the entrypoint of the official image does for the
+/// example.
 const POSTGRES: &str = r#"RUN apt-get -qq update \
  && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends postgresql \
  && ln -s /usr/lib/postgresql/*/bin/* /usr/local/bin/ && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/* \
@@ -43,7 +46,8 @@ CMD set -e; if [ ! -e $PGDATA/PG_VERSION ]; then \
 const SWARM_TOOLS: &str =
     "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nftables jq\n";
 
-/// The hosts `web-1`, `web-2` and so on, which the pages give the addresses 203.0.113.11, 203.0.113.12 and so on.
+/// The hosts `web-1`, `web-2` and so on. The documentation shows them with the addresses
+/// 203.0.113.11, 203.0.113.12 and so on.
 struct Servers {
     hosts: Vec<Container>,
     site: Site,
@@ -79,7 +83,8 @@ impl Servers {
     }
 }
 
-/// Builds an image from `steps`, and returns a tag for it that cannot collide with the developer's own images.
+/// Builds an image from `steps`, and returns a tag for it that cannot collide with the developer's
+/// own images.
 fn tagged_image(name: &str, steps: &str) -> String {
     let tag = format!("{}-{name}", image());
     docker(&["tag", &image_with(steps), &tag]);

@@ -1,4 +1,5 @@
-//! Bans in the packet filter. Every agent here has a network namespace, also the one that must not use it.
+//! Tests that bans are enforced in the packet filter. Every agent here runs in its own network
+//! namespace, including the agent that must leave the packet filter alone.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -12,15 +13,16 @@ use crate::support::run::Run;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// After this time without an answer, a packet counts as dropped.
-const SILENCE: Duration = Duration::from_millis(200);
+/// A packet counts as dropped if there is no response within this time.
+const DROP_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The addresses on the cable between the member `b` and its visitor.
+/// The addresses on the veth link between the member `b` and its visitor.
 const MEMBER: &str = "203.0.113.1";
 const MEMBER_6: &str = "2001:db8::1";
 const VISITOR: &str = "203.0.113.7";
 const VISITOR_6: &str = "2001:db8::7";
 
+/// Creates a namespace for a visitor, and connects it to `member`.
 fn visitor_of(sandbox: &Sandbox, member: &Member) -> Namespace {
     let visitor = Namespace::new(sandbox, "");
     let cable = format!("link add public type veth peer name public netns {}", visitor.pid());
@@ -34,14 +36,16 @@ fn visitor_of(sandbox: &Sandbox, member: &Member) -> Namespace {
     visitor
 }
 
-fn ban(sandbox: &Sandbox, member: &Member, words: &str) -> Run {
-    member.raptor(sandbox).args(["net", "ban"]).args(words.split(' ')).run()
+/// Runs `raptor net ban` on `member` with `arguments`, split at spaces.
+fn ban(sandbox: &Sandbox, member: &Member, arguments: &str) -> Run {
+    member.raptor(sandbox).args(["net", "ban"]).args(arguments.split(' ')).run()
 }
 
 fn nft(sandbox: &Sandbox, namespace: &Namespace, commands: &str) -> String {
     namespace.enter(sandbox, "nft").arg(commands).success().stdout
 }
 
+/// Waits until `part` occurs exactly `count` times in the member's nftables ruleset.
 fn wait_for_rules(sandbox: &Sandbox, member: &Member, part: &str, count: usize) {
     wait_until(CONVERGENCE_LIMIT, &format!("{count} times {part}"), || {
         let rules = nft(sandbox, &member.namespace, "list ruleset");
@@ -50,7 +54,7 @@ fn wait_for_rules(sandbox: &Sandbox, member: &Member, part: &str, count: usize) 
     });
 }
 
-/// A port that accepts connections for as long as the test runs.
+/// Opens a port on `member` that accepts connections for as long as the test runs.
 fn open_port(member: &Member) -> u16 {
     let listener = member.inside(|| TcpListener::bind("[::]:0").unwrap());
     let port = listener.local_addr().unwrap().port();
@@ -58,11 +62,11 @@ fn open_port(member: &Member) -> u16 {
     port
 }
 
-fn wait_for_entry(visitor: &Namespace, host: &str, port: u16, is_let_in: bool) {
+fn wait_for_access(visitor: &Namespace, host: &str, port: u16, is_allowed: bool) {
     let address = (host.parse::<IpAddr>().unwrap(), port).into();
-    wait_until(CONVERGENCE_LIMIT, &format!("let in at {address}: {is_let_in}"), || {
-        let outcome = visitor.inside(|| TcpStream::connect_timeout(&address, SILENCE));
-        if outcome.is_ok() == is_let_in { Ok(()) } else { Err(format!("{outcome:?}")) }
+    wait_until(CONVERGENCE_LIMIT, &format!("let in at {address}: {is_allowed}"), || {
+        let outcome = visitor.inside(|| TcpStream::connect_timeout(&address, DROP_TIMEOUT));
+        if outcome.is_ok() == is_allowed { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
 }
 
@@ -72,7 +76,7 @@ fn udp(namespace: &Namespace, host: &str) -> UdpSocket {
     socket
 }
 
-/// Sends a datagram, and expects that it is the next one to arrive.
+/// Sends a datagram, and checks that it is the next datagram to arrive.
 fn deliver(from: &UdpSocket, to: &UdpSocket) {
     from.send_to(b"x", to.local_addr().unwrap()).unwrap();
     assert_eq!(to.recv_from(&mut [0]).unwrap().1, from.local_addr().unwrap());
@@ -80,13 +84,15 @@ fn deliver(from: &UdpSocket, to: &UdpSocket) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn banned_address_opens_nothing_until_it_becomes_a_member() {
+fn banned_address_cannot_connect_until_it_becomes_a_member() {
     require_root();
     let sandbox = Sandbox::new();
     let row = Overlay::new(&sandbox, &[1500, 1500], Some(2));
-    let (a, b) = (&row.members[0], &row.members[1]);
-    let (visitor, port) = (visitor_of(&sandbox, b), open_port(b));
-    // A port that is forwarded, as a container engine does it.
+    let a = &row.members[0];
+    let b = &row.members[1];
+    let visitor = visitor_of(&sandbox, b);
+    let port = open_port(b);
+    // Forward a port, as a container engine does.
     let forwarded = open_port(a);
     b.inside(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap());
     let engine = format!(
@@ -97,30 +103,32 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
         }}"
     );
     nft(&sandbox, &b.namespace, &engine);
-    // A slow computer may need more than the 30 s after which a silent flow counts as new.
+    // An idle UDP flow counts as new after 30 s, and the test may take longer than that on a slow
+    // host.
     b.inside(|| {
         std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "3600").unwrap();
     });
-    let doors = [(MEMBER, port), (MEMBER_6, port), (MEMBER, 80)];
-    for (host, port) in doors {
-        wait_for_entry(&visitor, host, port, true);
+    let targets = [(MEMBER, port), (MEMBER_6, port), (MEMBER, 80)];
+    for (host, port) in targets {
+        wait_for_access(&visitor, host, port, true);
     }
     let listener = b.inside(|| TcpListener::bind((MEMBER, 0)).unwrap());
     let mut open = visitor.inside(|| TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-    let (server, old) = (udp(&b.namespace, MEMBER), udp(&visitor, VISITOR));
+    let server = udp(&b.namespace, MEMBER);
+    let old = udp(&visitor, VISITOR);
     deliver(&old, &server);
     deliver(&server, &old);
     ban(&sandbox, b, &format!("add {VISITOR} --dry-run")).success();
     wait_for_rules(&sandbox, b, "raptor-bans", 0);
 
-    let words = format!("add ::ffff:{VISITOR} {VISITOR_6} 10.77.1.2 127.0.0.1 -o json");
-    let added = ban(&sandbox, a, &words).status(3).stdout_json();
+    let arguments = format!("add ::ffff:{VISITOR} {VISITOR_6} 10.77.1.2 127.0.0.1 -o json");
+    let added = ban(&sandbox, a, &arguments).status(3).stdout_json();
     assert_eq!(added["changed"], json!([VISITOR, VISITOR_6]));
     assert_eq!(added["refused"]["10.77.1.2"], "it is an address of the member c");
     assert!(added["warnings"].to_string().contains("bans on c: not enforced"), "{added}");
     wait_for_rules(&sandbox, b, " expires ", 2);
-    for (host, port) in doors {
-        wait_for_entry(&visitor, host, port, false);
+    for (host, port) in targets {
+        wait_for_access(&visitor, host, port, false);
     }
     open.write_all(b"x").unwrap();
     let mut accepted = listener.accept().unwrap().0;
@@ -133,18 +141,20 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
         if status.contains("bans on c: not enforced") { Ok(()) } else { Err(status) }
     });
 
-    // The mesh's port is open, so the visitor can join. It gets the list, too.
+    // The mesh's port stays open, so the visitor can join. As a member, it enforces the ban list
+    // too.
     ban(&sandbox, a, "add 198.51.100.9").success();
     let config = json!({"mesh": {"listen": "[::]:0"}});
     let mut joined = Member::enter(&sandbox, visitor, "d", &config, Some(b));
     joined.run(&sandbox, false);
-    wait_for_entry(&joined.namespace, MEMBER, port, true);
+    wait_for_access(&joined.namespace, MEMBER, port, true);
     ban(&sandbox, b, "ls")
         .success()
         .stdout_contains("(not enforced: it is an address of the member d)");
     wait_for_rules(&sandbox, &joined, "198.51.100.9", 1);
 
-    // Those rules may be from the agent that `join` started. This one needs a link to hear of its eviction.
+    // Those rules may come from the agent that `join` started. The current agent needs a link to
+    // learn of its eviction.
     joined.wait_for(&sandbox, 4);
     b.raptor(&sandbox).args(["evict", "--yes", "d"]).success();
     wait_for_rules(&sandbox, &joined, "raptor-bans", 0);
@@ -152,26 +162,27 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn bans_outlive_reboots_and_end_without_the_agent() {
+fn bans_outlive_reboots_and_expire_without_the_agent() {
     require_root();
     let sandbox = Sandbox::new();
     let mut row = Overlay::new(&sandbox, &[1500], None);
     let [a, b] = &mut row.members[..] else { panic!("two members") };
-    let (visitor, port) = (visitor_of(&sandbox, b), open_port(b));
+    let visitor = visitor_of(&sandbox, b);
+    let port = open_port(b);
     ban(&sandbox, b, &format!("add {VISITOR} 198.51.100.9")).success();
     wait_for_rules(&sandbox, a, " expires ", 2);
 
-    // A reboot while the other member is away.
+    // Simulate a reboot of `b` while `a` is down.
     (a.agent, b.agent) = (None, None);
     nft(&sandbox, &b.namespace, "flush ruleset");
     b.run(&sandbox, false);
     wait_for_rules(&sandbox, b, " expires ", 2);
-    wait_for_entry(&visitor, MEMBER, port, false);
+    wait_for_access(&visitor, MEMBER, port, false);
 
-    // The other one returns with a ban that was removed.
+    // Remove a ban while `a` is down. When `a` returns, it must not bring the ban back.
     ban(&sandbox, b, &format!("rm {VISITOR}")).success().stderr_contains("bans on a: unreachable");
     ban(&sandbox, b, &format!("rm {VISITOR}")).status(1);
-    wait_for_entry(&visitor, MEMBER, port, true);
+    wait_for_access(&visitor, MEMBER, port, true);
     a.run(&sandbox, false);
     wait_for_rules(&sandbox, a, " expires ", 1);
     wait_for_rules(&sandbox, b, VISITOR, 0);
@@ -179,7 +190,8 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
     nft(&sandbox, &b.namespace, "flush ruleset");
     wait_for_rules(&sandbox, b, "198.51.100.9", 1);
 
-    // Other programs delete an address, bring back one from a saved table, and switch a table off.
+    // Simulate other tools that disable a table, delete an address, and restore an address from a
+    // saved table.
     let table = |member: &Member| {
         let tables = nft(&sandbox, &member.namespace, "list tables");
         let table = tables.lines().find(|line| line.contains("raptor-bans")).unwrap();
@@ -194,7 +206,7 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
 
     ban(&sandbox, b, &format!("add {VISITOR_6} --ttl 3s")).success();
     b.agent = None;
-    wait_for_entry(&visitor, MEMBER_6, port, true);
+    wait_for_access(&visitor, MEMBER_6, port, true);
     wait_for_rules(&sandbox, b, " expires ", 1);
     b.run(&sandbox, false);
 
@@ -210,16 +222,16 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn local_machine_leaves_the_firewall_of_its_computer_alone() {
+fn local_machine_leaves_the_firewall_of_its_host_alone() {
     let sandbox = Sandbox::new();
-    let computer = Namespace::new(&sandbox, "");
-    computer
+    let host_namespace = Namespace::new(&sandbox, "");
+    host_namespace
         .enter(&sandbox, env!("CARGO_BIN_EXE_raptor"))
         .args(["spawn", "--name", "one"])
         .success();
     let problem = "bans on one: not enforced";
     sandbox.raptor(["net", "ban", "add", VISITOR]).success().stderr_contains(problem);
-    assert_eq!(nft(&sandbox, &computer, "list ruleset"), "");
+    assert_eq!(nft(&sandbox, &host_namespace, "list ruleset"), "");
     sandbox
         .raptor(["net", "ban", "ls"])
         .success()

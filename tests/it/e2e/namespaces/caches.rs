@@ -1,5 +1,5 @@
-//! `balance: hash` in front of three nginx caches. Each member has a network and a gateway of its own.
-//! Two share the caches, and the third has none.
+//! Tests `balance: hash` in front of three nginx caches. Each of the three members has its own
+//! network namespace and gateway. The caches run on two of the members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 const MEMBERS: usize = 3;
 const KEYS: usize = 45;
 
-/// Starts nginx as one process, as soon as there is no file `hold`.
+/// A script that waits while the file `hold` exists, and then starts nginx as a single process.
 const CACHE: &str = r#"while [ -e "$FOLDER/hold" ]; do sleep 0.1; done
 cat >nginx.conf <<END
 daemon off; master_process off; user root root; pid nginx.pid; error_log stderr;
@@ -46,21 +46,21 @@ END
 PATH=$PATH:/usr/sbin exec nginx -p "$PWD" -c nginx.conf
 "#;
 
-/// What a cache says about its answer.
+/// The contents of a response's `X-Cache` header.
 #[derive(Debug)]
-struct Answer {
+struct CacheResponse {
     task: TaskId,
     pid: i32,
     is_hit: bool,
 }
 
-/// The slot that has answered each key.
+/// For each key, the slot of the cache that has served it.
 type Owners = Vec<u32>;
 
 struct Site {
     sandbox: Sandbox,
     shape: Shape,
-    /// The members with caches, as YAML.
+    /// The members that run caches, as a YAML list.
     machines: String,
     origin_requests: Arc<AtomicUsize>,
 }
@@ -75,7 +75,7 @@ impl Site {
             let ticket = sandbox.raptor(["ticket", "create"]).success().stdout;
             let home = sandbox.path().join(format!("m{index}"));
             fs::create_dir(&home).unwrap();
-            // An agent that answers for names would change this computer's resolver.
+            // Disable DNS, or the agent would change the resolver of the host that runs the test.
             fs::write(home.join("mutable_config.json"), "{\"dns\": {\"enabled\": \"off\"}}")
                 .unwrap();
             let join = raptor(index).arg("--home").arg(&home).args(["join", "-"]);
@@ -85,7 +85,7 @@ impl Site {
         let machines = format!("[{}, {}]", members[0]["name"], members[1]["name"]);
         fs::write(sandbox.path().join("cache.sh"), CACHE).unwrap();
 
-        // A unix socket is in reach of all networks.
+        // A Unix socket is reachable from all network namespaces.
         let origin = UnixListener::bind(sandbox.path().join("origin.sock")).unwrap();
         let origin_requests = Arc::<AtomicUsize>::default();
         let count = Arc::clone(&origin_requests);
@@ -101,7 +101,8 @@ impl Site {
     }
 
     fn deploy(&self, x_raptor: &str) {
-        let (directory, machines) = (self.sandbox.path(), &self.machines);
+        let directory = self.sandbox.path();
+        let machines = &self.machines;
         let text = format!(
             "name: site
 services:
@@ -125,7 +126,7 @@ services:
         run.stdout_json()["service"].clone()
     }
 
-    fn get(&self, member: usize, path: &str) -> Result<Answer, String> {
+    fn get(&self, member: usize, path: &str) -> Result<CacheResponse, String> {
         let text = self.shape.space(member).inside(|| {
             let mut stream = TcpStream::connect("127.0.0.1:80")?;
             stream.set_read_timeout(Some(LIMIT))?;
@@ -139,29 +140,31 @@ services:
         let header = text.lines().find_map(|line| line.strip_prefix("X-Cache: "));
         let words: Vec<&str> = header.unwrap_or_default().split(' ').collect();
         let [task, pid, status] = words[..] else { return Err(text) };
-        Ok(Answer {
+        Ok(CacheResponse {
             task: task.parse().unwrap(),
             pid: pid.parse().unwrap(),
             is_hit: status == "HIT",
         })
     }
 
-    /// Asks each member for each key. No cache has seen a new `query`, and it changes no key.
-    fn round(&self, query: &str) -> Result<Vec<Vec<Answer>>, String> {
-        let ask_all = |key: usize| {
+    /// Requests each key through each member. A new `query` makes every cache miss, but does not
+    /// change the hash key.
+    fn round(&self, query: &str) -> Result<Vec<Vec<CacheResponse>>, String> {
+        let request_from_all = |key: usize| {
             let members = (0..MEMBERS).map(|turn| (key + turn) % MEMBERS);
             members.map(|member| self.get(member, &format!("/{key}?{query}"))).collect()
         };
-        (0..KEYS).map(ask_all).collect()
+        (0..KEYS).map(request_from_all).collect()
     }
 
-    /// Waits for a round in which each key has one cache and misses once, and whose owners are as wanted.
+    /// Waits for a round in which each key goes to a single cache and misses only once, and whose
+    /// owners satisfy `is_wanted`.
     fn wait_for_owners(&self, what: &str, is_wanted: impl Fn(&Owners) -> bool) -> Owners {
         wait_until(LIMIT, what, || {
             let before = self.origin_requests.load(Ordering::SeqCst);
             let round = self.round(&rand::random::<u64>().to_string())?;
             let fetched = self.origin_requests.load(Ordering::SeqCst) - before;
-            let owners: Owners = round.iter().map(|answers| answers[0].task.slot()).collect();
+            let owners: Owners = round.iter().map(|responses| responses[0].task.slot()).collect();
             if misses(&round) != KEYS || fetched != KEYS || !is_wanted(&owners) {
                 return Err(format!("{} misses, {fetched} fetched, {owners:?}", misses(&round)));
             }
@@ -171,14 +174,14 @@ services:
     }
 }
 
-fn misses(round: &[Vec<Answer>]) -> usize {
-    round.iter().flatten().filter(|answer| !answer.is_hit).count()
+fn misses(round: &[Vec<CacheResponse>]) -> usize {
+    round.iter().flatten().filter(|response| !response.is_hit).count()
 }
 
-fn report(what: &str, round: &[Vec<Answer>]) {
+fn report(what: &str, round: &[Vec<CacheResponse>]) {
     let mut counts = BTreeMap::<String, [usize; 2]>::new();
-    for answer in round.iter().flatten() {
-        counts.entry(answer.task.to_string()).or_default()[usize::from(!answer.is_hit)] += 1;
+    for response in round.iter().flatten() {
+        counts.entry(response.task.to_string()).or_default()[usize::from(!response.is_hit)] += 1;
     }
     println!("{what}: hits and misses {counts:?}");
 }
@@ -201,14 +204,16 @@ fn each_key_has_one_cache_and_only_those_of_a_dead_cache_move_until_it_returns()
     };
     let first_tasks = tasks();
     site.deploy("{balance: hash}");
-    let all = site.wait_for_owners("three caches", |it| (1..=3).all(|slot| it.contains(&slot)));
+    let all =
+        site.wait_for_owners("three caches", |owners| (1..=3).all(|slot| owners.contains(&slot)));
     assert_eq!(tasks(), first_tasks, "the setting restarts nothing");
     wait_until(LIMIT, "the key in `inspect`", || {
         let service = site.inspect();
         if service["hash_key"] == "path" { Ok(()) } else { Err(service) }
     });
 
-    let (victim, hold) = (site.get(0, "/0").unwrap(), site.sandbox.path().join("hold"));
+    let victim = site.get(0, "/0").unwrap();
+    let hold = site.sandbox.path().join("hold");
     fs::write(&hold, "").unwrap();
     Process::find(victim.pid).unwrap().kill();
     site.round("killed").unwrap();

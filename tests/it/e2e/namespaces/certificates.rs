@@ -1,4 +1,4 @@
-//! Certificates from an ACME server that others wrote: pebble, Let's Encrypt's own for tests.
+//! Tests certificates from an independent ACME server: pebble, the test server of Let's Encrypt.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,10 +23,11 @@ use crate::support::wait::{check_duration, wait_until};
 
 const HOST: &str = "shop.example.org";
 
-/// The namespace with the ACME server and the DNS server. The members are in those before it.
+/// The index of the namespace with the ACME server and the DNS server. The members use the
+/// namespaces before it, so this is also the number of members.
 const SERVERS: usize = 3;
 
-/// Answers each request with the scheme that the visitor has used.
+/// A server that responds to each request with the scheme that the client used.
 const TASK: &str = r#"use IO::Socket::INET;
 $SIG{PIPE} = 'IGNORE';
 my $server = IO::Socket::INET->new(Listen => 9, LocalAddr => '127.0.0.1', LocalPort => $ARGV[0],
@@ -42,12 +43,12 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Each namespace has one address that all others reach.
+/// Returns the address at which all other namespaces can reach the namespace `index`.
 fn address(index: usize) -> String {
     format!("10.98.0.{}", index + 1)
 }
 
-/// Three members, each on a computer of its own, and the servers.
+/// Three members, each on its own simulated host, and the ACME and DNS servers.
 struct Internet {
     sandbox: Sandbox,
     shape: Shape,
@@ -78,7 +79,7 @@ impl Internet {
         internet
     }
 
-    /// Runs a program in a namespace that resolves names with the tests' DNS server.
+    /// Returns a command that runs in a namespace and resolves names with the test's DNS server.
     fn enter(&self, index: usize, program: &str) -> Invocation {
         let file = self.sandbox.path().join(format!("resolv-{index}.conf"));
         fs::write(&file, format!("nameserver {}\n", address(SERVERS))).unwrap();
@@ -109,17 +110,18 @@ impl Internet {
         let dns = dns.args(["-management", ":8055", "-defaultIPv4", "", "-defaultIPv6", ""]);
         let pebble = self.shape.space(SERVERS).enter(&self.sandbox, "pebble");
         let pebble = pebble.arg("-config").arg(file).args(["-strict", "-dnsserver"]);
-        // Its own delays would hide ours.
+        // Disable pebble's random delays, which would hide delays in raptor.
         let pebble = pebble.arg("127.0.0.1:53").env("PEBBLE_VA_NOSLEEP", "1");
-        // It refuses this percentage of good nonces, and three in a row fail an order. Its default is 5.
+        // pebble rejects this percentage of valid nonces, and three rejections in a row fail an
+        // order. The default is 5.
         let pebble = pebble.env("PEBBLE_WFE_NONCEREJECT", "1");
         self.servers = vec![dns.start(), pebble.start()];
         for port in [8055, 14000] {
             wait_until(CONVERGENCE_LIMIT, &format!("a server at {port}"), || {
-                let place = (address(SERVERS), port);
+                let server = (address(SERVERS), port);
                 self.shape
                     .space(SERVERS)
-                    .inside(|| TcpStream::connect((place.0.as_str(), place.1)).map(drop))
+                    .inside(|| TcpStream::connect((server.0.as_str(), server.1)).map(drop))
             });
         }
         root
@@ -130,10 +132,10 @@ impl Internet {
         self.enter(0, raptor).args(["spawn", "--name", "m0"]).success();
         self.homes.push(self.sandbox.machine("m0"));
         for index in 1..SERVERS {
-            let ticket = self.ask(0, &["ticket", "create"]).success().stdout;
+            let ticket = self.raptor_at(0, &["ticket", "create"]).success().stdout;
             let home = self.sandbox.path().join(format!("m{index}"));
             fs::create_dir(&home).unwrap();
-            // An agent that answers for names would change the file.
+            // Disable DNS, or the agent would change `resolv.conf`.
             fs::write(home.join("mutable_config.json"), "{\"dns\": {\"enabled\": \"off\"}}")
                 .unwrap();
             let join = self.enter(index, raptor).arg("--home").arg(&home).args(["join", "-"]);
@@ -142,7 +144,7 @@ impl Internet {
         }
         for index in 0..SERVERS {
             wait_until(CONVERGENCE_LIMIT, "all members alive", || {
-                let run = self.ask(index, &["members"]).run();
+                let run = self.raptor_at(index, &["members"]).run();
                 let alive = run.stdout.matches(" alive ").count();
                 if alive == SERVERS { Ok(()) } else { Err(format!("{run:?}")) }
             });
@@ -151,14 +153,14 @@ impl Internet {
             "directory": format!("https://{}:14000/dir", address(SERVERS)),
             "directory_root": root, "contact": "me@example.org",
         });
-        self.ask(0, &["config", "set", "certificates", &settings.to_string()]).success();
+        self.raptor_at(0, &["config", "set", "certificates", &settings.to_string()]).success();
     }
 
-    fn ask(&self, index: usize, words: &[&str]) -> Invocation {
-        self.sandbox.raptor(["--home", self.homes[index].to_str().unwrap()]).args(words)
+    fn raptor_at(&self, index: usize, arguments: &[&str]) -> Invocation {
+        self.sandbox.raptor(["--home", self.homes[index].to_str().unwrap()]).args(arguments)
     }
 
-    /// Lets a host lead to a member, or nowhere.
+    /// Points the DNS record of `host` to a member, or deletes the record.
     fn set_dns(&self, host: &str, member: Option<usize>) {
         let (path, body) = match member {
             Some(index) => {
@@ -167,19 +169,19 @@ impl Internet {
             None => ("clear-a", json!({"host": format!("{host}.")})),
         };
         let body = body.to_string();
-        let answer = self.shape.space(SERVERS).inside(|| {
+        let response = self.shape.space(SERVERS).inside(|| {
             let mut stream = TcpStream::connect("127.0.0.1:8055").unwrap();
             let length = body.len();
             write!(stream, "POST /{path} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}")
                 .unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).unwrap();
-            answer
+            let mut response = String::new();
+            stream.read_to_string(&mut response).unwrap();
+            response
         });
-        assert!(answer.contains(" 200 "), "{answer}");
+        assert!(response.contains(" 200 "), "{response}");
     }
 
-    /// Publishes a service at these hosts.
+    /// Deploys a service that is published under these host names.
     fn deploy(&self, hosts: &[&str]) {
         let directory = self.sandbox.path().join("shop");
         fs::create_dir_all(&directory).unwrap();
@@ -198,20 +200,21 @@ impl Internet {
         );
         let file = directory.join("compose.yaml");
         fs::write(&file, text).unwrap();
-        self.ask(0, &["deploy"]).arg(file).success();
+        self.raptor_at(0, &["deploy"]).arg(file).success();
     }
 
-    /// The certificate that a member shows for a host, and the answer to a request.
+    /// Sends an HTTPS request for `host` to a member. Returns the member's certificate and the
+    /// response.
     fn visit(&self, member: usize, host: &str) -> Result<(Vec<u8>, String), String> {
         self.shape.space(SERVERS).inside(|| visit(&address(member), host))
     }
 
     fn certificates(&self, member: usize) -> Vec<Value> {
-        let run = self.ask(member, &["service", "certificates", "-o", "json"]).success();
+        let run = self.raptor_at(member, &["service", "certificates", "-o", "json"]).success();
         run.stdout_json().as_array().unwrap().clone()
     }
 
-    /// Waits until all members show the same certificate from pebble.
+    /// Waits until all members present the same certificate from pebble.
     fn wait_for_certificate(&self, host: &str) -> Vec<u8> {
         wait_until(CONVERGENCE_LIMIT, &format!("one certificate for {host}"), || {
             let is_there = self.certificates(0).iter().any(|certificate| {
@@ -227,7 +230,7 @@ impl Internet {
         })
     }
 
-    /// How many orders the members have begun, from their logs.
+    /// Counts the certificate orders in the members' logs.
     fn orders(&self) -> usize {
         let logs =
             self.homes.iter().map(|home| fs::read_to_string(home.join("agent/agent.log")).unwrap());
@@ -251,13 +254,13 @@ fn visit(address: &str, host: &str) -> Result<(Vec<u8>, String), String> {
     let mut stream = Stream::new(&mut connection, &mut socket);
     write!(stream, "GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")
         .map_err(failed)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(failed)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).map_err(failed)?;
     let certificate = connection.peer_certificates().unwrap()[0].to_vec();
-    Ok((certificate, answer))
+    Ok((certificate, response))
 }
 
-/// The test compares certificates itself.
+/// A verifier that accepts any certificate, because the test compares the certificates itself.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 
@@ -301,7 +304,7 @@ impl ServerCertVerifier for AnyCertificate {
 fn one_member_orders_a_certificate_that_all_members_show() {
     let internet = Internet::new();
     let hosts = ["a.example.org", "b.example.org", "c.example.org"];
-    // The server asks another member each time.
+    // Point each host name to a different member, so that each member receives a challenge.
     for (member, host) in hosts.iter().enumerate() {
         internet.set_dns(host, Some(member));
     }
@@ -312,13 +315,13 @@ fn one_member_orders_a_certificate_that_all_members_show() {
         check_duration("getting the certificate", begun.elapsed(), Duration::from_secs(10));
         assert_eq!(internet.orders(), count);
     }
-    let (_, answer) = internet.visit(0, hosts[0]).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 404"), "a local member stays on loopback: {answer}");
-    let (_, answer) = internet.visit(1, hosts[0]).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("https"), "{answer}");
+    let (_, response) = internet.visit(0, hosts[0]).unwrap();
+    assert!(response.starts_with("HTTP/1.1 404"), "a local member stays on loopback: {response}");
+    let (_, response) = internet.visit(1, hosts[0]).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("https"), "{response}");
 
     let before = internet.wait_for_certificate(hosts[0]);
-    internet.ask(1, &["service", "certificates", "--renew", hosts[0]]).success();
+    internet.raptor_at(1, &["service", "certificates", "--renew", hosts[0]]).success();
     wait_until(CONVERGENCE_LIMIT, "a renewed certificate", || {
         if internet.wait_for_certificate(hosts[0]) == before { Err("the old one") } else { Ok(()) }
     });
@@ -329,21 +332,23 @@ fn one_member_orders_a_certificate_that_all_members_show() {
         let is_own = !path.is_file() || path.starts_with(internet.sandbox.path().join("pebble"));
         let content = if is_own { Vec::new() } else { fs::read(&path).unwrap_or_default() };
         let key = b"BEGIN PRIVATE KEY";
-        // Programs contain the words.
-        let has_key =
-            !content.starts_with(b"\x7fELF") && content.windows(key.len()).any(|it| it == key);
+        // Binaries contain this string too, so skip them.
+        let has_key = !content.starts_with(b"\x7fELF")
+            && content.windows(key.len()).any(|window| window == key);
         assert!(!has_key, "{}", path.display());
     }
 
     // After a theft the account is closed, and all certificates are replaced.
-    let account = || internet.ask(0, &["secret", "get", "acme-account"]).run().stdout;
-    let (stolen, before) = (account(), internet.visit(1, hosts[1]).unwrap().0);
+    let account = || internet.raptor_at(0, &["secret", "get", "acme-account"]).run().stdout;
+    let stolen = account();
+    let before = internet.visit(1, hosts[1]).unwrap().0;
     internet.set_dns(hosts[2], None);
     internet.set_dns(hosts[2], Some(1));
-    let thief = internet.ask(2, &["status", "-o", "json"]).run().stdout_json()["node"].clone();
-    internet.ask(1, &["evict", "--stolen", thief.as_str().unwrap(), "--yes"]).success();
+    let thief =
+        internet.raptor_at(2, &["status", "-o", "json"]).run().stdout_json()["node"].clone();
+    internet.raptor_at(1, &["evict", "--stolen", thief.as_str().unwrap(), "--yes"]).success();
     wait_until(CONVERGENCE_LIMIT, "no stolen key", || {
-        let status = internet.ask(1, &["status"]).run().stdout;
+        let status = internet.raptor_at(1, &["status"]).run().stdout;
         let is_replaced =
             !status.contains("knows the secret") && internet.visit(1, hosts[1])?.0 != before;
         if is_replaced { Ok(()) } else { Err(status) }
@@ -364,26 +369,26 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
     internet.deploy(&[HOST]);
     let note = |expected: &str| {
         wait_until(CONVERGENCE_LIMIT, expected, || {
-            let rows = internet.ask(2, &["services", "-o", "json"]).success().stdout_json();
+            let rows = internet.raptor_at(2, &["services", "-o", "json"]).success().stdout_json();
             let note = rows[0]["note"].as_str().unwrap_or_default().to_owned();
             if note.contains(expected) { Ok(()) } else { Err(note) }
         });
     };
     note("has no DNS record");
-    let wait_for_output = |member: usize, words: &[&str], expected: &str| {
+    let wait_for_output = |member: usize, arguments: &[&str], expected: &str| {
         wait_until(CONVERGENCE_LIMIT, expected, || {
-            let run = internet.ask(member, words).run();
+            let run = internet.raptor_at(member, arguments).run();
             let is_there = run.stdout.contains(expected);
             if is_there { Ok(()) } else { Err(format!("{run:?}")) }
         });
     };
     wait_for_output(1, &["status"], "has no DNS record");
-    let (_, answer) = internet.visit(1, HOST).unwrap();
+    let (_, response) = internet.visit(1, HOST).unwrap();
     assert!(
-        answer.starts_with("HTTP/1.1 200"),
-        "a self-signed certificate is better than none: {answer}"
+        response.starts_with("HTTP/1.1 200"),
+        "a self-signed certificate is better than none: {response}"
     );
-    // Something else than a gateway, at the address of the servers.
+    // Point the record to an address without a gateway: that of the ACME and DNS servers.
     internet.set_dns(HOST, Some(SERVERS));
     note("port 80 is unreachable");
     assert_eq!(internet.orders(), 0);
@@ -391,7 +396,7 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
     internet.set_dns(HOST, None);
     internet.set_dns(HOST, Some(1));
     internet.wait_for_certificate(HOST);
-    internet.ask(0, &["config", "set", "certificates.issuer", "\"internal\""]).success();
+    internet.raptor_at(0, &["config", "set", "certificates.issuer", "\"internal\""]).success();
     wait_until(CONVERGENCE_LIMIT, "a certificate of the cluster's own authority", || {
         let issuer = internet.certificates(0)[0]["issuer"].as_str().unwrap_or_default().to_owned();
         if issuer.starts_with("internal") { Ok(()) } else { Err(issuer) }

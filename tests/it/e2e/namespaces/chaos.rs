@@ -1,7 +1,9 @@
-//! A fleet of local machines on a simulated computer, with one fault after the other. The driver's folders
-//! and `/proc` show what exists, independently of raptor.
+//! Tests that a fleet of local machines on a simulated host recovers from one fault after another.
+//! The test uses the driver's directories and `/proc` to see which machines exist, independently of
+//! raptor.
 //!
-//! `RAPTOR_CHAOS_ROUNDS=50` runs more rounds. `RAPTOR_CHAOS_SEED=7` selects other times and machines.
+//! `RAPTOR_CHAOS_ROUNDS=50` runs more rounds. `RAPTOR_CHAOS_SEED=7` selects other times and
+//! machines.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,19 +16,19 @@ use crate::support::isolated_network::Arena;
 use crate::support::status::wait_until_mended;
 use crate::support::wait::{pass, stays, wait_until};
 
-/// Longest time for the members to repair the fleet.
-const MENDED: Duration = Duration::from_secs(90);
+/// How long the members may take to repair the fleet.
+const REPAIR_LIMIT: Duration = Duration::from_secs(90);
 
-/// Number of members.
+/// The number of members.
 const COUNT: usize = 5;
 
-/// Number of rounds in a normal run.
+/// The number of rounds in a normal run.
 const ROUNDS: u64 = 4;
 
 /// The fault of one round.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// Some machines, or all but one, are killed for good.
+    /// Some machines are killed permanently. At least one survives.
     Death,
     /// Some machines have no network for a while.
     Cut,
@@ -40,8 +42,9 @@ enum Fault {
 
 const FAULTS: [Fault; 5] = [Fault::Death, Fault::Cut, Fault::Full, Fault::Hang, Fault::Crash];
 
-fn number(variable: &str, otherwise: u64) -> u64 {
-    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
+/// Reads a number from an environment variable.
+fn number_from_env(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 fn fleet_of(count: usize, limits: &str) -> Arena {
@@ -55,19 +58,29 @@ fn fleet_of(count: usize, limits: &str) -> Arena {
 
 /// Waits until exactly `count` machines exist, all of them alive and each with one agent.
 fn wait_for_exactly(arena: &Arena, count: usize, what: &str) -> BTreeSet<String> {
-    wait_until(MENDED, what, || {
-        let (there, alive, agents) = (arena.directories(), arena.alive(), arena.agents());
+    wait_until(REPAIR_LIMIT, what, || {
+        let machines = arena.directories();
+        let alive = arena.alive();
+        let agents = arena.agents();
         // Two halves of a split network may each create the missing machines, but no more.
-        assert!(agents <= 2 * count, "{what}: {agents} agents of {there:?}");
-        let is_so = there.len() == count && there == alive && agents == count;
-        if is_so { Ok(there) } else { Err(format!("{there:?}, alive {alive:?}, {agents} agents")) }
+        assert!(agents <= 2 * count, "{what}: {agents} agents of {machines:?}");
+        let is_settled = machines.len() == count && machines == alive && agents == count;
+        if is_settled {
+            Ok(machines)
+        } else {
+            Err(format!("{machines:?}, alive {alive:?}, {agents} agents"))
+        }
     })
 }
 
-/// Between one and `most` of them.
-fn some(random: &mut SmallRng, of: &BTreeSet<String>, most: usize) -> BTreeSet<String> {
-    let mut names: Vec<&String> = of.iter().collect();
-    let count = random.random_range(1..=most);
+/// Picks between one and `max_count` of the candidates.
+fn pick_some(
+    random: &mut SmallRng,
+    candidates: &BTreeSet<String>,
+    max_count: usize,
+) -> BTreeSet<String> {
+    let mut names: Vec<&String> = candidates.iter().collect();
+    let count = random.random_range(1..=max_count);
     let mut drawn = BTreeSet::new();
     for _ in 0..count {
         drawn.insert(names.swap_remove(random.random_range(0..names.len())).clone());
@@ -75,37 +88,37 @@ fn some(random: &mut SmallRng, of: &BTreeSet<String>, most: usize) -> BTreeSet<S
     drawn
 }
 
-fn strike(arena: &Arena, random: &mut SmallRng, fault: Fault, there: &BTreeSet<String>) {
-    let moment = Duration::from_millis(random.random_range(2_000..8_000));
+fn inject_fault(arena: &Arena, random: &mut SmallRng, fault: Fault, machines: &BTreeSet<String>) {
+    let duration = Duration::from_millis(random.random_range(2_000..8_000));
     match fault {
         Fault::Death => {
-            for name in some(random, there, there.len() - 1) {
+            for name in pick_some(random, machines, machines.len() - 1) {
                 arena.signal(&name, Signal::KILL);
             }
         }
         Fault::Crash => {
-            for name in some(random, there, there.len()) {
+            for name in pick_some(random, machines, machines.len()) {
                 let both = arena.processes_of(&name);
                 let agents = both.iter().filter(|process| process.command_line.ends_with("run"));
                 agents.for_each(|agent| agent.signal(Signal::KILL));
             }
         }
         Fault::Cut => {
-            arena.cut_off(&some(random, there, there.len() / 2));
-            pass(moment);
+            arena.cut_off(&pick_some(random, machines, machines.len() / 2));
+            pass(duration);
             arena.mend();
         }
         Fault::Full => {
             arena.fill_disk();
-            pass(moment / 2);
+            pass(duration / 2);
             arena.free_disk();
         }
         Fault::Hang => {
-            let stopped = some(random, there, there.len() - 1);
+            let stopped = pick_some(random, machines, machines.len() - 1);
             for name in &stopped {
                 arena.signal(name, Signal::STOP);
             }
-            pass(moment);
+            pass(duration);
             for name in &stopped {
                 arena.signal(name, Signal::CONT);
             }
@@ -116,11 +129,12 @@ fn strike(arena: &Arena, random: &mut SmallRng, fault: Fault, there: &BTreeSet<S
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn fleet_recovers_from_injected_faults() {
-    let (rounds, seed) = (number("RAPTOR_CHAOS_ROUNDS", ROUNDS), number("RAPTOR_CHAOS_SEED", 1));
+    let rounds = number_from_env("RAPTOR_CHAOS_ROUNDS", ROUNDS);
+    let seed = number_from_env("RAPTOR_CHAOS_SEED", 1);
     let mut random = SmallRng::seed_from_u64(seed);
     let arena =
         fleet_of(COUNT, r#"{"destroy_stopped_after_ms": 1000, "stabilization_window_ms": 2000}"#);
-    let mut there = wait_for_exactly(&arena, COUNT, "the fleet");
+    let mut machines = wait_for_exactly(&arena, COUNT, "the fleet");
     let mut slowest = Duration::ZERO;
     for round in 0..rounds {
         let fault = match usize::try_from(round).ok().and_then(|round| FAULTS.get(round)) {
@@ -131,27 +145,27 @@ fn fleet_recovers_from_injected_faults() {
         // Values that all members have are never lost.
         let motto = format!("\"round {round}\"");
         arena.raptor(&["config", "set", "user.motto", &motto]).success();
-        wait_for_motto(&arena, &there, &motto);
-        strike(&arena, &mut random, fault, &there);
+        wait_for_motto(&arena, &machines, &motto);
+        inject_fault(&arena, &mut random, fault, &machines);
         let started = Instant::now();
         let status = || arena.raptor(&["status", "-o", "json"]);
-        wait_until_mended(MENDED, &what, status, || match arena.agents() {
+        wait_until_mended(REPAIR_LIMIT, &what, status, || match arena.agents() {
             agents if agents >= COUNT => Ok(()),
             agents => Err(format!("only {agents} agents run")),
         });
-        there = wait_for_exactly(&arena, COUNT, &what);
+        machines = wait_for_exactly(&arena, COUNT, &what);
         slowest = slowest.max(started.elapsed());
         eprintln!("{what}: {COUNT} again after {:?}", started.elapsed());
-        wait_for_motto(&arena, &there, &motto);
+        wait_for_motto(&arena, &machines, &motto);
     }
     eprintln!("{rounds} rounds, the slowest {slowest:?}");
     arena.raptor(&["destroy", "--all", "--yes"]).success();
     assert_eq!(arena.directories(), BTreeSet::new());
 }
 
-fn wait_for_motto(arena: &Arena, there: &BTreeSet<String>, motto: &str) {
-    for name in there {
-        wait_until(MENDED, &format!("{motto} at {name}"), || {
+fn wait_for_motto(arena: &Arena, machines: &BTreeSet<String>, motto: &str) {
+    for name in machines {
+        wait_until(REPAIR_LIMIT, &format!("{motto} at {name}"), || {
             let asked = arena.raptor_at(name, &["config", "get", "user.motto"]);
             let run = asked.ok_or("no such machine")?.run();
             if run.stdout.trim_end() == motto { Ok(()) } else { Err(format!("{run:?}")) }
@@ -161,7 +175,7 @@ fn wait_for_motto(arena: &Arena, there: &BTreeSet<String>, motto: &str) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn isolated_member_does_not_replace_others_that_answer_a_probe() {
+fn isolated_member_does_not_replace_others_that_respond_to_a_probe() {
     let arena = fleet_of(
         3,
         r#"{"replace_after_ms": 10000, "mass_failure_hold_ms": 10000, "destroy_stopped_after_ms": 1000}"#,
@@ -170,21 +184,22 @@ fn isolated_member_does_not_replace_others_that_answer_a_probe() {
     // No two members can reach each other. Each is alone, and all are running.
     arena.cut_off(&three);
     for name in &three {
-        let others: BTreeSet<String> = three.iter().filter(|it| *it != name).cloned().collect();
-        wait_until(MENDED, &format!("the others failed as {name} sees it"), || {
+        let others: BTreeSet<String> =
+            three.iter().filter(|other| *other != name).cloned().collect();
+        wait_until(REPAIR_LIMIT, &format!("the others failed as {name} sees it"), || {
             let failed = arena.members_at(name, "failed").unwrap_or_default();
             if failed == others { Ok(()) } else { Err(format!("{failed:?}")) }
         });
     }
     let first = three.first().unwrap();
-    wait_until(MENDED, &format!("{first} has found that the others answer"), || {
+    wait_until(REPAIR_LIMIT, &format!("{first} has found that the others answer"), || {
         let run = arena.raptor_at(first, &["plan"]).ok_or("gone")?.run();
-        let answers = run.stdout.matches("responds to a direct check").count();
-        if answers == 2 { Ok(()) } else { Err(format!("{run:?}")) }
+        let responsive = run.stdout.matches("responds to a direct check").count();
+        if responsive == 2 { Ok(()) } else { Err(format!("{run:?}")) }
     });
     stays(Duration::from_secs(15), "nobody is replaced", || {
-        let there = arena.directories();
-        if there == three { Ok(()) } else { Err(format!("{there:?}")) }
+        let machines = arena.directories();
+        if machines == three { Ok(()) } else { Err(format!("{machines:?}")) }
     });
     arena.mend();
     assert_eq!(wait_for_exactly(&arena, 3, "the same three"), three);

@@ -1,4 +1,4 @@
-//! Four members in a row. Shows their paths, and uses services at the far end.
+//! Tests `trace`, `ping`, `mesh` and `forward` on a chain of four members.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -13,10 +13,11 @@ use crate::support::run::{Invocation, Run};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Number of members.
+/// The number of members.
 const COUNT: usize = 4;
 
-/// An echo server. It prints its port, and answers each client after the client has closed its side.
+/// An echo server. It prints its port, and responds to each client after the client has closed its
+/// side of the connection.
 const ECHO: &str = "$| = 1; my $all = IO::Socket::INET->new(Listen => 9, LocalAddr => '127.0.0.1') \
     or die; print $all->sockport, \"\\n\"; while (my $one = $all->accept) { local $/; \
     my $text = <$one>; print $one \"far: $text\"; close $one }";
@@ -25,12 +26,13 @@ struct Members {
     sandbox: Sandbox,
     row: Row,
     homes: Vec<PathBuf>,
-    /// The first calls itself `ann`; the cluster names the others.
+    /// The first member is named `ann`, and the cluster names the others.
     names: Vec<String>,
 }
 
 impl Members {
-    /// Each member joins through the previous one and can reach no other directly.
+    /// Starts the members. Each member joins through the previous member, and can reach only its
+    /// neighbours directly.
     fn new() -> Self {
         let sandbox = Sandbox::new();
         let row = Row::new(&sandbox, COUNT);
@@ -51,9 +53,9 @@ impl Members {
         }
         let members = Self { sandbox, row, homes, names };
         wait_until(CONVERGENCE_LIMIT, "a path from the first to the last", || {
-            let run = members.ask(0, &["members"]).run();
+            let run = members.raptor_at(0, &["members"]).run();
             let alive = run.stdout.matches(" alive ").count();
-            let last = members.ask(0, &["ping", members.last(), "-n", "1"]).run();
+            let last = members.raptor_at(0, &["ping", members.last(), "-n", "1"]).run();
             if alive == 4 && last.code() == 0 { Ok(()) } else { Err(format!("{run:?} {last:?}")) }
         });
         members
@@ -63,9 +65,9 @@ impl Members {
         &self.names[COUNT - 1]
     }
 
-    /// Runs `raptor WORDS` with the agent of member `number`.
-    fn ask(&self, number: usize, words: &[&str]) -> Invocation {
-        self.sandbox.raptor(["--home", self.homes[number].to_str().unwrap()]).args(words)
+    /// Returns a raptor command that uses the agent of member `number`.
+    fn raptor_at(&self, number: usize, arguments: &[&str]) -> Invocation {
+        self.sandbox.raptor(["--home", self.homes[number].to_str().unwrap()]).args(arguments)
     }
 }
 
@@ -77,16 +79,16 @@ fn names(hops: &Value) -> Vec<String> {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn trace_mesh_and_forward_work_across_four_members_in_a_row() {
     let members = Members::new();
-    hops_are_named(&members);
-    the_mesh_is_told(&members);
-    a_far_service_is_used(&members);
-    a_cut_path_is_noticed(&members);
+    check_trace_and_ping(&members);
+    check_routes_and_links(&members);
+    check_port_forwarding(&members);
+    check_broken_path_is_reported(&members);
 }
 
-fn hops_are_named(members: &Members) {
+fn check_trace_and_ping(members: &Members) {
     let last = members.last();
     let [_, second, third, _] = members.names.as_slice() else { panic!("{:?}", members.names) };
-    let trace = members.ask(0, &["trace", last, "-o", "json"]).success().stdout_json();
+    let trace = members.raptor_at(0, &["trace", last, "-o", "json"]).success().stdout_json();
     assert_eq!(names(&trace), [second, third, last], "{trace}");
     for (hop, number) in trace.as_array().unwrap().iter().zip(1..) {
         assert_eq!(hop["hop"], number, "{trace}");
@@ -95,9 +97,10 @@ fn hops_are_named(members: &Members) {
         assert!(hop["rtts_ms"][0].as_f64().unwrap() > 0.0, "{trace}");
         assert!(text(&hop["address"]).starts_with("fc"), "{trace}");
     }
-    let back = members.ask(3, &["trace", "ann", "-n", "1", "-o", "json"]).success().stdout_json();
+    let back =
+        members.raptor_at(3, &["trace", "ann", "-n", "1", "-o", "json"]).success().stdout_json();
     assert_eq!(names(&back), [third, second, "ann"], "{back}");
-    let short = members.ask(0, &["trace", last, "-m", "2", "-n", "1"]).run().status(1);
+    let short = members.raptor_at(0, &["trace", last, "-m", "2", "-n", "1"]).run().status(1);
     let rows: Vec<&str> = short.stdout.lines().collect();
     assert_eq!(rows.len(), 3, "{short:?}");
     assert!(rows[0].starts_with("Hop  Node  "), "{short:?}");
@@ -107,7 +110,7 @@ fn hops_are_named(members: &Members) {
     );
 
     let ping = ["ping", last, "-n", "3", "-i", "20ms", "-t", "20s", "-o", "json"];
-    let lines = members.ask(0, &ping).success().stdout_json_lines();
+    let lines = members.raptor_at(0, &ping).success().stdout_json_lines();
     assert_eq!(lines.len(), 4, "{lines:?}");
     for (line, sequence) in lines[..3].iter().zip(1..) {
         assert_eq!((&line["sequence"], &line["hops"]), (&json!(sequence), &json!(3)), "{line}");
@@ -116,7 +119,7 @@ fn hops_are_named(members: &Members) {
     let summary = &lines[3]["summary"];
     assert_eq!(summary["received"], 3, "{summary}");
     assert_eq!(summary["loss"], 0.0, "{summary}");
-    let text = members.ask(0, &["ping", last, "-n", "1", "-t", "20s"]).success();
+    let text = members.raptor_at(0, &["ping", last, "-n", "1", "-t", "20s"]).success();
     let first = text.stdout.lines().next().unwrap();
     assert!(
         first.starts_with(&format!("{last} (fc")) && first.ends_with(" ms over 3 links"),
@@ -124,9 +127,9 @@ fn hops_are_named(members: &Members) {
     );
 }
 
-fn the_mesh_is_told(members: &Members) {
+fn check_routes_and_links(members: &Members) {
     let [_, second, third, last] = members.names.as_slice() else { panic!("{:?}", members.names) };
-    let mesh = members.ask(0, &["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = members.raptor_at(0, &["mesh", "-o", "json"]).success().stdout_json();
     assert_eq!(mesh["node"], "ann");
     let routes = mesh["routes"].as_array().unwrap();
     let mut paths: Vec<_> = routes
@@ -142,7 +145,7 @@ fn the_mesh_is_told(members: &Members) {
             (last.clone(), json!(second), json!(3)),
         ]
     );
-    let far = members.ask(0, &["mesh", "--node", last, "-o", "json"]).success().stdout_json();
+    let far = members.raptor_at(0, &["mesh", "--node", last, "-o", "json"]).success().stdout_json();
     assert_eq!(far["node"], json!(last));
     let links: Vec<String> =
         far["links"].as_array().unwrap().iter().map(|link| text(&link["node"])).collect();
@@ -151,42 +154,43 @@ fn the_mesh_is_told(members: &Members) {
     assert!(far["links"][0]["bytes_received"].as_u64().unwrap() > 1_000, "{far}");
 }
 
-fn a_far_service_is_used(members: &Members) {
+fn check_port_forwarding(members: &Members) {
     let sandbox = &members.sandbox;
     let perl = ["-MIO::Socket::INET", "-e", ECHO];
     let mut service = members.row.places[3].enter(sandbox, "perl").args(perl).start();
     let port = service.lines(1).pop().unwrap();
-    let mut forward = members.ask(0, &["forward", &format!("0:{}:{port}", members.last())]).start();
+    let mut forward =
+        members.raptor_at(0, &["forward", &format!("0:{}:{port}", members.last())]).start();
     let line = forward.lines(1).pop().unwrap();
     let mut stream = TcpStream::connect(line.split_once(" -> ").unwrap().0).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let long: String = "0123456789".repeat(300_000);
     stream.write_all(long.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer == format!("far: {long}"), "{} bytes came back", answer.len());
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response == format!("far: {long}"), "{} bytes came back", response.len());
 }
 
-fn a_cut_path_is_noticed(members: &Members) {
+fn check_broken_path_is_reported(members: &Members) {
     members.row.cut(&members.sandbox, 2);
     let last = members.last();
-    let ping = members.ask(0, &["ping", last, "-n", "2", "-i", "20ms", "-t", "200ms"]);
+    let ping = members.raptor_at(0, &["ping", last, "-n", "2", "-i", "20ms", "-t", "200ms"]);
     let run: Run = ping.run().status(1);
     assert!(run.stdout.ends_with(&format!("{last}: 0 of 2 answered, 100 % lost\n")), "{run:?}");
     wait_until(CONVERGENCE_LIMIT, "no path to the last", || {
-        let run = members.ask(0, &["trace", last]).run().status(1);
+        let run = members.raptor_at(0, &["trace", last]).run().status(1);
         if run.stdout.contains(&format!("there is no path to {last}")) {
             Ok(())
         } else {
             Err(format!("{run:?}"))
         }
     });
-    let mesh = members.ask(0, &["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = members.raptor_at(0, &["mesh", "-o", "json"]).success().stdout_json();
     let mut routes = mesh["routes"].as_array().unwrap().iter();
     let route = routes.find(|route| route["node"] == last).unwrap();
     assert_eq!(route["hops"], Value::Null, "{mesh}");
     assert!(text(&route["reason"]).starts_with("no path: "), "{mesh}");
-    let asked = members.ask(0, &["mesh", "--node", last]).run().status(1);
+    let asked = members.raptor_at(0, &["mesh", "--node", last]).run().status(1);
     asked.stderr_contains(&format!("error: {last} cannot be reached: "));
 }

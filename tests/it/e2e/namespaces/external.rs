@@ -1,4 +1,4 @@
-//! A cluster on an existing network: two machines connected by yggdrasil.
+//! Tests a cluster on an existing network: two machines that are connected by yggdrasil.
 
 use std::fs;
 use std::path::Path;
@@ -48,7 +48,7 @@ fn network(sandbox: &Sandbox, pair: &Pair) -> [Running; 2] {
     [left, right]
 }
 
-/// Whether all endpoints that a member reports are addresses of yggdrasil.
+/// Returns whether a member reports exactly one endpoint, and that endpoint is a yggdrasil address.
 fn are_external(endpoints: &Value) -> bool {
     let endpoints = endpoints.as_array().unwrap();
     endpoints.len() == 1
@@ -70,16 +70,16 @@ fn cluster_can_use_yggdrasil_as_its_only_network() {
     let ann = sandbox.machine("ann");
     fs::write(ann.join("mutable_config.json"), EXTERNAL).unwrap();
     sandbox.agent("ann", "run").unwrap().signal(Signal::KILL);
-    let ask = |home: &Path, words: &[&str]| {
-        sandbox.raptor(["--home", home.to_str().unwrap()]).args(words)
+    let raptor_at = |home: &Path, arguments: &[&str]| {
+        sandbox.raptor(["--home", home.to_str().unwrap()]).args(arguments)
     };
     wait_until(CONVERGENCE_LIMIT, "an agent on yggdrasil", || {
-        let run = ask(&ann, &["status", "-o", "json"]).run();
+        let run = raptor_at(&ann, &["status", "-o", "json"]).run();
         let status: Value = serde_json::from_str(&run.stdout).unwrap_or_default();
-        let is_there = status["endpoints"].is_array() && are_external(&status["endpoints"]);
-        if is_there { Ok(()) } else { Err(format!("{run:?}")) }
+        let is_on_yggdrasil = status["endpoints"].is_array() && are_external(&status["endpoints"]);
+        if is_on_yggdrasil { Ok(()) } else { Err(format!("{run:?}")) }
     });
-    let ticket = ask(&ann, &["ticket", "create"]).success().stdout;
+    let ticket = raptor_at(&ann, &["ticket", "create"]).success().stdout;
     let bob = sandbox.path().join("bob");
     fs::create_dir(&bob).unwrap();
     fs::write(bob.join("mutable_config.json"), EXTERNAL).unwrap();
@@ -87,26 +87,26 @@ fn cluster_can_use_yggdrasil_as_its_only_network() {
     join.stdin(ticket).success();
     for home in [&ann, &bob] {
         wait_until(CONVERGENCE_LIMIT, "both alive, on yggdrasil alone", || {
-            let run = ask(home, &["members", "-o", "json"]).run();
+            let run = raptor_at(home, &["members", "-o", "json"]).run();
             let members: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
-            let is_so =
+            let is_alive_on_yggdrasil =
                 |member: &&Value| member["status"] == "alive" && are_external(&member["endpoints"]);
-            let count = members.iter().filter(is_so).count();
+            let count = members.iter().filter(is_alive_on_yggdrasil).count();
             if count == 2 { Ok(()) } else { Err(format!("{run:?}")) }
         });
-        let mesh = ask(home, &["mesh", "-o", "json"]).success().stdout_json();
+        let mesh = raptor_at(home, &["mesh", "-o", "json"]).success().stdout_json();
         let endpoint = text(&mesh["links"][0]["endpoint"]);
         assert!(endpoint.starts_with("[2") || endpoint.starts_with("[3"), "{mesh}");
         let devices = pair.left.enter(&sandbox, "ip").args(["-o", "link"]).success();
         assert!(!devices.stdout.contains("raptor0"), "{devices:?}");
     }
-    let run = ask(&ann, &["exec", "--", "echo", "over yggdrasil"]).success();
+    let run = raptor_at(&ann, &["exec", "--", "echo", "over yggdrasil"]).success();
     assert!(run.stdout.ends_with("2 / 2 node(s) completed / acknowledged\n"), "{run:?}");
 
-    // Without yggdrasil the members must not use the direct cable, which still works.
+    // Without yggdrasil, the members must not use the direct veth link, which still works.
     pair.right.enter(&sandbox, "ip").args(["link", "set", "ygg0", "down"]).success();
     wait_until(CONVERGENCE_LIMIT, "the other failed", || {
-        let run = ask(&ann, &["members"]).run();
+        let run = raptor_at(&ann, &["members"]).run();
         if run.stdout.contains(" failed ") { Ok(()) } else { Err(format!("{run:?}")) }
     });
 }

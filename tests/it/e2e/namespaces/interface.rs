@@ -1,4 +1,4 @@
-//! The network interface: any program can reach any member.
+//! Tests the network interface `raptor0`, through which any process can reach any member.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,10 +13,11 @@ use crate::support::overlay::{Member, Overlay, require_root};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Longest time for a single exchange of packets, even on a busy computer.
+/// The timeout for a single exchange of packets, even on a busy host.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Bytes that do not repeat within several packets, so that lost or repeated data is detected.
+/// Returns bytes that do not repeat within several packets, so that lost or repeated data is
+/// detected.
 fn content(length: usize) -> Vec<u8> {
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     let mut bytes = Vec::with_capacity(length + 8);
@@ -38,7 +39,7 @@ fn connect(from: &Member, to: IpAddr, port: u16) -> TcpStream {
     from.inside(|| wait_until(LIMIT, "a connection", || TcpStream::connect((to, port))))
 }
 
-/// Half of `length` goes over IPv6, half over IPv4.
+/// Transfers `length` bytes in each direction over TCP, half over IPv6 and half over IPv4.
 pub fn transfer(from: &Member, to: &Member, length: usize) {
     for (near, far) in from.addresses().into_iter().zip(to.addresses()) {
         transfer_between((from, near), (to, far), length / 2);
@@ -70,8 +71,8 @@ pub fn transfer_between((from, own): (&Member, IpAddr), to: (&Member, IpAddr), l
     });
 }
 
-/// Sends datagrams of many lengths in both directions. Lost ones are sent again, because UDP can lose
-/// packets.
+/// Sends datagrams of many lengths in both directions. Lost ones are sent again, because UDP can
+/// lose packets.
 fn exchange(from: &Member, to: &Member, lengths: &[usize]) {
     for (near, far) in from.addresses().into_iter().zip(to.addresses()) {
         let socket = |member: &Member, at| member.inside(move || UdpSocket::bind((at, 0)).unwrap());
@@ -157,7 +158,7 @@ fn tcp_transfer_completes_with_five_percent_packet_loss() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn network_interface_and_routes_are_removed_when_the_agent_ends() {
+fn network_interface_and_routes_are_removed_when_the_agent_exits() {
     require_root();
     let sandbox = Sandbox::new();
     let mut row = Overlay::new(&sandbox, &[1_500], None);
@@ -196,14 +197,15 @@ fn member_without_net_admin_rights_works_without_an_interface() {
         "off: this user cannot create network interfaces (CAP_NET_ADMIN is missing)"
     );
     assert!(!b.has_device(&sandbox));
-    // The agent of `c` has just restarted, and `status` also needs the answers of other members.
+    // The agent of `c` has just restarted, and `status` also needs responses from the other
+    // members.
     wait_until(CONVERGENCE_LIMIT, "a status without problems", || {
         let run = b.raptor(&sandbox).args(["status"]).run();
-        let is_content = run.code() == 0 && run.stdout.contains("no problems");
-        if is_content { Ok(()) } else { Err(format!("{run:?}")) }
+        let is_healthy = run.code() == 0 && run.stdout.contains("no problems");
+        if is_healthy { Ok(()) } else { Err(format!("{run:?}")) }
     });
-    // The member without an interface still forwards others' packets, and its status explains why it has
-    // none.
+    // The member without an interface still forwards others' packets, and its status explains why
+    // it has none.
     transfer(a, c, 1 << 20);
     let members = a.raptor(&sandbox).args(["members", "-o", "json"]).success().stdout_json();
     let address = b.address.to_string();
@@ -222,9 +224,10 @@ fn forwarding_member_sees_only_encrypted_traffic() {
     let sandbox = Sandbox::new();
     let row = Overlay::new(&sandbox, &[1_500, 1_500], None);
     let [a, b, c] = &row.members[..] else { unreachable!() };
-    // ETH_P_ALL in network byte order: all packets on the relay's cables.
+    // `ETH_P_ALL` in network byte order captures all packets on the forwarding member's interfaces.
     let all = Protocol::from_raw(NonZeroU32::new(u32::from(3u16.to_be())).unwrap());
-    let (family, kind) = (AddressFamily::PACKET, SocketType::RAW);
+    let family = AddressFamily::PACKET;
+    let kind = SocketType::RAW;
     let open = || rustix::net::socket_with(family, kind, SocketFlags::NONBLOCK, Some(all)).unwrap();
     let capture = b.inside(open);
     let secret = b"nobody on the way reads this line".repeat(40);
@@ -237,7 +240,8 @@ fn forwarding_member_sees_only_encrypted_traffic() {
     let mut received = vec![0; secret.len()];
     far.read_exact(&mut received).unwrap();
     assert_eq!(received, secret);
-    let (mut packets, mut bytes) = (0, 0);
+    let mut packets = 0;
+    let mut bytes = 0;
     let mut buffer = vec![0; 65_536];
     while let Ok((length, _)) = rustix::net::recv(&capture, &mut buffer, RecvFlags::empty()) {
         packets += 1;

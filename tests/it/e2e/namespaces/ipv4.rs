@@ -1,5 +1,5 @@
-//! IPv4 on the mesh: its addresses and names, and who else can use its routes. `interface.rs` tests the
-//! traffic itself.
+//! Tests IPv4 on the mesh: its addresses and names, and who else can use its routes. `interface.rs`
+//! tests the traffic itself.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,7 +18,7 @@ use crate::support::wait::wait_until;
 
 const PUBLISHED: u16 = 8001;
 
-/// What Docker does, and a counter of the packets that leave in clear.
+/// NAT rules like those of Docker, and a counter of the mesh packets that leave unencrypted.
 const ROUTER: &str = r#"table inet router {
  chain pre { type nat hook prerouting priority -100; iifname "raptor0" udp dport 7000 dnat ip to 172.17.0.2; }
  chain post { type nat hook postrouting priority 100; oifname "raptor0" masquerade; }
@@ -26,37 +26,43 @@ const ROUTER: &str = r#"table inet router {
 }
 "#;
 
-fn shell(sandbox: &Sandbox, place: &Namespace, script: &str) -> String {
-    place.enter(sandbox, "sh").args(["-ec", script]).success().stdout
+fn shell(sandbox: &Sandbox, namespace: &Namespace, script: &str) -> String {
+    namespace.enter(sandbox, "sh").args(["-ec", script]).success().stdout
 }
 
-/// A host that uses `member` as its router, on its interface `name` in `172.NET.0.0/24` and `fdNET::/64`.
+/// Creates a host that uses `member` as its router. The two are connected by the interface `name`,
+/// in the networks `172.NET.0.0/24` and `fdNET::/64`.
 fn attach(sandbox: &Sandbox, member: &Member, name: &str, net: u8) -> Namespace {
     let host = Namespace::new(sandbox, "");
     let cable = format!("link add {name} type veth peer name {name} netns {}", host.pid());
     member.namespace.ip(sandbox, &cable);
-    for (place, last) in [(&member.namespace, 1), (&host, 2)] {
-        place.ip(sandbox, &format!("address add 172.{net}.0.{last}/24 dev {name}"));
-        place.ip(sandbox, &format!("address add fd{net}::{last}/64 dev {name} nodad"));
-        place.ip(sandbox, &format!("link set {name} up"));
+    for (namespace, last) in [(&member.namespace, 1), (&host, 2)] {
+        namespace.ip(sandbox, &format!("address add 172.{net}.0.{last}/24 dev {name}"));
+        namespace.ip(sandbox, &format!("address add fd{net}::{last}/64 dev {name} nodad"));
+        namespace.ip(sandbox, &format!("link set {name} up"));
     }
     host.ip(sandbox, &format!("route add default via 172.{net}.0.1"));
     host.ip(sandbox, &format!("route add default via fd{net}::1"));
     host
 }
 
-fn listen(place: &Namespace, port: u16) -> (UdpSocket, u16) {
-    let socket = place.inside(|| UdpSocket::bind(("::", port)).unwrap());
+fn listen(namespace: &Namespace, port: u16) -> (UdpSocket, u16) {
+    let socket = namespace.inside(|| UdpSocket::bind(("::", port)).unwrap());
     socket.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
     let port = socket.local_addr().unwrap().port();
     (socket, port)
 }
 
-fn send(place: &Namespace, from: &str, to: (IpAddr, u16), word: &str) -> std::io::Result<usize> {
-    place.inside(|| UdpSocket::bind((from, 0)).unwrap().send_to(word.as_bytes(), to))
+fn send(
+    namespace: &Namespace,
+    from: &str,
+    to: (IpAddr, u16),
+    word: &str,
+) -> std::io::Result<usize> {
+    namespace.inside(|| UdpSocket::bind((from, 0)).unwrap().send_to(word.as_bytes(), to))
 }
 
-fn hear(socket: &UdpSocket) -> String {
+fn receive(socket: &UdpSocket) -> String {
     let mut buffer = [0; 100];
     let length = socket.recv(&mut buffer).unwrap();
     String::from_utf8_lossy(&buffer[..length]).into_owned()
@@ -98,8 +104,8 @@ fn only_containers_are_forwarded_into_the_mesh_and_only_to_published_ports() {
     let sandbox = Sandbox::new();
     let row = Overlay::new(&sandbox, &[1_500], None);
     let [a, b] = &row.members[..] else { unreachable!() };
-    let (container, neighbour) =
-        (attach(&sandbox, a, "docker0", 17), attach(&sandbox, a, "br-lan", 18));
+    let container = attach(&sandbox, a, "docker0", 17);
+    let neighbour = attach(&sandbox, a, "br-lan", 18);
     let forward = "cd /proc/sys/net; echo 1 > ipv4/ip_forward; echo 1 > ipv6/conf/all/forwarding";
     shell(&sandbox, &a.namespace, forward);
     a.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(ROUTER).success();
@@ -122,13 +128,14 @@ fn only_containers_are_forwarded_into_the_mesh_and_only_to_published_ports() {
             send(&container, "::", (address, port), "a container").unwrap();
             send(&neighbour, "::", (address, port), "a neighbour").unwrap();
             send(&a.namespace, "::", (address, port), "a itself").unwrap();
-            assert_eq!(hear(&socket), "a itself");
+            assert_eq!(receive(&socket), "a itself");
         }
     }
 
-    // Nobody poses as a member.
+    // A neighbour cannot forge a member's source address.
     let (socket, port) = listen(&a.namespace, 0);
-    let (as_b, on_cable) = (b.addresses()[1].to_string(), (IpAddr::from([172, 18, 0, 1]), port));
+    let as_b = b.addresses()[1].to_string();
+    let on_cable = (IpAddr::from([172, 18, 0, 1]), port);
     shell(
         &sandbox,
         &a.namespace,
@@ -137,13 +144,14 @@ fn only_containers_are_forwarded_into_the_mesh_and_only_to_published_ports() {
     neighbour.ip(&sandbox, &format!("address add {as_b}/32 dev lo"));
     send(&neighbour, &as_b, on_cable, "as b").unwrap();
     send(&neighbour, "172.18.0.2", on_cable, "as itself").unwrap();
-    assert_eq!(hear(&socket), "as itself");
+    assert_eq!(receive(&socket), "as itself");
 
-    // A port that Docker itself publishes still answers members.
-    let ((server, _), (client, _)) = (listen(&container, 7000), listen(&b.namespace, 0));
+    // A port that Docker itself publishes is still reachable for members.
+    let (server, _) = listen(&container, 7000);
+    let (client, _) = listen(&b.namespace, 0);
     client.send_to(b"question", (a.addresses()[1], 7000)).unwrap();
     server.send_to(b"answer", server.recv_from(&mut [0; 100]).unwrap().1).unwrap();
-    assert_eq!(hear(&client), "answer");
+    assert_eq!(receive(&client), "answer");
 
     // Firewalls save the ruleset as text, and load it again.
     let rules = shell(&sandbox, &a.namespace, "nft list ruleset");
@@ -168,12 +176,13 @@ fn ipv4_packets_for_members_never_leave_unencrypted() {
             wait_until(CONVERGENCE_LIMIT, "a connection", || TcpStream::connect((to_b, port)))
         })
     };
-    let (mut near, (mut far, _)) = (connect(a), listener.accept().unwrap());
+    let mut near = connect(a);
+    let (mut far, _) = listener.accept().unwrap();
     far.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
 
     stop(&sandbox, a);
     send(&a.namespace, "::", (to_b, 9), "secret").unwrap_err();
-    // As after a reboot.
+    // Remove raptor's routes and rules from the kernel, as a reboot does.
     shell(
         &sandbox,
         &a.namespace,
@@ -200,7 +209,8 @@ fn ipv4_packets_for_members_never_leave_unencrypted() {
     a.raptor(&sandbox).args(["clean", "--yes"]).success();
     let left = "ip route show proto 121; ip rule | grep 121 || true; nft list tables";
     assert_eq!(shell(&sandbox, &a.namespace, left), "table inet router\n");
-    // Without the protection a new packet leaves, and it is the first.
+    // Without the protection, a new packet leaves unencrypted. The counter shows that no earlier
+    // packet did.
     near.write_all(b"words").unwrap();
     send(&a.namespace, "::", (to_b, 9), "counted").unwrap();
     let counter = shell(&sandbox, &a.namespace, "nft list chain inet router out");
@@ -224,16 +234,18 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     let sandbox = Sandbox::new();
     let mut row = Overlay::new(&sandbox, &[1_500], None);
     let [a, b] = &mut row.members[..] else { unreachable!() };
-    let wait_for_status = |member: &Member, words: &str| {
-        wait_until(CONVERGENCE_LIMIT, words, || {
+    let wait_for_status = |member: &Member, needle: &str| {
+        wait_until(CONVERGENCE_LIMIT, needle, || {
             let status = member.raptor(&sandbox).args(["status", "-o", "json"]).run().stdout;
-            if status.contains(words) { Ok(()) } else { Err(status) }
+            if status.contains(needle) { Ok(()) } else { Err(status) }
         });
     };
     wait_for_records(a, "b.raptor.", &b.addresses());
 
-    // One of b's networks has the address of a. It belongs to that network then.
-    let (lan, of_a) = (attach(&sandbox, b, "lan", 18), a.addresses()[1]);
+    // One of the local networks of `b` overlaps the mesh address of `a`. The local network takes
+    // precedence.
+    let lan = attach(&sandbox, b, "lan", 18);
+    let of_a = a.addresses()[1];
     lan.ip(&sandbox, &format!("address add {of_a}/32 dev lan"));
     b.namespace.ip(&sandbox, "address add 198.19.255.1/16 dev lan");
     wait_for_status(
@@ -244,7 +256,7 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     wait_for_records(a, "b.raptor.", &[b.address.into()]);
     let (socket, port) = listen(&lan, 0);
     send(&b.namespace, "::", (of_a, port), "next door").unwrap();
-    assert_eq!(hear(&socket), "next door");
+    assert_eq!(receive(&socket), "next door");
 
     let set = |range| a.raptor(&sandbox).args(["config", "set", "mesh.ipv4_range", range]);
     assert_ne!(set("10.200.0.1/30").run().code(), 0);
@@ -255,7 +267,7 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     wait_for_records(a, "b.raptor.", &b.addresses());
     send(&a.namespace, "::", (of_a, 9), "to a former address").unwrap_err();
 
-    // As in a container, the agent cannot switch IPv6 on.
+    // As in a container, IPv6 is disabled and the agent cannot enable it.
     stop(&sandbox, b);
     let script = "cd /proc/sys/net/ipv6/conf; echo 1 > all/disable_ipv6; echo 1 > default/disable_ipv6; \
                   mount --bind -o ro /proc/sys /proc/sys; exec \"$0\" --home \"$1\" agent run";
@@ -272,7 +284,7 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     let members = a.raptor(&sandbox).args(["members", "-o", "json"]).success().stdout;
     assert!(!members.contains(&format!("{}:", b.addresses()[1])), "no endpoint: {members}");
 
-    // Both addresses of the range are taken.
+    // Both addresses of the range are taken, so a third member gets none.
     let third = Namespace::new(&sandbox, "");
     a.namespace
         .ip(&sandbox, &format!("link add to2 type veth peer name to0 netns {}", third.pid()));

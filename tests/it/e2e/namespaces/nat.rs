@@ -1,4 +1,4 @@
-//! Members behind NAT routers, and a member that moves during a transfer.
+//! Tests members behind NAT routers, and a member that changes networks during a transfer.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -17,8 +17,8 @@ use crate::support::wait::wait_until;
 
 const NAMES: [&str; 4] = ["p0", "p1", "h0", "h1"];
 
-/// Two members with public addresses and two elsewhere, all alive. There are enough rings to connect all of
-/// them.
+/// Starts two members with public addresses and two members in `homes`, and waits until all are
+/// alive. `config` must have enough rings to link all of them.
 pub fn cluster(
     sandbox: &Sandbox,
     internet: &Internet,
@@ -55,7 +55,7 @@ pub fn wait_for_nat(sandbox: &Sandbox, member: &Member, expected: &str) {
     });
 }
 
-/// The address that `member` uses for its neighbour `name`.
+/// Returns the IP address that `member` uses for its link to `name`.
 fn endpoint(sandbox: &Sandbox, member: &Member, name: &str) -> Result<String, String> {
     let mesh = mesh(sandbox, member);
     let mut links = mesh["links"].as_array().into_iter().flatten();
@@ -80,8 +80,8 @@ pub fn wait_for_hops(sandbox: &Sandbox, member: &Member, name: &str, expected: u
         let ping = ["ping", name, "-n", "1", "-o", "json"];
         let run = member.raptor(sandbox).args(ping).run();
         let line = run.stdout.lines().next().and_then(|line| line.parse::<Value>().ok());
-        let is_so = line.is_some_and(|line| line["hops"] == expected);
-        if is_so { Ok(()) } else { Err(format!("{run:?}")) }
+        let has_hops = line.is_some_and(|line| line["hops"] == expected);
+        if has_hops { Ok(()) } else { Err(format!("{run:?}")) }
     });
 }
 
@@ -90,16 +90,17 @@ fn nat_of(kind: Kind) -> &'static str {
 }
 
 /// Checks that members behind these kinds of routers get a direct link.
-fn meet(one: Kind, other: Kind) {
-    behind(one, other, |sandbox, [_, _, left, right], [near, far]| {
+fn check_direct_link(one: Kind, other: Kind) {
+    run_behind_routers(one, other, |sandbox, [_, _, left, right], [near, far]| {
         wait_for_link(sandbox, left, "h1", &far.outer);
         wait_for_link(sandbox, right, "h0", &near.outer);
     });
 }
 
-/// Checks that members behind these kinds of routers get no direct link, and reach each other through others.
-fn pass_through_others(one: Kind, other: Kind) {
-    behind(one, other, |sandbox, [_, _, left, right], routers| {
+/// Checks that members behind these kinds of routers get no direct link, and reach each other
+/// through others.
+fn check_indirect_path(one: Kind, other: Kind) {
+    run_behind_routers(one, other, |sandbox, [_, _, left, right], routers| {
         wait_until(CONVERGENCE_LIMIT, "both routers refuse something", || {
             let refused = routers.each_ref().map(|router| router.refused(sandbox));
             let all = refused.iter().all(|count| *count > 0);
@@ -113,7 +114,13 @@ fn pass_through_others(one: Kind, other: Kind) {
     });
 }
 
-fn behind(one: Kind, other: Kind, check: impl FnOnce(&Sandbox, &[Member; 4], &[Router; 2])) {
+/// Starts a cluster with one member behind each of two routers, runs `check`, and checks that these
+/// two members can run commands on each other.
+fn run_behind_routers(
+    one: Kind,
+    other: Kind,
+    check: impl FnOnce(&Sandbox, &[Member; 4], &[Router; 2]),
+) {
     require_root();
     let sandbox = Sandbox::new();
     let internet = Internet::new(&sandbox);
@@ -138,31 +145,31 @@ fn behind(one: Kind, other: Kind, check: impl FnOnce(&Sandbox, &[Member; 4], &[R
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn full_cone_nat_allows_direct_links_to_every_nat_type() {
-    meet(Kind::Full, Kind::Full);
-    meet(Kind::Full, Kind::Restricted);
-    meet(Kind::Full, Kind::PortRestricted);
-    meet(Kind::Full, Kind::Symmetric);
+    check_direct_link(Kind::Full, Kind::Full);
+    check_direct_link(Kind::Full, Kind::Restricted);
+    check_direct_link(Kind::Full, Kind::PortRestricted);
+    check_direct_link(Kind::Full, Kind::Symmetric);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn restricted_cone_nat_allows_direct_links_to_every_nat_type() {
-    meet(Kind::Restricted, Kind::Restricted);
-    meet(Kind::Restricted, Kind::PortRestricted);
-    meet(Kind::Restricted, Kind::Symmetric);
+    check_direct_link(Kind::Restricted, Kind::Restricted);
+    check_direct_link(Kind::Restricted, Kind::PortRestricted);
+    check_direct_link(Kind::Restricted, Kind::Symmetric);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn two_port_restricted_nats_allow_a_direct_link() {
-    meet(Kind::PortRestricted, Kind::PortRestricted);
+    check_direct_link(Kind::PortRestricted, Kind::PortRestricted);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn symmetric_nats_connect_through_other_members() {
-    pass_through_others(Kind::PortRestricted, Kind::Symmetric);
-    pass_through_others(Kind::Symmetric, Kind::Symmetric);
+    check_indirect_path(Kind::PortRestricted, Kind::Symmetric);
+    check_indirect_path(Kind::Symmetric, Kind::Symmetric);
 }
 
 #[test]
@@ -207,10 +214,10 @@ impl Content {
 }
 
 impl Flow {
-    /// Sends until `ends` is set, then closes its side of the connection.
-    fn send(&self, mut stream: &TcpStream, seed: u64, ends: &AtomicBool) {
+    /// Sends until `should_stop` is set, and then closes its side of the connection.
+    fn send(&self, mut stream: &TcpStream, seed: u64, should_stop: &AtomicBool) {
         let mut content = Content(seed);
-        while !ends.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             let bytes = content.next();
             stream.write_all(&bytes).unwrap();
             self.sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -241,7 +248,7 @@ impl Flow {
         }
     }
 
-    /// Waits for a certain amount of further data. Returns the longest time without any.
+    /// Waits until another 4 MiB have arrived, and prints the longest pause since the last call.
     fn wait_for_more(&self, what: &str) {
         let goal = self.received.load(Ordering::Relaxed) + (4 << 20);
         wait_until(CONVERGENCE_LIMIT, &format!("more bytes {what}"), || {
@@ -266,7 +273,8 @@ fn tcp_transfer_continues_while_a_member_changes_networks() {
     let [_, _, mover, other] = &members;
     wait_for_link(&sandbox, other, "h0", &near.outer);
 
-    let (to, from) = (other.address, mover.address);
+    let to = other.address;
+    let from = mover.address;
     let listener = other.inside(|| TcpListener::bind((to, 0)).unwrap());
     let port = listener.local_addr().unwrap().port();
     let left = mover.inside(|| {
@@ -275,7 +283,7 @@ fn tcp_transfer_continues_while_a_member_changes_networks() {
     let (right, source) = listener.accept().unwrap();
     assert_eq!(source.ip(), from);
     let flows = [Flow::default(), Flow::default()];
-    let ends = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     let more = |what: &str| {
         flows[0].wait_for_more(&format!("{what}, from the mover"));
         flows[1].wait_for_more(&format!("{what}, to the mover"));
@@ -285,11 +293,11 @@ fn tcp_transfer_continues_while_a_member_changes_networks() {
             [(&flows[0], 1, &left, &right), (&flows[1], 2, &right, &left)]
         {
             receiver.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
-            let ends = &ends;
-            scope.spawn(move || flow.send(sender, seed, ends));
+            let should_stop = &should_stop;
+            scope.spawn(move || flow.send(sender, seed, should_stop));
             scope.spawn(move || flow.receive(receiver, seed));
         }
-        // The threads must end even if a step fails.
+        // The threads must exit even if a step fails.
         let steps = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             more("at home");
             unplug(&sandbox, &mover.namespace);
@@ -302,7 +310,7 @@ fn tcp_transfer_continues_while_a_member_changes_networks() {
             wait_for_link(&sandbox, other, "h0", &public);
             more("on a link of its own again");
         }));
-        ends.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         if let Err(panic) = steps {
             for stream in [&left, &right] {
                 let _ = stream.shutdown(Shutdown::Both);
@@ -311,7 +319,8 @@ fn tcp_transfer_continues_while_a_member_changes_networks() {
         }
     });
     for flow in &flows {
-        let [sent, received] = [&flow.sent, &flow.received].map(|one| one.load(Ordering::Relaxed));
+        let [sent, received] =
+            [&flow.sent, &flow.received].map(|counter| counter.load(Ordering::Relaxed));
         println!("{received} bytes of {sent} came as they were sent");
         assert_eq!(sent, received);
     }

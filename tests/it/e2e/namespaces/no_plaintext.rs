@@ -1,4 +1,4 @@
-//! Checks that somebody who records the traffic between two members learns nothing.
+//! Tests that a capture of the traffic between two members contains no plaintext.
 
 use std::fs;
 
@@ -8,13 +8,13 @@ use crate::support::namespace::Pair;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Texts that must not appear in the traffic.
+/// Strings that must not appear in the traffic.
 const SECRETS: [&str; 3] = ["ann-is-a-long-name", "set-in-the-configuration", "said-by-a-program"];
 
-/// Sent without raptor, to show that the recording works.
+/// A string that is sent without raptor, to prove that the capture works.
 const IN_CLEAR: &str = "sent-without-any-protection";
 
-fn holds(bytes: &[u8], part: &str) -> bool {
+fn contains_text(bytes: &[u8], part: &str) -> bool {
     bytes.windows(part.len()).any(|window| window == part.as_bytes())
 }
 
@@ -31,7 +31,7 @@ fn all_traffic_between_two_members_is_encrypted() {
         if seen().is_empty() { Err("no file") } else { Ok(()) }
     });
 
-    let [name, configured, said] = SECRETS;
+    let [name, configured, printed] = SECRETS;
     let raptor = env!("CARGO_BIN_EXE_raptor");
     pair.left.enter(&sandbox, raptor).args(["spawn", "--name", name]).success();
     let ticket = sandbox.raptor(["ticket", "create"]).success().stdout;
@@ -39,7 +39,8 @@ fn all_traffic_between_two_members_is_encrypted() {
     fs::create_dir(&home).unwrap();
     let join = pair.right.enter(&sandbox, raptor).arg("--home").arg(&home).args(["join", "-"]);
     join.stdin(ticket.clone()).success();
-    let bob = |words: &[&str]| sandbox.raptor(["--home", home.to_str().unwrap()]).args(words);
+    let bob =
+        |arguments: &[&str]| sandbox.raptor(["--home", home.to_str().unwrap()]).args(arguments);
     wait_until(CONVERGENCE_LIMIT, "two alive", || {
         let run = bob(&["members"]).run();
         if run.stdout.matches(" alive ").count() == 2 { Ok(()) } else { Err(format!("{run:?}")) }
@@ -50,14 +51,14 @@ fn all_traffic_between_two_members_is_encrypted() {
         let run = bob(&["config", "get", &path]).run();
         if run.stdout == "true\n" { Ok(()) } else { Err(format!("{run:?}")) }
     });
-    let run = sandbox.raptor(["exec", "--", "echo", said]).success();
-    assert_eq!(run.stdout.matches(said).count(), 2, "{run:?}");
+    let run = sandbox.raptor(["exec", "--", "echo", printed]).success();
+    assert_eq!(run.stdout.matches(printed).count(), 2, "{run:?}");
 
     let clear = "use IO::Socket::INET; IO::Socket::INET->new(Proto => 'udp', \
                  PeerAddr => '10.99.0.1:9')->send($ARGV[0]) or die";
     pair.right.enter(&sandbox, "perl").args(["-e", clear, IN_CLEAR]).success();
     wait_until(CONVERGENCE_LIMIT, "the last packet in the capture", || {
-        if holds(&seen(), IN_CLEAR) { Ok(()) } else { Err("not there") }
+        if contains_text(&seen(), IN_CLEAR) { Ok(()) } else { Err("not there") }
     });
     tcpdump.signal(Signal::TERM);
     wait_until(CONVERGENCE_LIMIT, "the capture's end", || {
@@ -66,6 +67,6 @@ fn all_traffic_between_two_members_is_encrypted() {
     let seen = seen();
     assert!(seen.len() > 10_000, "{} bytes seen", seen.len());
     for secret in SECRETS.iter().copied().chain([&ticket.trim()[..24]]) {
-        assert!(!holds(&seen, secret), "{secret} in clear");
+        assert!(!contains_text(&seen, secret), "{secret} in clear");
     }
 }

@@ -1,5 +1,5 @@
-//! Paths with a smaller MTU than their cables report, and machines with several addresses of which only one
-//! is known.
+//! Tests paths whose MTU is smaller than their interfaces report, and machines with several
+//! addresses of which only one is reachable.
 
 use serde_json::{Value, json};
 
@@ -10,11 +10,11 @@ use crate::support::overlay::{Member, require_root};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// A tunnel on the path that drops packets over 1,280 bytes without an error.
+/// Firewall rules that simulate a tunnel which silently drops packets over 1,280 bytes.
 const NARROW: &str = "table inet tunnel {\n chain in {\n type filter hook prerouting priority -450\n \
                       meta l4proto udp meta length > 1280 drop\n }\n}\n";
 
-/// Two namespaces connected by a cable, with these addresses.
+/// Creates two namespaces that are connected by a veth link with these addresses.
 fn cable(sandbox: &Sandbox, addresses: [&[&str]; 2]) -> [Namespace; 2] {
     let ends = [Namespace::new(sandbox, ""), Namespace::new(sandbox, "")];
     ends[0]
@@ -29,7 +29,7 @@ fn cable(sandbox: &Sandbox, addresses: [&[&str]; 2]) -> [Namespace; 2] {
     ends
 }
 
-/// A cluster of the two. The second joins with a ticket from the first.
+/// Starts a member in each namespace. The second member joins with a ticket from the first.
 fn cluster(sandbox: &Sandbox, [a, b]: [Namespace; 2]) -> [Member; 2] {
     let config = json!({});
     let mut a = Member::enter(sandbox, a, "a", &config, None);
@@ -42,7 +42,7 @@ fn cluster(sandbox: &Sandbox, [a, b]: [Namespace; 2]) -> [Member; 2] {
     [a, b]
 }
 
-/// The only link of a member in the output of `raptor net links`.
+/// Returns a member's only link, as `raptor mesh` reports it.
 fn link(sandbox: &Sandbox, member: &Member) -> Value {
     let mesh = member.raptor(sandbox).args(["mesh", "-o", "json"]).success().stdout_json();
     mesh["links"][0].clone()
@@ -55,8 +55,9 @@ fn wait_for_mtu(sandbox: &Sandbox, member: &Member, expected: u16) {
     });
 }
 
-/// Sends much data in both directions, through the interface and through the agents' own streams.
-fn carries_everything(sandbox: &Sandbox, [a, b]: &[Member; 2]) {
+/// Sends a lot of data through the interface and through the agents' own streams, and waits until
+/// both members have found the MTU of 1,280 bytes.
+fn check_large_transfers(sandbox: &Sandbox, [a, b]: &[Member; 2]) {
     transfer(a, b, 2 << 20);
     for (from, to) in [(a, "b"), (b, "a")] {
         let zeros = ["exec", "--on", to, "--", "head", "-c", "500000", "/dev/zero"];
@@ -79,7 +80,7 @@ fn transfer_completes_over_a_path_that_drops_large_packets() {
         end.enter(&sandbox, "nft").args(["-f", "-"]).stdin(NARROW).success();
     }
     let members = cluster(&sandbox, ends);
-    carries_everything(&sandbox, &members);
+    check_large_transfers(&sandbox, &members);
     drop((members, sandbox));
 
     // The path becomes narrow later, over IPv4.
@@ -90,7 +91,7 @@ fn transfer_completes_over_a_path_that_drops_large_packets() {
     for member in &members {
         member.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(NARROW).success();
     }
-    carries_everything(&sandbox, &members);
+    check_large_transfers(&sandbox, &members);
     let finding = wait_for_finding(|| members[0].raptor(&sandbox), "mtu", "b");
     assert!(finding["message"].as_str().unwrap().contains("1280 bytes"), "{finding}");
 }

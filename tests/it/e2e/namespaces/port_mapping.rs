@@ -1,4 +1,5 @@
-//! Ports that a member asks its router to forward. The router runs Debian's miniupnpd.
+//! Tests the port mappings that a member requests from its router. The router runs Debian's
+//! miniupnpd.
 
 use std::fs;
 
@@ -11,7 +12,7 @@ use crate::support::run::Running;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Adds miniupnpd's chains to the router's packet filter.
+/// The nftables chains that miniupnpd needs in the router's packet filter.
 const CHAINS: &str = "table inet ports {
   chain forwarded {
   }
@@ -34,11 +35,11 @@ const CHAINS: &str = "table inet ports {
 }
 ";
 
-/// Lets the router answer port mapping requests by `protocol`: `natpmp` (and PCP), or `upnp`. It grants at
-/// most `seconds`. The router's inner cable must exist.
-fn listen(sandbox: &Sandbox, router: &Router, protocol: &str, seconds: u32) -> Running {
+/// Starts miniupnpd on the router for `protocol`, which is `natpmp` (including PCP) or `upnp`. A
+/// mapping lasts at most `seconds`. The router's inner interface must already exist.
+fn start_miniupnpd(sandbox: &Sandbox, router: &Router, protocol: &str, seconds: u32) -> Running {
     router.enter(sandbox, "nft").args(["-f", "-"]).stdin(CHAINS).success();
-    let is = |one| if one == protocol { "yes" } else { "no" };
+    let yes_if_selected = |name| if name == protocol { "yes" } else { "no" };
     let config = format!(
         "ext_ifname=out0\nlistening_ip=inside\nhttp_port=5000\n\
          enable_natpmp={}\nenable_upnp={}\nsecure_mode=yes\nsystem_uptime=yes\n\
@@ -46,8 +47,8 @@ fn listen(sandbox: &Sandbox, router: &Router, protocol: &str, seconds: u32) -> R
          uuid=a66fda26-0dbe-4810-a569-699a85c79425\nupnp_table_name=ports\n\
          upnp_nat_table_name=ports\nupnp_forward_chain=forwarded\nupnp_nat_chain=inward\n\
          upnp_nat_postrouting_chain=outward\nallow 1024-65535 0.0.0.0/0 1024-65535\n",
-        is("natpmp"),
-        is("upnp"),
+        yes_if_selected("natpmp"),
+        yes_if_selected("upnp"),
     );
     let file = sandbox.path().join(format!("miniupnpd-{protocol}.conf"));
     fs::write(&file, config).unwrap();
@@ -85,14 +86,15 @@ fn config() -> serde_json::Value {
     json!({"mesh": {"listen": "[::]:0", "rings": 8, "port_mapping": true}})
 }
 
-/// A member asks its router for a port and releases it.
-fn asks_and_gives_back(protocol: &str) {
+/// Checks that a member requests a port from its router, and releases the port when its agent
+/// stops.
+fn check_mapping_is_created_and_removed(protocol: &str) {
     require_root();
     let sandbox = Sandbox::new();
     let internet = Internet::new(&sandbox);
     let router = internet.router(&sandbox, Kind::PortRestricted);
     let home = router.machine(&sandbox);
-    let _daemon = listen(&sandbox, &router, protocol, 600);
+    let _daemon = start_miniupnpd(&sandbox, &router, protocol, 600);
     let mut member = Member::enter(&sandbox, home, "ann", &config(), None);
     member.run(&sandbox, false);
     wait_for_endpoint(&sandbox, &member, &router);
@@ -104,7 +106,7 @@ fn asks_and_gives_back(protocol: &str) {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn upnp_port_mapping_is_created_and_removed() {
-    asks_and_gives_back("upnp");
+    check_mapping_is_created_and_removed("upnp");
 }
 
 #[test]
@@ -115,8 +117,8 @@ fn member_behind_symmetric_nat_is_reached_through_its_port_mapping() {
     let internet = Internet::new(&sandbox);
     let routers = [(); 2].map(|()| internet.router(&sandbox, Kind::Symmetric));
     let homes = routers.each_ref().map(|router| router.machine(&sandbox));
-    // This is so short that the member has to renew it during the test.
-    let _daemon = listen(&sandbox, &routers[0], "natpmp", 4);
+    // The lifetime is so short that the member has to renew the mapping during the test.
+    let _daemon = start_miniupnpd(&sandbox, &routers[0], "natpmp", 4);
     let members = cluster(&sandbox, &internet, homes, &config());
     let [_, _, left, right] = &members;
     wait_for_nat(&sandbox, right, "symmetric");

@@ -1,5 +1,6 @@
-//! Packets for the mesh never leave it, and nobody without a key gets in. A stranger is connected to the
-//! first of two members and is its default route.
+//! Tests that packets for the mesh never leave it unencrypted, and that nobody without a key can
+//! send into it. A stranger is connected to the first of two members, and is that member's default
+//! route.
 
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
@@ -15,15 +16,15 @@ use crate::support::wait::wait_until;
 const MEMBER: &str = "2001:db8:5::1";
 const STRANGER: &str = "2001:db8:5::2";
 
-/// Counts packets for addresses in the range of mesh addresses.
+/// Firewall rules that count the packets for mesh addresses.
 const COUNTER: &str = "table ip6 seen {\n chain in {\n type filter hook prerouting priority -400\n \
                        ip6 daddr fc00::/8 counter\n }\n}\n";
 
-/// Accepts the mesh's own datagrams, but no packets from the network interface.
+/// A firewall that accepts the mesh's own datagrams, but no packets from `raptor0`.
 const FIREWALL: &str = "table inet host {\n chain in {\n type filter hook input priority 0; policy drop\n \
                         iifname { \"lo\", \"to0\" } accept\n ct state established,related accept\n }\n}\n";
 
-/// The hosts of the test.
+/// The two members and the stranger.
 struct Scene<'a> {
     sandbox: &'a Sandbox,
     row: Overlay,
@@ -33,18 +34,19 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn new(sandbox: &'a Sandbox) -> Self {
         let row = Overlay::new(sandbox, &[1_500], None);
-        let (member, stranger) = (&row.members[0].namespace, Namespace::new(sandbox, ""));
+        let member = &row.members[0].namespace;
+        let stranger = Namespace::new(sandbox, "");
         let peer = stranger.pid();
         member.ip(sandbox, &format!("link add out type veth peer name out netns {peer}"));
-        for (place, address) in [(member, MEMBER), (&stranger, STRANGER)] {
-            place.ip(sandbox, &format!("address add {address}/64 dev out nodad"));
-            place.ip(sandbox, "link set out up");
+        for (namespace, address) in [(member, MEMBER), (&stranger, STRANGER)] {
+            namespace.ip(sandbox, &format!("address add {address}/64 dev out nodad"));
+            namespace.ip(sandbox, "link set out up");
         }
         member.ip(sandbox, &format!("-6 route add default via {STRANGER}"));
         stranger.enter(sandbox, "nft").args(["-f", "-"]).stdin(COUNTER).success();
         let scene = Self { sandbox, row, stranger };
-        // Packets for an address that belongs to no member still use the default route, and the stranger
-        // counts them.
+        // Packets for an address that belongs to no member still use the default route, and the
+        // stranger counts them.
         send(scene.a(), "fcff::1".parse().unwrap()).unwrap();
         wait_until(CONVERGENCE_LIMIT, "a packet at the stranger's", || match scene.seen() {
             1 => Ok(()),
@@ -61,7 +63,7 @@ impl<'a> Scene<'a> {
         &self.row.members[1]
     }
 
-    /// Number of packets for mesh addresses that the stranger has received.
+    /// Returns the number of packets for mesh addresses that the stranger has received.
     fn seen(&self) -> u64 {
         let list = self.stranger.enter(self.sandbox, "nft").args(["list", "table", "ip6", "seen"]);
         let text = list.success().stdout;
@@ -69,9 +71,9 @@ impl<'a> Scene<'a> {
         count.unwrap().parse().unwrap()
     }
 
-    /// Checks that it has received only the first packet.
+    /// Checks that the stranger has received no packet since the one that [`Scene::new`] sent.
     #[track_caller]
-    fn expect_silence(&self) {
+    fn assert_nothing_leaked(&self) {
         assert_eq!(self.seen(), 1, "a packet for a member has left in clear");
     }
 
@@ -90,7 +92,7 @@ impl<'a> Scene<'a> {
         [near, far]
     }
 
-    fn end_agent(&mut self, signal: Signal) {
+    fn stop_agent(&mut self, signal: Signal) {
         let mut agent = self.row.members[0].agent.take().unwrap();
         agent.signal(signal);
         wait_until(CONVERGENCE_LIMIT, "the agent's end", || {
@@ -100,7 +102,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Removes raptor's settings from the kernel of the first member, as a reboot does.
-    fn forget(&self) {
+    fn reset_kernel_state(&self) {
         let script = "ip -6 route flush proto 121; ip -6 rule del proto 121; nft flush ruleset";
         self.a().namespace.enter(self.sandbox, "sh").args(["-c", script]).success();
     }
@@ -110,17 +112,17 @@ fn send(from: &Member, to: Ipv6Addr) -> std::io::Result<usize> {
     from.namespace.inside(|| UdpSocket::bind("[::]:0")?.send_to(b"secret", (to, 9)))
 }
 
-/// Waits until the kernel has retransmitted the data of `stream` without an answer.
-fn wait_for_repetition(member: &Member, stream: &TcpStream) {
+/// Waits until the kernel has retransmitted unacknowledged data of `stream`.
+fn wait_for_retransmission(member: &Member, stream: &TcpStream) {
     let port = format!(":{:04X}", stream.local_addr().unwrap().port());
     wait_until(CONVERGENCE_LIMIT, "another try of the kernel's", || {
         let sockets = || std::fs::read_to_string("/proc/thread-self/net/tcp6").unwrap();
         let sockets = member.namespace.inside(sockets);
         let line = sockets.lines().find(|line| line.split(' ').any(|word| word.ends_with(&port)));
-        let words: Vec<&str> = line.unwrap().split_whitespace().collect();
+        let fields: Vec<&str> = line.unwrap().split_whitespace().collect();
         // Count retransmissions, and probes if there was nothing to retransmit.
-        let is_so = words[6] != "00000000" || words[8] != "0";
-        if is_so { Ok(()) } else { Err(sockets) }
+        let has_retried = fields[6] != "00000000" || fields[8] != "0";
+        if has_retried { Ok(()) } else { Err(sockets) }
     });
 }
 
@@ -133,28 +135,29 @@ fn packets_for_members_never_leave_unencrypted() {
     let [mut near, mut far] = scene.connect();
     let mut received = [0; 5];
     for signal in [Signal::KILL, Signal::TERM] {
-        scene.end_agent(signal);
+        scene.stop_agent(signal);
         if signal == Signal::TERM {
-            scene.forget();
+            scene.reset_kernel_state();
             scene.a().raptor(&sandbox).args(["agent", "protect"]).success();
         }
         near.write_all(b"words").unwrap();
-        wait_for_repetition(scene.a(), &near);
+        wait_for_retransmission(scene.a(), &near);
         send(scene.a(), scene.b().address).unwrap_err();
-        scene.expect_silence();
+        scene.assert_nothing_leaked();
         scene.row.members[0].run(&sandbox, false);
         far.read_exact(&mut received).unwrap();
         assert_eq!(&received, b"words", "the connection goes on");
     }
 
-    // Another network claims all traffic: first with a rule after raptor's own, then with one before it.
+    // Another network claims all traffic: first with a rule after raptor's own, then with one
+    // before it.
     let a = &scene.a().namespace;
     a.ip(&sandbox, &format!("-6 route add default via {STRANGER} table 52"));
     a.ip(&sandbox, "-6 rule add pref 5270 lookup 52");
     drop(scene.connect());
     a.ip(&sandbox, "-6 rule add lookup 52");
     drop(scene.connect());
-    scene.expect_silence();
+    scene.assert_nothing_leaked();
 
     scene.a().raptor(&sandbox).args(["evict", "b", "--yes"]).success();
     let route = format!("{} dev raptor0", scene.b().address);
@@ -163,11 +166,11 @@ fn packets_for_members_never_leave_unencrypted() {
         if routes.contains(&route) { Err(routes) } else { Ok(()) }
     });
     near.write_all(b"words").unwrap();
-    wait_for_repetition(scene.a(), &near);
+    wait_for_retransmission(scene.a(), &near);
     send(scene.a(), scene.b().address).unwrap_err();
-    scene.expect_silence();
+    scene.assert_nothing_leaked();
 
-    // Without open connections nothing remains.
+    // Once no connection is open, `clean` leaves no routes or rules behind.
     rustix::net::sockopt::set_socket_linger(&near, Some(Duration::ZERO)).unwrap();
     drop(near);
     scene.a().raptor(&sandbox).args(["clean", "--yes"]).success();
@@ -177,15 +180,21 @@ fn packets_for_members_never_leave_unencrypted() {
 }
 
 /// Sends a datagram to `to`, optionally from the address `source`.
-fn speak(place: &Namespace, source: Option<Ipv6Addr>, to: Ipv6Addr, port: u16, word: &str) {
-    place.inside(|| {
+fn send_datagram(
+    namespace: &Namespace,
+    source: Option<Ipv6Addr>,
+    to: Ipv6Addr,
+    port: u16,
+    word: &str,
+) {
+    namespace.inside(|| {
         let socket = UdpSocket::bind((source.unwrap_or(Ipv6Addr::UNSPECIFIED), 0)).unwrap();
         // An error from the kernel also means that nothing was sent.
         let _ = socket.send_to(word.as_bytes(), (to, port));
     });
 }
 
-fn hear(socket: &UdpSocket) -> String {
+fn receive(socket: &UdpSocket) -> String {
     let mut buffer = [0; 100];
     let (length, _) = socket.recv_from(&mut buffer).unwrap();
     String::from_utf8_lossy(&buffer[..length]).into_owned()
@@ -197,7 +206,9 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
     require_root();
     let sandbox = Sandbox::new();
     let scene = Scene::new(&sandbox);
-    let (a, b, stranger) = (scene.a(), scene.b(), &scene.stranger);
+    let a = scene.a();
+    let b = scene.b();
+    let stranger = &scene.stranger;
     let listen = |member: &Member| {
         let socket = member.namespace.inside(|| UdpSocket::bind("[::]:0").unwrap());
         socket.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
@@ -207,13 +218,13 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
 
     let (port, socket) = listen(a);
     stranger.ip(&sandbox, &format!("-6 route add fc00::/8 via {MEMBER}"));
-    // Without `nodad`, no socket can have the address until a thread of the kernel has run, even on `lo`.
+    // Without `nodad`, no socket can bind the address until a kernel thread has run, even on `lo`.
     stranger.ip(&sandbox, &format!("address add {}/128 dev lo nodad", b.address));
-    speak(stranger, None, a.address, port, "to the mesh address");
-    speak(stranger, Some(b.address), a.address, port, "as b");
-    speak(stranger, Some(b.address), on_cable, port, "as b, to the cable's address");
-    speak(stranger, None, on_cable, port, "as itself");
-    assert_eq!(hear(&socket), "as itself");
+    send_datagram(stranger, None, a.address, port, "to the mesh address");
+    send_datagram(stranger, Some(b.address), a.address, port, "as b");
+    send_datagram(stranger, Some(b.address), on_cable, port, "as b, to the cable's address");
+    send_datagram(stranger, None, on_cable, port, "as itself");
+    assert_eq!(receive(&socket), "as itself");
 
     // Send through a machine that forwards packets with its own address.
     let forwarding = "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding";
@@ -221,20 +232,20 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
     stranger.ip(&sandbox, &format!("address del {}/128 dev lo", b.address));
     stranger.ip(&sandbox, &format!("address add {}/128 dev lo nodad", a.address));
     let (port, socket) = listen(b);
-    speak(stranger, Some(a.address), b.address, port, "as a");
-    speak(&a.namespace, None, b.address, port, "a itself");
-    assert_eq!(hear(&socket), "a itself");
+    send_datagram(stranger, Some(a.address), b.address, port, "as a");
+    send_datagram(&a.namespace, None, b.address, port, "a itself");
+    assert_eq!(receive(&socket), "a itself");
 
     // `status` reports the machine's own firewall.
     b.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(FIREWALL).success();
-    let wait_for_word = |expects_hint: bool| {
+    let wait_for_hint = |expects_hint: bool| {
         wait_until(CONVERGENCE_LIMIT, "the right word on the firewall", || {
             let status = b.raptor(&sandbox).args(["status"]).run().stdout;
             let has_hint = status.contains("`ufw allow in on raptor0`");
             if has_hint == expects_hint { Ok(()) } else { Err(status) }
         });
     };
-    wait_for_word(true);
+    wait_for_hint(true);
     b.namespace.enter(&sandbox, "nft").args(["delete", "table", "inet", "host"]).success();
-    wait_for_word(false);
+    wait_for_hint(false);
 }

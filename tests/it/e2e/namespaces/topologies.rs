@@ -1,4 +1,5 @@
-//! Clusters in networks of a given shape, in which most members cannot reach each other directly.
+//! Tests clusters in networks of a given topology, in which most members cannot reach each other
+//! directly.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,8 +12,8 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Longest time for a program on a member behind a dead link to answer, on a busy computer. The simulation in
-/// `mesh` measures how long new routes take.
+/// How long it may take until a command runs on a member behind a dead link, even on a busy host.
+/// The simulation in `mesh` measures how long new routes take.
 const DETOUR_LIMIT: Duration = Duration::from_secs(15);
 
 /// Members `m0`, `m1`, ... in the namespaces of a shape.
@@ -23,17 +24,18 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Each member joins through one that it has a cable to: the first pair that names it.
+    /// Starts `count` members that are connected as in `pairs`. Each member joins through its
+    /// neighbour in the first pair that has the member as its second element.
     fn new(sandbox: &'a Sandbox, count: usize, pairs: &[(usize, usize)]) -> Self {
-        Self::with(sandbox, count, pairs, &[])
+        Self::with_mesh_settings(sandbox, count, pairs, &[])
     }
 
-    /// The same, with a separate configuration for some of them.
-    fn with(
+    /// Like [`Self::new`], but `mesh_settings` has the `mesh` configuration of some members.
+    fn with_mesh_settings(
         sandbox: &'a Sandbox,
         count: usize,
         pairs: &[(usize, usize)],
-        own: &[(usize, Value)],
+        mesh_settings: &[(usize, Value)],
     ) -> Self {
         let shape = Shape::new(sandbox, count, pairs);
         let raptor = env!("CARGO_BIN_EXE_raptor");
@@ -42,10 +44,10 @@ impl<'a> Cluster<'a> {
         let mut cluster = Self { sandbox, shape, homes };
         for index in 1..count {
             let host = pairs.iter().find(|pair| pair.1 == index).unwrap().0;
-            let ticket = cluster.ask(host, &["ticket", "create"]).success().stdout;
+            let ticket = cluster.raptor_at(host, &["ticket", "create"]).success().stdout;
             let home = sandbox.path().join(format!("m{index}"));
             std::fs::create_dir(&home).unwrap();
-            for (_, config) in own.iter().filter(|(which, _)| *which == index) {
+            for (_, config) in mesh_settings.iter().filter(|(which, _)| *which == index) {
                 let file = home.join("mutable_config.json");
                 std::fs::write(file, json!({ "mesh": config }).to_string()).unwrap();
             }
@@ -60,14 +62,14 @@ impl<'a> Cluster<'a> {
         cluster
     }
 
-    /// Runs `raptor` on member `index`.
-    fn ask(&self, index: usize, words: &[&str]) -> Invocation {
-        self.sandbox.raptor(["--home", self.homes[index].to_str().unwrap()]).args(words)
+    /// Returns a raptor command that uses the agent of member `index`.
+    fn raptor_at(&self, index: usize, arguments: &[&str]) -> Invocation {
+        self.sandbox.raptor(["--home", self.homes[index].to_str().unwrap()]).args(arguments)
     }
 
-    /// The member list of member `index`.
+    /// Returns the members as member `index` sees them.
     fn members(&self, index: usize) -> Vec<Value> {
-        let run = self.ask(index, &["-o", "json", "members"]).success();
+        let run = self.raptor_at(index, &["-o", "json", "members"]).success();
         run.stdout_json().as_array().cloned().unwrap_or_default()
     }
 
@@ -81,21 +83,23 @@ impl<'a> Cluster<'a> {
     fn wait_for_status(&self, index: usize, expected: &dyn Fn(usize) -> &'static str) {
         wait_until(CONVERGENCE_LIMIT, &format!("m{index} sees who lives"), || {
             let members = self.members(index);
-            let is_so = (0..self.homes.len()).all(|other| {
+            let is_expected = (0..self.homes.len()).all(|other| {
                 let name = format!("m{other}");
                 members.iter().any(|row| row["name"] == name && row["status"] == expected(other))
             });
-            if is_so { Ok(()) } else { Err(format!("{members:?}")) }
+            if is_expected { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
 
-    /// Runs a program on `to` through the agent of `from`. Returns how long it took.
+    /// Runs a command on `to` through the agent of `from`, and returns how long it took.
     fn run_on(&self, from: usize, to: usize) -> Result<Duration, String> {
         let begun = Instant::now();
-        let (on, hostname) = (format!("name=m{to}"), "/proc/sys/kernel/hostname");
-        let run = self.ask(from, &["exec", "--timeout", "5s", "--on", &on, "--", "cat", hostname]);
+        let on = format!("name=m{to}");
+        let hostname = "/proc/sys/kernel/hostname";
+        let run =
+            self.raptor_at(from, &["exec", "--timeout", "5s", "--on", &on, "--", "cat", hostname]);
         let run = run.run();
-        // The first member has the host name of this computer.
+        // The first member has no UTS namespace of its own, so its host name is unknown.
         let expected = if to == 0 { "m0: ".to_owned() } else { format!("m{to}: m{to}\n") };
         let ran = run.stdout.contains(&expected);
         if ran { Ok(begun.elapsed()) } else { Err(format!("{run:?}")) }
@@ -104,19 +108,19 @@ impl<'a> Cluster<'a> {
     /// Sets a value on one member and waits until another has it.
     fn write_through(&self, from: usize, to: usize, name: &str) {
         let path = format!("server_types.{name}.modules");
-        self.ask(from, &["config", "set", &path, "[]"]).success();
+        self.raptor_at(from, &["config", "set", &path, "[]"]).success();
         self.wait_for_value(to, name);
     }
 
     fn wait_for_value(&self, index: usize, name: &str) {
         wait_until(CONVERGENCE_LIMIT, &format!("{name} on m{index}"), || {
-            let run = self.ask(index, &["config", "show", "--layer", "document"]).success();
+            let run = self.raptor_at(index, &["config", "show", "--layer", "document"]).success();
             let found = run.stdout_json()["server_types"][name]["modules"].clone();
             if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
         });
     }
 
-    /// The neighbour through which `from` reaches `to`, once there is a route.
+    /// Waits for a route from `from` to `to`, and returns its first hop.
     fn via(&self, from: usize, to: usize) -> String {
         let name = format!("m{to}");
         wait_until(CONVERGENCE_LIMIT, &format!("a way from m{from} to {name}"), || {
@@ -126,7 +130,8 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Where there are two paths, one slow probe can change the route for a moment.
+    /// Waits until the route starts with `first_hop`. If there are two paths, one slow probe can
+    /// change the route for a moment.
     fn wait_for_route(&self, from: usize, to: usize, first_hop: usize) {
         wait_until(DETOUR_LIMIT, &format!("a route through m{first_hop}"), || {
             let via = self.via(from, to);
@@ -174,11 +179,12 @@ fn a_chain_of_five_members_recovers_from_a_partition() {
 fn members_with_restricted_link_modes_are_reached_through_others() {
     let sandbox = Sandbox::new();
     let cables = [(0, 1), (0, 2), (1, 2), (0, 3), (1, 3), (2, 3)];
-    let own =
+    let mesh_settings =
         [(2, json!({"link_mode": "leaf", "parent": "m1"})), (3, json!({"link_mode": "outbound"}))];
-    // All members are connected by cables. The leaf joins through a member that is not its parent.
-    let cluster = Cluster::with(&sandbox, 4, &cables, &own);
-    let mesh = |index: usize| cluster.ask(index, &["-o", "json", "mesh"]).success().stdout_json();
+    // All members are connected directly. The leaf joins through a member that is not its parent.
+    let cluster = Cluster::with_mesh_settings(&sandbox, 4, &cables, &mesh_settings);
+    let mesh =
+        |index: usize| cluster.raptor_at(index, &["-o", "json", "mesh"]).success().stdout_json();
     let links = |index: usize| {
         let view = mesh(index);
         let links = view["links"].as_array().unwrap().iter();
@@ -190,7 +196,8 @@ fn members_with_restricted_link_modes_are_reached_through_others() {
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         });
     }
-    // Routes go by measured times, so on a busy computer the path to the parent may lead through m3.
+    // Routes depend on measured latency, so on a busy host the path to the parent may lead through
+    // m3.
     assert!(["m1", "m3"].contains(&cluster.via(0, 2).as_str()));
     assert!(["m0", "m1"].contains(&cluster.via(2, 3).as_str()));
     cluster.run_on(0, 2).unwrap();
@@ -199,9 +206,9 @@ fn members_with_restricted_link_modes_are_reached_through_others() {
     cluster.write_through(2, 3, "pinned");
     let view = mesh(2);
     assert_eq!((&view["link_mode"], &view["parent"]), (&json!("leaf"), &json!("m1")));
-    let shown = cluster.ask(0, &["-o", "wide", "mesh"]).success().stdout;
+    let shown = cluster.raptor_at(0, &["-o", "wide", "mesh"]).success().stdout;
     assert!(shown.contains("leaf: it only links to its parent; best path through m"), "{shown}");
-    let set = cluster.ask(0, &["config", "set", "mesh.link_mode", "\"outbound\""]).run();
+    let set = cluster.raptor_at(0, &["config", "set", "mesh.link_mode", "\"outbound\""]).run();
     set.status(1).stderr_contains("mesh.link_mode is a per-machine setting");
 }
 
@@ -214,8 +221,8 @@ fn traffic_avoids_a_link_that_drops_packets() {
     let middle = cluster.via(0, 2);
     let middle: usize = middle.trim_start_matches('m').parse().unwrap();
     let other = 4 - middle;
-    // First the far cable of the current path fails in one direction, then the near cable of the other path
-    // in both.
+    // First the far link of the current path fails in one direction. Then the near link of the
+    // other path fails in both directions.
     cluster.shape.swallow(&sandbox, middle, 2);
     let begun = Instant::now();
     wait_until(DETOUR_LIMIT, "a program runs behind the dead cable", || cluster.run_on(0, 2));
@@ -224,9 +231,10 @@ fn traffic_avoids_a_link_that_drops_packets() {
 
     cluster.shape.restore(&sandbox, middle, 2);
     cluster.wait_for_all();
-    // The detour has kept all alive, so the time for the next one must not include dialling this link again.
+    // The detour has kept all members alive, so wait for the link itself. Otherwise, the time for
+    // the next detour would include reconnecting this link.
     wait_until(CONVERGENCE_LIMIT, "the link on the mended cable", || {
-        let mesh = cluster.ask(middle, &["-o", "json", "mesh"]).success().stdout_json();
+        let mesh = cluster.raptor_at(middle, &["-o", "json", "mesh"]).success().stdout_json();
         let is_back = mesh["links"].as_array().unwrap().iter().any(|link| link["node"] == "m2");
         if is_back { Ok(()) } else { Err(mesh) }
     });

@@ -1,5 +1,5 @@
-//! Traffic from the published port of one machine to a task of another: what a death, a restart, a slow
-//! link and many connections do to it, and UDP.
+//! Tests TCP and UDP traffic from a published port on one machine to a task on another, including a
+//! machine that dies, agents that restart, a slow link and many connections.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream, UdpSocket};
@@ -13,12 +13,12 @@ use crate::support::process::MARK;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::{check_duration, wait_until};
 
-/// Where the service of `b` is published, on both members.
+/// The port at which both members publish the service that runs on `b`.
 const PORT: u16 = 8001;
 const HTTP_PORT: u16 = 8002;
 const MANY_PORT: u16 = 8003;
 
-/// Tells each client its address, and keeps the connection.
+/// A server that sends each client its address, and keeps the connection open.
 const MANY: &str = r#"use IO::Socket::INET;
 $SIG{PIPE} = 'IGNORE';
 my $server = IO::Socket::INET->new(Listen => 1024, LocalAddr => '127.0.0.1', LocalPort => $ARGV[0]) or die $!;
@@ -28,8 +28,9 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Answers `POST` never, `GET /` by half, `GET /large` for ever, and `/slow` after 0.3 s. Everything else
-/// it sends back, also datagrams.
+/// A server that never responds to `POST`, sends half a response to `GET /`, sends endless data for
+/// `GET /large`, and responds to `/slow` after 0.3 s. It echoes everything else, including
+/// datagrams.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{CHLD} = 'IGNORE';
 $| = 1;
@@ -73,7 +74,8 @@ struct Pair {
 }
 
 impl Pair {
-    /// `has_interface`: whether `a` has one; `b` does.
+    /// Starts the members and deploys the app. `b` always has the interface `raptor0`, and `a` has
+    /// it only if `has_interface` is true.
     fn new(has_interface: bool) -> Self {
         let sandbox = Sandbox::new();
         let row = Overlay::new(&sandbox, &[1_500], (!has_interface).then_some(0));
@@ -111,26 +113,27 @@ impl Pair {
         &self.row.members[0]
     }
 
-    /// Connects to a port of `a` and says something, until `answer` comes.
-    fn ask(&self, port: u16, text: &str, answer: &str) -> TcpStream {
-        wait_until(CONVERGENCE_LIMIT, &format!("{answer:?}"), || {
+    /// Connects to a port of `a` and sends `text`. Retries until the response ends with `expected`,
+    /// and returns the connection.
+    fn connect_and_expect(&self, port: u16, text: &str, expected: &str) -> TcpStream {
+        wait_until(CONVERGENCE_LIMIT, &format!("{expected:?}"), || {
             let stream = self.a().inside(|| TcpStream::connect(("127.0.0.1", port)));
             let mut stream = stream.map_err(|error| error.to_string())?;
-            say(&mut stream, text, answer).map(|()| stream)
+            send_and_expect(&mut stream, text, expected).map(|()| stream)
         })
     }
 }
 
-/// Sends `text`, and reads until the answer ends with `answer`.
-fn say(stream: &mut TcpStream, text: &str, answer: &str) -> Result<(), String> {
+/// Sends `text`, and reads until the response ends with `expected`.
+fn send_and_expect(stream: &mut TcpStream, text: &str, expected: &str) -> Result<(), String> {
     stream.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
     stream.write_all(text.as_bytes()).map_err(|error| error.to_string())?;
-    let mut heard = Vec::new();
-    while !heard.ends_with(answer.as_bytes()) {
+    let mut received = Vec::new();
+    while !received.ends_with(expected.as_bytes()) {
         let mut buffer = [0; 1000];
         match stream.read(&mut buffer) {
-            Ok(length) if length > 0 => heard.extend_from_slice(&buffer[..length]),
-            end => return Err(format!("{end:?} after {:?}", String::from_utf8_lossy(&heard))),
+            Ok(length) if length > 0 => received.extend_from_slice(&buffer[..length]),
+            end => return Err(format!("{end:?} after {:?}", String::from_utf8_lossy(&received))),
         }
     }
     Ok(())
@@ -138,14 +141,14 @@ fn say(stream: &mut TcpStream, text: &str, answer: &str) -> Result<(), String> {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn requests_to_a_machine_that_dies_end_within_seconds() {
+fn requests_to_a_machine_that_dies_fail_within_seconds() {
     require_root();
     for has_interface in [true, false] {
         let pair = Pair::new(has_interface);
-        let plain = pair.ask(PORT, "hello\n", "hello\n");
-        let begun = pair.ask(HTTP_PORT, "GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half");
+        let plain = pair.connect_and_expect(PORT, "hello\n", "hello\n");
+        let begun = pair.connect_and_expect(HTTP_PORT, "GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half");
         let post = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 2\r\n\r\nhi";
-        let post = pair.ask(HTTP_PORT, post, "");
+        let post = pair.connect_and_expect(HTTP_PORT, post, "");
         wait_until(CONVERGENCE_LIMIT, "the POST at its task", || {
             let logs = pair.a().raptor(&pair.sandbox).args(["logs", "shop/far"]).run();
             if logs.stdout.contains("POST is here") { Ok(()) } else { Err(format!("{logs:?}")) }
@@ -167,7 +170,7 @@ fn requests_to_a_machine_that_dies_end_within_seconds() {
         assert_eq!(begun.1, "");
         assert!(post.1.starts_with("HTTP/1.1 502 "), "{post:?}");
         assert!(post.1.contains("has become unreachable"), "{post:?}");
-        // It is 5 s on an idle computer. Without the gateway's help, streams end after 30 s.
+        // This takes 5 s on an idle host. Without the gateway's help, streams time out after 30 s.
         let longest = plain.2.max(begun.2).max(post.2);
         check_duration("closing the connections", longest, Duration::from_secs(12));
     }
@@ -175,7 +178,7 @@ fn requests_to_a_machine_that_dies_end_within_seconds() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn published_udp_port_answers_on_other_members() {
+fn published_udp_port_is_reachable_on_other_members() {
     require_root();
     exchange_datagrams(&Pair::new(false));
 }
@@ -194,17 +197,18 @@ fn exchange_datagrams(pair: &Pair) {
     }
 }
 
-/// Opens `count` connections through `a`. Then a new one, and the cluster's own requests, are still answered.
+/// Opens `count` connections through `a`, and checks that new connections and the cluster's own
+/// requests still succeed.
 fn hold_connections(pair: &Pair, count: usize, peer: &str) {
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
     let open = || {
-        let (started, mut stream) =
-            (Instant::now(), TcpStream::connect(("127.0.0.1", MANY_PORT)).unwrap());
-        say(&mut stream, "", peer).unwrap();
+        let started = Instant::now();
+        let mut stream = TcpStream::connect(("127.0.0.1", MANY_PORT)).unwrap();
+        send_and_expect(&mut stream, "", peer).unwrap();
         (stream, started.elapsed())
     };
-    drop(pair.ask(MANY_PORT, "", peer));
+    drop(pair.connect_and_expect(MANY_PORT, "", peer));
     let held: Vec<_> = pair.a().inside(|| (0..count).map(|_| open()).collect());
     let mut last: Vec<Duration> = held[count - 101..].iter().map(|(_, took)| *took).collect();
     last.sort();
@@ -217,7 +221,7 @@ fn hold_connections(pair: &Pair, count: usize, peer: &str) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn thousands_of_streams_leave_room_for_the_cluster() {
+fn thousands_of_streams_do_not_block_the_requests_of_the_cluster() {
     require_root();
     hold_connections(&Pair::new(false), 1_500, "192.0.0.8\n");
 }
@@ -228,17 +232,17 @@ fn connections_over_the_mesh_outlive_the_agents_and_are_many() {
     require_root();
     let mut pair = Pair::new(true);
     exchange_datagrams(&pair);
-    let mut open = pair.ask(PORT, "hello\n", "hello\n");
+    let mut open = pair.connect_and_expect(PORT, "hello\n", "hello\n");
     for member in &mut pair.row.members {
         member.raptor(&pair.sandbox).args(["agent", "stop"]).success();
         member.agent = None;
         member.run(&pair.sandbox, false);
-        say(&mut open, "still here\n", "still here\n").unwrap();
+        send_and_expect(&mut open, "still here\n", "still here\n").unwrap();
         member.wait_for(&pair.sandbox, 2);
     }
-    // An answer that is longer than the cable allows.
-    let (client, mut buffer) =
-        (pair.a().inside(|| UdpSocket::bind("0.0.0.0:0").unwrap()), [0; 9000]);
+    // The response is larger than the link's MTU.
+    let client = pair.a().inside(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    let mut buffer = [0; 9000];
     client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
     let mesh = pair.a().inside(|| UdpSocket::bind("[::]:0").unwrap());
     mesh.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -261,24 +265,29 @@ fn download_on_a_slow_link_fails_no_request_and_repeats_none() {
     let pair = Pair::new(true);
     let shaping = "qdisc add dev to0 root tbf rate 4mbit burst 16k limit 400k";
     pair.row.members[1].namespace.enter(&pair.sandbox, "tc").args(shaping.split(' ')).success();
-    let mut download = pair.ask(HTTP_PORT, "GET /large HTTP/1.1\r\nhost: a\r\n\r\n", "x");
+    let mut download =
+        pair.connect_and_expect(HTTP_PORT, "GET /large HTTP/1.1\r\nhost: a\r\n\r\n", "x");
     let reader = download.try_clone().unwrap();
-    // Until the link's queue is full.
+    // Read until the link's queue is full.
     std::io::copy(&mut (&mut download).take(1_500_000), &mut std::io::sink()).unwrap();
     thread::scope(|scope| {
         scope.spawn(move || std::io::copy(&mut { reader }, &mut std::io::sink()));
-        let ask = |method: &str| {
-            let (started, port) = (Instant::now(), ("127.0.0.1", HTTP_PORT));
+        let timed_request = |method: &str| {
+            let started = Instant::now();
+            let port = ("127.0.0.1", HTTP_PORT);
             let mut stream = pair.a().inside(|| TcpStream::connect(port)).unwrap();
             let request =
                 format!("{method} /slow HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
-            say(&mut stream, &request, "done").map(|()| started.elapsed())
+            send_and_expect(&mut stream, &request, "done").map(|()| started.elapsed())
         };
-        let answers = ["GET", "DELETE", "GET", "DELETE"].map(ask);
+        let responses = ["GET", "DELETE", "GET", "DELETE"].map(timed_request);
         download.shutdown(std::net::Shutdown::Both).unwrap();
-        println!("{answers:?}");
-        assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+        println!("{responses:?}");
+        assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     });
     let logs = pair.a().raptor(&pair.sandbox).args(["logs", "shop/far"]).success().stdout;
-    assert_eq!(["GET", "DELETE"].map(|it| logs.matches(&format!("{it} is here")).count()), [2, 2]);
+    assert_eq!(
+        ["GET", "DELETE"].map(|method| logs.matches(&format!("{method} is here")).count()),
+        [2, 2]
+    );
 }

@@ -1,4 +1,4 @@
-//! Connections that stay open while their task is replaced, and while agent and gateway are.
+//! Tests that connections stay open while their task, the agent or the gateway is replaced.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -8,33 +8,34 @@ use crate::e2e::services::{LIMIT, Shop};
 use crate::support::load::{Load, get};
 use crate::support::wait::wait_until;
 
-/// Size of the download `/large`. It does not fit into the buffers on its way.
+/// The size of the download `/large`. It is too large for the buffers between the task and the
+/// client.
 const LARGE: u64 = 64 * 1024 * 1024;
 
-/// Sends a request with these headers, and reads the head of its answer.
+/// Sends a request with these headers, and reads the head of the response.
 fn open(port: u16, path: &str, headers: &str) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n").unwrap();
-    let mut answer = BufReader::new(stream);
+    let mut response = BufReader::new(stream);
     let mut line = String::new();
     while line != "\r\n" {
         line.clear();
-        assert_ne!(answer.read_line(&mut line).unwrap(), 0, "no answer to {path}");
+        assert_ne!(response.read_line(&mut line).unwrap(), 0, "no response to {path}");
     }
-    answer
+    response
 }
 
 fn open_chat(port: u16) -> BufReader<TcpStream> {
     open(port, "/chat", "Connection: Upgrade\r\nUpgrade: websocket\r\n")
 }
 
-/// Expects that a line comes back.
-fn chat(stream: &mut BufReader<TcpStream>, line: &str) {
+/// Sends a line, and asserts that the server echoes it.
+fn assert_echo(stream: &mut BufReader<TcpStream>, line: &str) {
     writeln!(stream.get_mut(), "{line}").unwrap();
-    let mut answer = String::new();
-    stream.read_line(&mut answer).unwrap();
-    assert_eq!(answer.trim_end(), line);
+    let mut response = String::new();
+    stream.read_line(&mut response).unwrap();
+    assert_eq!(response.trim_end(), line);
 }
 
 #[test]
@@ -44,17 +45,17 @@ fn websocket_lives_while_its_only_task_is_replaced() {
     shop.write_web("one", 1, "");
     shop.deploy(&[]).success();
     let mut socket = open_chat(shop.port);
-    chat(&mut socket, "hello");
+    assert_echo(&mut socket, "hello");
     let load = Load::start(shop.port, 4);
     shop.write_web("two", 1, "");
     shop.deploy(&[]).success();
     assert!(get(shop.port).unwrap().starts_with("two "));
-    chat(&mut socket, "still here");
+    assert_echo(&mut socket, "still here");
     let report = load.stop();
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
     assert_eq!(shop.tasks("web").len(), 2, "the old task waits for its connection");
     drop(socket);
-    wait_until(Duration::from_secs(10), "its end", || {
+    wait_until(Duration::from_secs(10), "the old task to stop", || {
         let tasks = shop.tasks("web");
         if tasks.len() == 1 { Ok(()) } else { Err(format!("{tasks:?}")) }
     });
@@ -66,7 +67,8 @@ fn restart_and_upgrade_touch_no_task_and_no_connection() {
     let shop = Shop::new(1);
     shop.write_web("one", 2, "");
     shop.deploy(&[]).success();
-    let (tasks, processes) = (shop.tasks("web"), shop.processes(2));
+    let tasks = shop.tasks("web");
+    let processes = shop.processes(2);
     let load = Load::start(shop.port, 2);
     let mut socket = open_chat(shop.port);
     let download = open(shop.port, "/large", "Connection: close\r\n");
@@ -80,7 +82,7 @@ fn restart_and_upgrade_touch_no_task_and_no_connection() {
             if run.stdout.contains("\"ready\": 2") { Ok(()) } else { Err("not ready") }
         })
     });
-    chat(&mut socket, "after the restart");
+    assert_echo(&mut socket, "after the restart");
     // An upgraded agent starts a gateway of its own version, which takes over.
     let home = shop.sandbox.machine("local-1");
     let gateways = || shop.sandbox.processes_with(&["agent gateway"]);
@@ -94,10 +96,10 @@ fn restart_and_upgrade_touch_no_task_and_no_connection() {
     for _ in 0..100 {
         get(shop.port).unwrap();
     }
-    chat(&mut socket, "after the upgrade");
+    assert_echo(&mut socket, "after the upgrade");
     assert_eq!(std::io::copy(&mut download.take(LARGE + 1), &mut std::io::sink()).unwrap(), LARGE);
     drop(socket);
-    wait_until(LIMIT, "the end of the old gateway", || {
+    wait_until(LIMIT, "the old gateway to exit", || {
         let left = gateways().into_iter().find(|gateway| before.contains(gateway));
         left.map_or(Ok(()), |gateway| Err(gateway.to_string()))
     });

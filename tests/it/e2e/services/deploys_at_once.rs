@@ -1,4 +1,4 @@
-//! Two people who deploy the same app at once.
+//! Tests two operators who deploy the same app at the same time.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,8 +12,9 @@ use crate::support::wait::wait_until;
 
 const ROUNDS: usize = 20;
 
-/// Three services whose tasks say by whom they were deployed. They are ready when the file `gate` exists.
-fn file(word: &str, gate: &Path) -> String {
+/// Returns a Compose file with three services, whose environment variable `WORD` identifies the
+/// deploy. The services become ready when the file `gate` exists.
+fn compose_file(word: &str, gate: &Path) -> String {
     let gate = gate.display();
     let service = |name: &str| {
         format!(
@@ -31,19 +32,19 @@ fn file(word: &str, gate: &Path) -> String {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn one_of_two_deploys_at_once_wins_whole() {
+fn one_of_two_concurrent_deploys_wins_completely() {
     let shop = Shop::new(2);
     let members = ["local-1", "local-2"];
     for round in 0..ROUNDS {
         let gate = shop.sandbox.path().join(format!("gate-{round}"));
         let deploys = members.map(|member| {
             let name = format!("{member}.yaml");
-            shop.write(&name, &file(&format!("{member}-{round}"), &gate));
+            shop.write(&name, &compose_file(&format!("{member}-{round}"), &gate));
             let path = shop.sandbox.path().join("shop").join(name);
             shop.sandbox.raptor_at(member, ["deploy", "-o", "json"]).arg(path)
         });
         let mut deploys = deploys.map(Invocation::start);
-        // Without the gate, one deploy could be over before the other begins.
+        // Without the gate, one deploy could finish before the other begins.
         wait_until(LIMIT, "the end of one deploy", || {
             if deploys.iter_mut().all(Running::is_running) { Err("both run") } else { Ok(()) }
         });
@@ -64,8 +65,9 @@ fn one_of_two_deploys_at_once_wins_whole() {
             let tasks: Vec<&Value> = tasks.flatten().collect();
             let revisions: BTreeSet<String> =
                 tasks.iter().map(|task| text(&task["revision"])).collect();
-            let is_whole = revisions.len() == 1 && revisions.contains(winner.as_str().unwrap());
-            if tasks.len() == 3 && is_whole { Ok(()) } else { Err(rows.to_string()) }
+            let is_only_winner =
+                revisions.len() == 1 && revisions.contains(winner.as_str().unwrap());
+            if tasks.len() == 3 && is_only_winner { Ok(()) } else { Err(rows.to_string()) }
         });
     }
 }

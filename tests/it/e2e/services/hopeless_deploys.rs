@@ -1,4 +1,5 @@
-//! Deploys that cannot become ready end with the reason, and do not keep others from it.
+//! Tests that a deploy that cannot become ready fails with the reason, and does not block other
+//! services.
 
 use crate::e2e::services::{LIMIT, Shop};
 use crate::support::load::get;
@@ -8,20 +9,20 @@ use crate::support::wait::wait_until;
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
     let shop = Shop::new(1);
-    let place = |rule: &str| {
+    let write_job_with = |rule: &str| {
         let job = "  job:
     provider: {type: process, options: {command: sleep 1000}}
     environment: [RAPTOR_TEST_SANDBOX]
 ";
         shop.write_web("one", 1, &format!("{job}    {rule}\n"));
     };
-    place("deploy: {resources: {reservations: {memory: 9000G}}}");
+    write_job_with("deploy: {resources: {reservations: {memory: 9000G}}}");
     shop.deploy(&[]).run().status(1).stderr_contains("job: no member has the 9663676 MB");
     let failed = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
     assert_eq!(failed["error"]["kind"], "no_nodes", "{failed}");
-    place("x-machines: [local-2]");
+    write_job_with("x-machines: [local-2]");
     let failed = shop.deploy(&[]).run().status(1);
-    failed.stderr_contains("job: no member matches its `placement` rules");
+    failed.stderr_contains("job: no member matches its `x-machines` or `placement` rules");
     wait_until(LIMIT, "the other service", || get(shop.port).map(drop));
 
     shop.sandbox.raptor(["spawn", "--count", "1"]).success();
@@ -33,7 +34,7 @@ fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn memory_that_one_app_reserves_is_not_there_for_another() {
+fn memory_that_one_app_reserves_is_unavailable_to_another() {
     let shop = Shop::new(1);
     let bytes = rustix::system::sysinfo().totalram / 3 * 2;
     let write = |seconds: u32| {

@@ -1,4 +1,5 @@
-//! Jobs run once, whatever happens to their tasks, their members and the next deploy.
+//! Tests that a job runs exactly once, despite drains, rollbacks and further deploys, and tests
+//! scheduled jobs.
 
 use std::fs;
 use std::time::Duration;
@@ -7,8 +8,9 @@ use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::support::wait::{stays, wait_until};
 
-/// A process that notes its run in the file `runs`, and then follows `script`.
-fn process(shop: &Shop, name: &str, script: &str, more: &str) -> String {
+/// Returns the Compose definition of a service that appends its name to the file `runs`, and then
+/// runs `script`.
+fn logged_service(shop: &Shop, name: &str, script: &str, more: &str) -> String {
     let directory = shop.sandbox.path().display();
     format!(
         "  {name}:
@@ -22,14 +24,14 @@ fn process(shop: &Shop, name: &str, script: &str, more: &str) -> String {
     )
 }
 
-fn runs(shop: &Shop, name: &str) -> usize {
+fn count_runs(shop: &Shop, name: &str) -> usize {
     let text = fs::read_to_string(shop.sandbox.path().join("runs")).unwrap_or_default();
     text.lines().filter(|line| *line == name).count()
 }
 
 fn wait_for_runs(shop: &Shop, name: &str, count: usize, limit: Duration) {
     wait_until(limit, &format!("run {count} of {name}"), || {
-        let found = runs(shop, name);
+        let found = count_runs(shop, name);
         if found == count { Ok(()) } else { Err(found) }
     });
 }
@@ -41,14 +43,15 @@ fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
     let migrate = "while [ -e hold ]; do sleep 0.1; done; [ ! -e broken ]";
     let needs = "    depends_on: {migrate: {condition: service_completed_successfully}}\n";
     let services = [
-        process(&shop, "migrate", migrate, ""),
-        process(&shop, "seed", "true", ""),
-        process(&shop, "web", "exec sleep 1000", needs),
+        logged_service(&shop, "migrate", migrate, ""),
+        logged_service(&shop, "seed", "true", ""),
+        logged_service(&shop, "web", "exec sleep 1000", needs),
     ];
     shop.write("compose.yaml", &format!("services:\n{}", services.concat()));
     let deploy = |version: u32| shop.deploy(&["--set", &format!("V={version}")]);
-    let counts = || (runs(&shop, "migrate"), runs(&shop, "seed"));
-    let (sandbox, flag) = (&shop.sandbox, |name: &str| shop.sandbox.path().join(name));
+    let counts = || (count_runs(&shop, "migrate"), count_runs(&shop, "seed"));
+    let sandbox = &shop.sandbox;
+    let flag = |name: &str| shop.sandbox.path().join(name);
     deploy(1).success();
     deploy(1).success().stdout_contains("already deployed");
     deploy(2).success();
@@ -65,16 +68,16 @@ fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
         .status(1)
         .stderr_contains("migrate: exited 1")
         .stderr_contains("may have been changed");
-    assert_eq!(runs(&shop, "migrate"), 3, "a job that fails is not tried again");
+    assert_eq!(count_runs(&shop, "migrate"), 3, "a job that fails is not tried again");
     fs::remove_file(flag("broken")).unwrap();
 
-    // A later deploy waits for a job that hangs, until a person ends it.
+    // A later deploy waits for a hanging job until the job finishes or an operator stops it.
     fs::write(flag("hold"), "").unwrap();
     deploy(4).arg("--detach").success();
     wait_for_runs(&shop, "migrate", 4, LIMIT);
     let mut later = deploy(5).start();
     later.wait_for_stderr("waits until its last run has finished");
-    assert_eq!(runs(&shop, "migrate"), 4);
+    assert_eq!(count_runs(&shop, "migrate"), 4);
     fs::remove_file(flag("hold")).unwrap();
     later.finish(LIMIT).success();
     fs::write(flag("hold"), "").unwrap();
@@ -85,7 +88,7 @@ fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
 
     fs::remove_file(flag("hold")).unwrap();
     sandbox.raptor(["service", "restart", "shop/migrate"]).success();
-    assert_eq!(runs(&shop, "migrate"), 7);
+    assert_eq!(count_runs(&shop, "migrate"), 7);
     assert_eq!(shop.service("migrate")["job"]["state"], "succeeded");
 }
 
@@ -95,7 +98,7 @@ fn schedule_runs_a_job_once_in_its_minute_on_one_member() {
     let shop = Shop::new(2);
     let service = |name: &str, cron: &str| {
         let schedule = format!("    x-raptor: {{schedule: '{cron}', timezone: Asia/Kolkata}}\n");
-        process(&shop, name, "true", &schedule)
+        logged_service(&shop, name, "true", &schedule)
     };
     let services = [service("often", "* * * * *"), service("never", "0 0 31 2 *")];
     shop.write("compose.yaml", &format!("services:\n{}", services.concat()));
@@ -106,7 +109,7 @@ fn schedule_runs_a_job_once_in_its_minute_on_one_member() {
     });
     // The next minute may begin meanwhile.
     stays(Duration::from_secs(3), "one run in a minute", || {
-        let found = (runs(&shop, "often"), runs(&shop, "never"));
+        let found = (count_runs(&shop, "often"), count_runs(&shop, "never"));
         if matches!(found, (1 | 2, 0)) { Ok(()) } else { Err(format!("{found:?}")) }
     });
     shop.sandbox.raptor(["status"]).success();
@@ -116,7 +119,7 @@ fn schedule_runs_a_job_once_in_its_minute_on_one_member() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn stopped_schedule_is_a_warning_until_it_is_started() {
     let shop = Shop::new(1);
-    let job = process(&shop, "slow", "sleep 999", "    x-raptor: {schedule: '* * * * *'}\n");
+    let job = logged_service(&shop, "slow", "sleep 999", "    x-raptor: {schedule: '* * * * *'}\n");
     shop.write("compose.yaml", &format!("services:\n{job}"));
     shop.deploy(&["--set", "V=1"]).success();
     wait_for_runs(&shop, "slow", 1, LIMIT);

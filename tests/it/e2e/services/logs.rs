@@ -1,4 +1,4 @@
-//! `raptor logs` over an update and a move.
+//! Tests `raptor logs` during a rolling update and a move.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::support::wait::wait_until;
 
-/// Writes numbers from 1, some of them in one moment.
+/// A script that prints consecutive numbers from 1, in bursts of three lines.
 const COUNTER: &str = "i=0
 while :; do
     for _ in 1 2 3; do i=$((i + 1)); echo \"$WORD $i\"; done
@@ -17,7 +17,7 @@ while :; do
 done
 ";
 
-/// The lines of each task.
+/// Groups the texts of log lines by task.
 fn by_task(lines: &[Value]) -> BTreeMap<String, Vec<String>> {
     let mut tasks: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in lines {
@@ -71,20 +71,22 @@ fn each_line_is_followed_once_over_an_update_and_a_move() {
     assert_eq!(tasks.len(), 3, "{:?}", tasks.keys());
     for (task, lines) in &tasks {
         let word = lines[0].split(' ').next().unwrap();
-        let expected: Vec<String> = (1..=lines.len()).map(|it| format!("{word} {it}")).collect();
+        let expected: Vec<String> =
+            (1..=lines.len()).map(|number| format!("{word} {number}")).collect();
         assert_eq!(*lines, expected, "{task}");
     }
-    // New lines of different members are in order only if none is late, so this reads the stored ones.
+    // Live lines from different members are in order only if none arrives late, so check the order
+    // of the stored lines instead.
     let times: Vec<String> = stored.iter().map(|line| text(&line["at"])).collect();
     assert!(times.is_sorted(), "{times:?}");
 
-    // The tasks that are gone left the same lines.
+    // The stored logs of the replaced tasks have the same lines that were followed.
     assert_eq!(previous.len(), 2, "{:?}", previous.keys());
     for (task, lines) in previous {
         assert_eq!(tasks[&task], lines, "{task}");
     }
 
-    // With the last line only, none is repeated or left out after it.
+    // With `-n 1`, no line is repeated or skipped after the first one.
     let number = |line: &String| -> usize {
         let line: Value = serde_json::from_str(line).unwrap();
         text(&line["text"]).split(' ').next_back().unwrap().parse().unwrap()

@@ -1,4 +1,4 @@
-//! Requests from the gateway of another computer, through both agents and the mesh.
+//! Tests requests from the gateway of another host, which travel through both agents and the mesh.
 
 use raptor_api::ApiClient;
 use raptor_gateway::client::GatewayClient;
@@ -22,10 +22,10 @@ fn gateway_reaches_the_tasks_of_another_member() {
         owner.status().await.unwrap().node
     });
 
-    // Members of one computer share a gateway, so this one plays another computer.
+    // Members on the same host share a gateway, so start a second gateway to simulate another host.
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().to_owned();
-    runtime.spawn(async move { raptor_gateway::run(&place, false, false).await.unwrap() });
+    let path = directory.path().to_owned();
+    runtime.spawn(async move { raptor_gateway::run(&path, false, false).await.unwrap() });
     let client = GatewayClient::new(directory.path());
     wait_until(LIMIT, "the second gateway", || {
         runtime.block_on(client.status()).map(drop).map_err(|error| error.to_string())

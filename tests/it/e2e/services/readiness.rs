@@ -1,4 +1,5 @@
-//! What still works while a revision does not become ready, and what the failed deploy says.
+//! Tests what keeps working while a revision does not become ready, and what the failed deploy
+//! reports.
 
 use std::fs;
 

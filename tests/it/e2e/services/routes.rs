@@ -1,4 +1,4 @@
-//! The options of `x-ports`, `app_protocol: http` and the access log, as `curl` sees them.
+//! Tests the options of `x-ports`, `app_protocol: http` and the access log with `curl`.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
@@ -19,7 +19,8 @@ pub(super) fn write_certificate(shop: &Shop, hosts: &[&str]) {
     shop.write("key.pem", &key.serialize_pem());
 }
 
-fn write_file(shop: &Shop, options: &str) {
+/// Writes a Compose file with an HTTPS route that has these additional options.
+fn write_route(shop: &Shop, options: &str) {
     let more = format!(
         "    x-ports:
       - {{route: 'shop.test:8000/https', certificate: cert, certificate_key: key, {options}}}
@@ -29,12 +30,13 @@ secrets: {{cert: {{file: cert.pem}}, key: {{file: key.pem}}, users: {{file: user
     shop.write_web("hello", 1, &more);
     let text = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
     let port = shop.port;
-    let long = format!("{{target: 8000, published: {port}, app_protocol: http}}");
-    shop.write("compose.yaml", &text.replace(&format!("'{port}:8000'"), &long));
+    let long_syntax = format!("{{target: 8000, published: {port}, app_protocol: http}}");
+    shop.write("compose.yaml", &text.replace(&format!("'{port}:8000'"), &long_syntax));
 }
 
-/// Waits until `curl`, which trusts only the certificate of the file, prints what is expected.
-pub(super) fn expect(shop: &Shop, arguments: &[&str], expected: &str) {
+/// Waits until the output of `curl` contains `expected`. `curl` is given the certificate from
+/// [`write_certificate`] as its CA.
+pub(super) fn wait_for_curl(shop: &Shop, arguments: &[&str], expected: &str) {
     wait_until(LIMIT, expected, || {
         let curl = shop.sandbox.program("curl").args(["-sSi", "--noproxy", "*", "--cacert"]);
         let run = curl.arg(shop.sandbox.path().join("shop/cert.pem")).args(arguments).run();
@@ -92,13 +94,14 @@ fn destroying_local_members_closes_their_https_port() {
 fn options_of_a_route_hold_and_change_without_a_restart() {
     let shop = Shop::new(2);
     let raptor = |words: &[&str]| shop.sandbox.raptor(words).success();
-    let (http, https) = (free_port(), free_port());
+    let http = free_port();
+    let https = free_port();
     let ports = json!({"http_port": http, "https_port": https, "issuer": "internal"});
     raptor(&["config", "set", "certificates", &ports.to_string()]);
     raptor(&["config", "set", "gateway.trusted_proxies", r#"["10.0.0.0/8"]"#]);
     write_certificate(&shop, &["shop.test"]);
     shop.write("users", "ann:first-password\n");
-    write_file(&shop, "basic_auth: users, redirect_www: true");
+    write_route(&shop, "basic_auth: users, redirect_www: true");
     let refused = shop.deploy(&[]).run();
     assert!(
         refused.stderr.contains("the certificate for www.shop.test cannot be used"),
@@ -106,26 +109,35 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     );
 
     write_certificate(&shop, &["shop.test", "www.shop.test"]);
-    write_file(&shop, "basic_auth: users");
+    write_route(&shop, "basic_auth: users");
     shop.deploy(&[]).success();
-    let (way, url) = (format!("::127.0.0.1:{https}"), "https://shop.test/a");
-    expect(&shop, &["--connect-to", &way, url], "a password");
-    expect(&shop, &["--connect-to", &way, "-u", "ann:first-password", url], "hello");
+    let connect_to = format!("::127.0.0.1:{https}");
+    let url = "https://shop.test/a";
+    wait_for_curl(&shop, &["--connect-to", &connect_to, url], "a password");
+    wait_for_curl(&shop, &["--connect-to", &connect_to, "-u", "ann:first-password", url], "hello");
     let certificates = raptor(&["service", "certificates", "-o", "json"]).stdout_json();
     assert!(certificates[0]["issuer"] == "own" && certificates[0]["expires_at"].is_string());
 
     let tasks = shop.tasks("web");
     shop.write("users", "ann:second-password\n");
-    write_file(&shop, "basic_auth: users, redirect_www: true, allow: [127.0.0.1]");
+    write_route(&shop, "basic_auth: users, redirect_www: true, allow: [127.0.0.1]");
     shop.deploy(&[]).success();
     assert_eq!(shop.tasks("web"), tasks);
-    expect(&shop, &["--connect-to", &way, "-u", "ann:first-password", url], "a password");
-    expect(&shop, &["--connect-to", &way, "-u", "ann:second-password", url], "hello");
-    expect(&shop, &["--connect-to", &way, "https://www.shop.test/a"], url);
+    wait_for_curl(
+        &shop,
+        &["--connect-to", &connect_to, "-u", "ann:first-password", url],
+        "a password",
+    );
+    wait_for_curl(&shop, &["--connect-to", &connect_to, "-u", "ann:second-password", url], "hello");
+    wait_for_curl(&shop, &["--connect-to", &connect_to, "https://www.shop.test/a"], url);
     let forwarded = "X-Forwarded-For: 192.0.2.1, 10.1.1.1";
-    expect(&shop, &["--connect-to", &way, "-H", forwarded, url], "not allowed");
+    wait_for_curl(&shop, &["--connect-to", &connect_to, "-H", forwarded, url], "not allowed");
 
-    expect(&shop, &["-H", forwarded, &format!("http://127.0.0.1:{}/once", shop.port)], "hello");
+    wait_for_curl(
+        &shop,
+        &["-H", forwarded, &format!("http://127.0.0.1:{}/once", shop.port)],
+        "hello",
+    );
     let log = wait_until(LIMIT, "the request in the access log", || {
         let log = raptor(&["logs", "--access", "shop/web"]).stdout;
         if log.contains(" /once 200 ") { Ok(log) } else { Err(log) }
@@ -134,7 +146,7 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     assert!(lines.len() == 1 && lines[0].contains(" 192.0.2.1 GET "), "{log}");
     let mut following = shop.sandbox.raptor(["logs", "--access", "-f", "-n", "1", "shop"]).start();
     assert!(following.lines(1)[0].contains("/once"));
-    expect(&shop, &[&format!("http://127.0.0.1:{}/later", shop.port)], "hello");
+    wait_for_curl(&shop, &[&format!("http://127.0.0.1:{}/later", shop.port)], "hello");
     assert!(following.lines(2)[1].contains("/later"));
 
     let own_log = fs::read_to_string(shop.sandbox.home().join("gateway/gateway.log")).unwrap();

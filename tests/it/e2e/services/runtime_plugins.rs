@@ -1,4 +1,4 @@
-//! Runtime plug-ins, with the example for bubblewrap.
+//! Tests runtime plug-ins, using the example plug-in for bubblewrap.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use crate::support::wait::wait_until;
 
 const PLUGIN: &str = "raptor-runtime-bubblewrap";
 
+/// Installs the example plug-in on `member`, and returns its path.
 fn install(shop: &Shop, member: &str) -> PathBuf {
     let directory = shop.sandbox.machine(member).join("runtimes");
     fs::create_dir(&directory).unwrap();
@@ -30,7 +31,8 @@ fn write_service(shop: &Shop, options: &Value, mut service: Value) {
     );
 }
 
-/// Until the member has noticed its new plug-in, a deploy fails for that reason.
+/// Deploys the app. Retries for as long as the deploy fails because no member has noticed its new
+/// plug-in yet.
 fn deploy_once_enabled(shop: &Shop) {
     let run = wait_until(LIMIT, "a member with the plug-in", || {
         let run = shop.deploy(&[]).run();

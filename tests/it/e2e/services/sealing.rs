@@ -1,4 +1,4 @@
-//! The values and files of a revision are encrypted wherever no task uses them.
+//! Tests that the values and files of a revision are encrypted wherever no task uses them.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::support::load::get;
 use crate::support::process::Process;
 use crate::support::wait::wait_until;
 
-const MORE: &str = "    restart: always
+const WEB_SECRET: &str = "    restart: always
     secrets: [key]
 secrets: {key: {file: key}}
 ";
@@ -22,7 +22,7 @@ fn secret_names(shop: &Shop) -> Vec<String> {
 
 fn wait_for_word(shop: &Shop) {
     wait_until(LIMIT, "the word", || match get(shop.port) {
-        Ok(answer) if format!("{answer:?}").contains("hidden-word") => Ok(()),
+        Ok(response) if format!("{response:?}").contains("hidden-word") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }
@@ -31,10 +31,11 @@ fn wait_for_word(shop: &Shop) {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     let shop = Shop::new(1);
-    let (sandbox, before) = (&shop.sandbox, secret_names(&shop));
+    let sandbox = &shop.sandbox;
+    let before = secret_names(&shop);
     shop.write(".env", "WORD=hidden-word\n");
     shop.write("key", "hidden-key");
-    shop.write_web("'${WORD}'", 1, MORE);
+    shop.write_web("'${WORD}'", 1, WEB_SECRET);
     shop.deploy(&[]).success();
     sandbox.raptor(["spawn"]).success();
     sandbox.wait_for_alive(2);
@@ -52,23 +53,24 @@ fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     }
     assert_eq!(files_with(sandbox, "hidden-key"), Vec::<String>::new());
 
-    // Somebody without any key, and after the keys have changed.
+    // An operator without any key gets `already_deployed` too, even after the recovery key has
+    // changed.
     let stranger = sandbox.path().join("stranger");
-    let again = || -> Value {
+    let redeploy = || -> Value {
         let deploy =
             sandbox.raptor_at("local-2", ["deploy", "-o", "json", "--home"]).arg(&stranger);
         deploy.arg(sandbox.path().join("shop/compose.yaml")).success().stdout_json()["result"]
             .clone()
     };
-    assert_eq!(again(), "already_deployed");
+    assert_eq!(redeploy(), "already_deployed");
     sandbox.raptor(["secret", "recovery", "--new"]).success();
-    assert_eq!(again(), "already_deployed");
+    assert_eq!(redeploy(), "already_deployed");
 
-    // A boot empties the memory.
+    // Simulate a reboot, which loses the decrypted files in memory.
     let home = sandbox.machine("local-1");
     sandbox.kill_machine("local-1");
-    for program in ["task supervise", "server.pl"] {
-        sandbox.processes_with(&[program]).iter().for_each(Process::kill);
+    for command in ["task supervise", "server.pl"] {
+        sandbox.processes_with(&[command]).iter().for_each(Process::kill);
     }
     fs::remove_dir_all(fs::read_link(home.join("services/memory")).unwrap()).unwrap();
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();

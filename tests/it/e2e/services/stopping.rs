@@ -1,4 +1,5 @@
-//! A task stops as its file says, however old its revision is.
+//! Tests that a task runs the `pre_stop` commands of its own revision, however old that revision
+//! is.
 
 use std::fs;
 

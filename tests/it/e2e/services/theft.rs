@@ -1,11 +1,12 @@
-//! `evict --stolen`. SSH keys and the ACME account are tested where there is an sshd and an ACME server.
+//! Tests `evict --stolen`. The replacement of SSH keys and of the ACME account is covered by the
+//! tests that have an sshd and an ACME server.
 
 use std::fs;
 
 use raptor_store::secrets::AgeIdentity;
 use serde_json::{Value, json};
 
-use crate::e2e::removal::ask;
+use crate::e2e::removal::request_document;
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer};
@@ -14,24 +15,29 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
+/// Prepares a command that runs on `local-2`, the stolen member.
 fn as_thief(sandbox: &Sandbox, words: &[&str]) -> Invocation {
     sandbox.raptor(["--home", sandbox.machine("local-2").to_str().unwrap()]).args(words)
 }
 
-/// The thief must not be the founder, all of whose work may be the owner's.
+/// Creates a cluster with `local-1` as its founder, and adds `count` members. The stolen member
+/// must not be the founder, because any change by the founder may come from the legitimate owner.
 fn found_and_add(sandbox: &Sandbox, count: usize) {
     sandbox.spawn(1);
     sandbox.raptor(["spawn", "--count", &count.to_string()]).success();
     sandbox.wait_for_alive(1 + count);
 }
 
+/// Waits until the problems about stolen members that `member` reports are exactly those in
+/// `expected`, which holds a part of each message.
 fn wait_for_thefts(sandbox: &Sandbox, member: &str, expected: &[&str]) {
     wait_until(LIMIT, &format!("{expected:?}"), || {
         let status = sandbox.raptor_at(member, ["status", "-o", "json"]).run().stdout_json();
         let mut problems: Vec<String> =
             status["problems"].as_array().unwrap().iter().map(text).collect();
         problems.retain(|problem| problem.contains("stolen"));
-        let has_all = expected.iter().all(|part| problems.iter().any(|it| it.contains(part)));
+        let has_all =
+            expected.iter().all(|part| problems.iter().any(|problem| problem.contains(part)));
         if has_all && problems.len() == expected.len() {
             Ok(())
         } else {
@@ -40,7 +46,7 @@ fn wait_for_thefts(sandbox: &Sandbox, member: &str, expected: &[&str]) {
     });
 }
 
-/// The values of raptor's own keys, once there are all.
+/// Waits until all the secrets that raptor creates for itself exist, and returns their values.
 fn own_keys(sandbox: &Sandbox) -> [String; 4] {
     ["backup-proof", "cluster-ssh", "tls-authority", "tls-shop-test"].map(|name| {
         wait_until(LIMIT, name, || {
@@ -50,8 +56,11 @@ fn own_keys(sandbox: &Sandbox) -> [String; 4] {
     })
 }
 
-fn plant(shop: &Shop, more: &str) {
-    let (sandbox, file) = (&shop.sandbox, shop.sandbox.path().join("shop/compose.yaml"));
+/// Makes the changes that a thief might make: deploys apps, admits other machines, adds a hook, a
+/// backup target and a recovery key, and tampers with the document.
+fn plant_backdoors(shop: &Shop, more: &str) {
+    let sandbox = &shop.sandbox;
+    let file = shop.sandbox.path().join("shop/compose.yaml");
     let file = file.to_str().unwrap();
     shop.write_web("planted", 1, more);
     as_thief(sandbox, &["deploy", file]).success();
@@ -87,16 +96,16 @@ fn plant(shop: &Shop, more: &str) {
     let thief = text(&as_thief(sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
     let mark = json!({"change": "set", "path": format!("members.{thief}.reviewed"), "value": ids});
     let document: Value =
-        serde_json::from_str(&ask(sandbox, "local-2", "GET", "").unwrap()).unwrap();
+        serde_json::from_str(&request_document(sandbox, "local-2", "GET", "").unwrap()).unwrap();
     let mut machines = document["machines"].as_object().unwrap().iter();
     let (machine, _) = machines.find(|(_, record)| record["name"] == "local-1").unwrap();
-    let [end, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
+    let [expiry, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
         .map(|(field, value)| json!({"change": "set", "path": format!("machines.{machine}.{field}"), "value": value}));
-    ask(
+    request_document(
         sandbox,
         "local-2",
         "POST",
-        &json!({"note": "", "changes": [mark, end, label]}).to_string(),
+        &json!({"note": "", "changes": [mark, expiry, label]}).to_string(),
     )
     .unwrap();
     as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
@@ -105,7 +114,7 @@ fn plant(shop: &Shop, more: &str) {
 
 fn assert_only_ways_back_in_are_removed(sandbox: &Sandbox) {
     let document: Value =
-        serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
+        serde_json::from_str(&request_document(sandbox, "local-1", "GET", "").unwrap()).unwrap();
     let machines = document["machines"].to_string();
     assert!(!machines.contains("2999-") && machines.contains("planted"), "{machines}");
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
@@ -118,6 +127,8 @@ fn assert_only_ways_back_in_are_removed(sandbox: &Sandbox) {
     );
 }
 
+/// Replaces the secret, the variables and the project files that the thief knows, and checks that
+/// this resolves the problems.
 fn change_what_the_thief_knows(shop: &Shop, more: &str) {
     let owner = |words: &[&str]| shop.sandbox.raptor_at("local-1", words);
     owner(&["secret", "rotate", "token"])
@@ -149,19 +160,17 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     owner(&["secret", "rotate", "cluster-ssh"]).success();
     owner(&["secret", "set", "token", "--select", "local-1"]).stdin("first").success();
     owner(&["secret", "set", "gone"]).stdin("first").success();
-    let (file, more) =
-        (sandbox.path().join("shop/compose.yaml"), "    x-ports: ['shop.test:8000/https']\n");
+    let file = sandbox.path().join("shop/compose.yaml");
+    let more = "    x-ports: ['shop.test:8000/https']\n";
     let file = file.to_str().unwrap();
     shop.write_web("own", 1, more);
     owner(&["deploy", file]).success();
-    let (old_keys, old_recovery) = (
-        own_keys(sandbox),
-        sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json(),
-    );
+    let old_keys = own_keys(sandbox);
+    let old_recovery = sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json();
     let copied =
         text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
 
-    plant(&shop, more);
+    plant_backdoors(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
     plan.stdout_contains(", which a stolen member admitted").stdout_contains("check the app door");
     let acknowledge = ["evict", "--stolen", "local-2", "--acknowledge", "--yes"];
@@ -275,7 +284,13 @@ fn rotation_does_not_hide_a_selector_that_a_thief_has_removed() {
 
     let changes = [("secrets.token.select", ""), ("config.user.word", "forged")]
         .map(|(path, value)| json!({"change": "set", "path": path, "value": value}));
-    ask(&sandbox, "local-2", "POST", &json!({"note": "", "changes": changes}).to_string()).unwrap();
+    request_document(
+        &sandbox,
+        "local-2",
+        "POST",
+        &json!({"note": "", "changes": changes}).to_string(),
+    )
+    .unwrap();
     sandbox.wait_for_value("local-1", "user.word", &json!("forged"));
 
     owner(&["secret", "rotate", "token"]).stdin("second").success();
@@ -291,7 +306,13 @@ fn thief_cannot_hide_behind_a_damaged_record() {
     let thief = text(&as_thief(&sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
     let changes = ["config.user.planted".to_owned(), format!("members.{thief}.role")]
         .map(|path| json!({"change": "set", "path": path, "value": 7}));
-    ask(&sandbox, "local-2", "POST", &json!({"note": "", "changes": changes}).to_string()).unwrap();
+    request_document(
+        &sandbox,
+        "local-2",
+        "POST",
+        &json!({"note": "", "changes": changes}).to_string(),
+    )
+    .unwrap();
     wait_for_thefts(&sandbox, "local-1", &["is damaged"]);
     sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
     wait_for_thefts(&sandbox, "local-1", &["nobody has acknowledged"]);
@@ -316,7 +337,7 @@ fn theft_of_the_founder_keeps_the_machines_and_settings_of_the_owner() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn recovery_key_that_this_computer_lacks_is_a_warning() {
+fn recovery_key_that_this_host_lacks_is_a_warning() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let recovery = || sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json();
@@ -324,8 +345,13 @@ fn recovery_key_that_this_computer_lacks_is_a_warning() {
     let foreign = AgeIdentity::from_seed(&[7; 32]).recipient().to_string();
     let warning = format!("warning: this computer lacks the recovery key {foreign}");
     let write = |change: Value| {
-        ask(&sandbox, "local-1", "POST", &json!({"note": "", "changes": [change]}).to_string())
-            .unwrap();
+        request_document(
+            &sandbox,
+            "local-1",
+            "POST",
+            &json!({"note": "", "changes": [change]}).to_string(),
+        )
+        .unwrap();
     };
 
     write(

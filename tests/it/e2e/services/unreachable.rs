@@ -1,4 +1,4 @@
-//! Commands do not claim success on behalf of a member that is unreachable.
+//! Tests that commands do not claim success on behalf of a member that is unreachable.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ fn commands_report_the_member_whose_task_they_cannot_stop() {
     shop.write_web("one", 1, "    x-machines: [local-2]\n");
     shop.deploy(&[]).success();
 
-    // The file does not allow the other member, so the coordinator gives the move up.
+    // The Compose file does not allow the other member, so the coordinator abandons the move.
     sandbox
         .raptor(["service", "move", "shop/web", "local-1"])
         .run()

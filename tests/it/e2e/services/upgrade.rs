@@ -1,4 +1,4 @@
-//! `raptor upgrade` of `local` members that run an app.
+//! Tests `raptor upgrade` with `local` members that run an app.
 
 use std::fs;
 
@@ -17,29 +17,35 @@ fn upgrade(sandbox: &Sandbox, binary: &NextBinary) -> Invocation {
     sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&binary.path).limit(LIMIT * 4)
 }
 
-fn warnings(sandbox: &Sandbox) -> String {
+fn status_text(sandbox: &Sandbox) -> String {
     sandbox.raptor(["status"]).run().stdout
 }
 
-fn wait_for_warning(sandbox: &Sandbox, part: &str, is_there: bool) {
-    wait_until(LIMIT * 2, &format!("{part:?} in the status: {is_there}"), || {
-        let said = warnings(sandbox);
-        if !said.is_empty() && said.contains(part) == is_there { Ok(()) } else { Err(said) }
+fn wait_for_warning(sandbox: &Sandbox, part: &str, is_expected: bool) {
+    wait_until(LIMIT * 2, &format!("{part:?} in the status: {is_expected}"), || {
+        let status = status_text(sandbox);
+        if !status.is_empty() && status.contains(part) == is_expected {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
 }
 
-fn runs(sandbox: &Sandbox, name: &str, binary: &NextBinary) -> bool {
+/// Returns whether both the supervisor and the agent of the member `name` run `binary`.
+fn runs_binary(sandbox: &Sandbox, name: &str, binary: &NextBinary) -> bool {
     ["supervise", "run"].iter().all(|verb| binary.is_run_by(sandbox.agent(name, verb).unwrap().pid))
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn member_goes_back_by_itself_from_a_binary_that_crashes_ends_or_hangs() {
+fn member_rolls_back_by_itself_from_a_binary_that_crashes_exits_or_hangs() {
     let shop = Shop::new(2);
     let sandbox = &shop.sandbox;
     shop.write_web("one", 1, "    x-machines: [local-1]\n");
     shop.deploy(&[]).success();
-    let (task, second) = (shop.processes(1), sandbox.agent("local-2", "run").unwrap());
+    let task = shop.processes(1);
+    let second = sandbox.agent("local-2", "run").unwrap();
     for (statements, why) in [
         ("fputs(\"error: no such instruction\\n\", stderr); abort();", "no such instruction"),
         ("return 0;", "the new binary exited (exit status: 0)"),
@@ -56,10 +62,15 @@ fn member_goes_back_by_itself_from_a_binary_that_crashes_ends_or_hangs() {
             if service["ready"] == 1 { Ok(()) } else { Err(service) }
         });
     }
-    assert_eq!(sandbox.agent("local-2", "run").unwrap(), second, "the upgrade has gone on");
+    assert_eq!(
+        sandbox.agent("local-2", "run").unwrap(),
+        second,
+        "the upgrade continued after the failure"
+    );
     assert_eq!(shop.processes(1), task);
 
-    // The others remember the failure while its member is away.
+    // The failure is recorded in the document, so the other members know of it even while local-1
+    // is unreachable.
     wait_for_warning(sandbox, "(not upgraded: local-1, local-2)", true);
     wait_until(LIMIT, "the failure in the document", || {
         let upgrades = sandbox.document_at("local-2")["upgrades"].to_string();
@@ -77,8 +88,9 @@ fn member_goes_back_by_itself_from_a_binary_that_crashes_ends_or_hangs() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_away() {
     let shop = Shop::new(4);
-    let (sandbox, next) = (&shop.sandbox, NextBinary::healthy(shop.sandbox.path()));
-    // It is read when the upgrade arrives.
+    let sandbox = &shop.sandbox;
+    let next = NextBinary::healthy(shop.sandbox.path());
+    // The agent reads this file when the upgrade arrives, so it needs no restart.
     let own_file = sandbox.machine("local-4").join("mutable_config.json");
     fs::write(&own_file, r#"{"accept": {"upgrades": false}}"#).unwrap();
     sandbox.kill_machine("local-3");
@@ -87,7 +99,8 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     }
     shop.write_web("one", 3, "");
     shop.deploy(&[]).success();
-    let (tasks, processes) = (shop.tasks("web"), shop.processes(3));
+    let tasks = shop.tasks("web");
+    let processes = shop.processes(3);
 
     let plan = upgrade(sandbox, &next).args(["--dry-run", "-o", "json"]).success().stdout_json();
     assert_eq!(plan["batches"], serde_json::json!([["local-1"], ["local-2"], ["local-4"]]));
@@ -96,7 +109,10 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     first.wait_for_stderr("checking the new agent");
     first.signal(Signal::INT);
     first.finish(LIMIT).status(130).stderr_contains("continues in the background");
-    assert!(!runs(sandbox, "local-2", &next), "it has not waited for the first");
+    assert!(
+        !runs_binary(sandbox, "local-2", &next),
+        "the upgrade did not wait for the first member"
+    );
 
     let mut resumed = sandbox.raptor(["upgrade", "-o", "json"]).start();
     wait_until(LIMIT * 4, "the end of the upgrade", || {
@@ -107,12 +123,13 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     });
     let result = resumed.finish(LIMIT).status(3).stdout_json();
     let results: Vec<&Value> =
-        result["members"].as_array().unwrap().iter().map(|it| &it["result"]).collect();
-    // The first got the binary from the interrupted command, and on a busy computer so may the second.
+        result["members"].as_array().unwrap().iter().map(|member| &member["result"]).collect();
+    // The first member got the binary from the interrupted command. On a busy host, the second
+    // member may have got it too.
     assert!(results[1] == "upgraded" || results[1] == "unchanged", "{result}");
     assert_eq!([results[0], results[2], results[3]], ["unchanged", "away", "skipped"], "{result}");
     assert_eq!(
-        ["local-1", "local-2", "local-4"].map(|it| runs(sandbox, it, &next)),
+        ["local-1", "local-2", "local-4"].map(|name| runs_binary(sandbox, name, &next)),
         [true, true, false]
     );
     let gateways = sandbox.processes_with(&["agent gateway"]);
@@ -125,16 +142,16 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     );
     wait_for_warning(sandbox, "not done on local-3: unreachable", true);
 
-    // Both are started with the old binary.
+    // The old binary starts both local-2 and local-3. Both must end up running the new binary.
     sandbox.kill_machine("local-2");
     sandbox.raptor(["agent", "start"]).success();
-    assert!(runs(sandbox, "local-2", &next));
+    assert!(runs_binary(sandbox, "local-2", &next));
     wait_until(LIMIT * 2, "that the member which was away has caught up", || {
         let state = fs::read_to_string(sandbox.machine("local-3").join("agent/upgrade.json"));
         let state = state.map_err(|error| error.to_string())?;
         if state.contains("\"done\"") { Ok(()) } else { Err(state) }
     });
-    assert!(runs(sandbox, "local-3", &next));
+    assert!(runs_binary(sandbox, "local-3", &next));
 
     // Old and new members, and the old command, work together.
     sandbox.wait_for_alive(4);

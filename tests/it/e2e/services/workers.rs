@@ -1,11 +1,11 @@
-//! Workers, and machines whose own file refuses things.
+//! Tests workers, and machines whose local `accept` settings refuse commands, hooks or tasks.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::e2e::services::routes::{expect, write_certificate};
+use crate::e2e::services::routes::{wait_for_curl, write_certificate};
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
@@ -13,6 +13,7 @@ use crate::support::load::free_port;
 use crate::support::process::Process;
 use crate::support::wait::wait_until;
 
+/// Returns the members that can decrypt `secret`.
 fn holders(shop: &Shop, secret: &str) -> Value {
     let rows = shop.sandbox.raptor(["secret", "ls", "-o", "json"]).success().stdout_json();
     let row = rows.as_array().unwrap().iter().find(|row| row["name"] == secret);
@@ -61,15 +62,15 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
 
     sandbox.kill_machine("local-1");
     sandbox.kill_machine("vps");
-    for program in ["server.pl", "agent gateway"] {
-        sandbox.processes_with(&[program]).iter().for_each(Process::kill);
+    for command in ["server.pl", "agent gateway"] {
+        sandbox.processes_with(&[command]).iter().for_each(Process::kill);
     }
     let home = sandbox.machine("vps");
-    // A boot also removes the secrets from memory.
+    // A reboot also removes the secrets from memory.
     raptor_sys::memory_directory::remove(&home.join("services/memory"));
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
-    let way = format!("::127.0.0.1:{https}");
-    expect(&shop, &["--connect-to", &way, "https://shop.test/"], "sealed-word");
+    let connect_to = format!("::127.0.0.1:{https}");
+    wait_for_curl(&shop, &["--connect-to", &connect_to, "https://shop.test/"], "sealed-word");
     wait_until(LIMIT, "the problem", || {
         let run = sandbox.raptor_at("vps", ["status"]).run();
         if run.stdout.contains("no full member is reachable") {
@@ -106,7 +107,8 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
             &sandbox.raptor(["status", "-o", "json", "--home"]).arg(home).run().stdout_json()["name"],
         )
     };
-    let (laptop, vps) = (name_of(&laptop), name_of(&vps));
+    let laptop = name_of(&laptop);
+    let vps = name_of(&vps);
     for member in sandbox.wait_for_alive(3) {
         assert_eq!(member["role"] == "worker", member["name"] == vps, "{member}");
     }
@@ -126,7 +128,7 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn local_members_refuse_what_the_file_of_their_computer_refuses() {
+fn local_members_follow_the_accept_settings_of_their_host() {
     let sandbox = Shop::new(2).sandbox;
     fs::write(sandbox.home().join("mutable_config.json"), r#"{"accept": {"commands": false}}"#)
         .unwrap();

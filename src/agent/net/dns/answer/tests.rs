@@ -23,7 +23,7 @@ fn ask(name: &str, kind: RecordType) -> Message {
 fn resolve(name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, bool) {
     let asked = ask(name, kind);
     let verdict = answer(&zone(), &asked.to_vec().unwrap(), Transport::Udp);
-    let (DnsAction::Answer(bytes) | DnsAction::Foreign(bytes)) = verdict else { panic!("{name}") };
+    let (DnsAction::Answer(bytes) | DnsAction::Forward(bytes)) = verdict else { panic!("{name}") };
     let response = Message::from_vec(&bytes).unwrap();
     assert_eq!(response.metadata.id, asked.metadata.id);
     assert_eq!(response.queries, asked.queries);
@@ -67,7 +67,7 @@ fn reverse_dns_works_for_member_addresses_in_an_existing_network() {
         let bytes = ask(&DomainName::from(address).to_string(), kind).to_vec().unwrap();
         match answer(&zone, &bytes, Transport::Udp) {
             DnsAction::Answer(bytes) => Message::from_vec(&bytes).unwrap().answers,
-            DnsAction::Foreign(_) => panic!("{address} is not in our zone"),
+            DnsAction::Forward(_) => panic!("{address} is not in our zone"),
             DnsAction::Drop => panic!("{address} is not a question"),
         }
     };
@@ -89,7 +89,7 @@ fn reverse_dns_works_for_member_addresses_in_an_existing_network() {
     ] {
         let bytes = ask(&name, kind).to_vec().unwrap();
         let verdict = answer(&zone, &bytes, Transport::Udp);
-        assert!(matches!(verdict, DnsAction::Foreign(_)), "{name}");
+        assert!(matches!(verdict, DnsAction::Forward(_)), "{name}");
     }
 }
 
@@ -127,7 +127,7 @@ fn names_outside_the_zone_are_left_to_other_dns_servers() {
     for name in ["example.org.", "raptor.org.", "xraptor.", ".", "d.f.ip6.arpa.", "in-addr.arpa."] {
         let bytes = ask(name, RecordType::AAAA).to_vec().unwrap();
         let verdict = answer(&zone(), &bytes, Transport::Udp);
-        assert!(matches!(verdict, DnsAction::Foreign(_)), "{name}");
+        assert!(matches!(verdict, DnsAction::Forward(_)), "{name}");
         assert_eq!(resolve(name, RecordType::AAAA).0, ResponseCode::Refused, "{name}");
     }
 }

@@ -14,19 +14,19 @@ fn parse_output(lines: &[&str]) -> Result<Option<Result<Value, PluginRefusal>>, 
 }
 
 #[test]
-fn plugin_sends_progress_lines_and_then_one_answer() {
+fn plugin_sends_progress_lines_and_then_one_response() {
     let response = parse_output(&["{\"progress\": \"making it\"}", "", "{\"result\": null}\r"]);
     assert_eq!(response, Ok(Some(Ok(Value::Null))));
     let no = "{\"error\": {\"code\": \"quota\", \"message\": \"full\", \"new\": 1}}";
-    let refusal = parse_output(&[no]).unwrap().unwrap().unwrap_err();
-    assert_eq!((refusal.code, refusal.message.as_str()), (PluginErrorCode::Quota, "full"));
+    let rejection = parse_output(&[no]).unwrap().unwrap().unwrap_err();
+    assert_eq!((rejection.code, rejection.message.as_str()), (PluginErrorCode::Quota, "full"));
     let later = "{\"error\": {\"code\": \"eclipse\", \"message\": \"dark\"}}";
     assert_eq!(parse_output(&[later]).unwrap().unwrap().unwrap_err().code, PluginErrorCode::Other);
     assert_eq!(parse_output(&["{\"progress\": \"a\"}"]), Ok(None));
 }
 
 #[test]
-fn malformed_plugin_answer_is_refused_with_a_reason() {
+fn malformed_plugin_response_is_rejected_with_a_reason() {
     for (lines, why) in [
         (&["hello"][..], "not a JSON object"),
         (&["[1]"], "not a JSON object"),
@@ -100,7 +100,7 @@ fn machine_reported_by_a_plugin_must_have_valid_fields() {
 }
 
 #[test]
-fn plugin_answer_parser_never_panics() {
+fn plugin_response_parser_never_panics() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         let mut reader = PluginReplyReader::default();
         for line in bytes.split(|byte| *byte == b'\n') {

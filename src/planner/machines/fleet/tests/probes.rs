@@ -40,27 +40,27 @@ fn running_machine_of_a_failed_member_is_probed_by_one_member() {
 }
 
 #[test]
-fn machine_that_answers_a_probe_is_replaced_only_after_a_long_delay() {
+fn machine_that_responds_to_a_probe_is_replaced_only_after_a_long_delay() {
     assert_eq!(requested(&with_unreachable_member(90)), 1);
-    let answered = |seconds, ago_seconds| {
+    let responded = |seconds, ago_seconds| {
         let mut scenario = with_unreachable_member(seconds);
         scenario.record(5).lifecycle.answered_at = Some(ago(ago_seconds));
         scenario
     };
-    assert_eq!(requested(&answered(90, 3)), 0);
+    assert_eq!(requested(&responded(90, 3)), 0);
     let expected = "waiting: local-5 responds to a direct check, but is unreachable in the mesh; replacing it in 57 \
          s unless it reconnects (rule default)";
-    assert!(answered(90, 3).lines().contains(&expected.to_owned()));
+    assert!(responded(90, 3).lines().contains(&expected.to_owned()));
     // The machine is replaced if its response is too old, the recorded time is far in the future, it is stopped, or
     // it has been probed for long enough.
-    assert_eq!(requested(&answered(90, 61)), 1);
-    let mut scenario = answered(90, 3);
+    assert_eq!(requested(&responded(90, 61)), 1);
+    let mut scenario = responded(90, 3);
     scenario.record(5).lifecycle.answered_at = Some(NOW.after(SECOND * 7_200));
     assert_eq!(requested(&scenario), 1);
-    let mut scenario = answered(90, 3);
+    let mut scenario = responded(90, 3);
     scenario.record(5).lifecycle.stopped_at = Some(NOW);
     assert_eq!(requested(&scenario), 1);
-    assert_eq!(requested(&answered(600, 3)), 1);
+    assert_eq!(requested(&responded(600, 3)), 1);
 }
 
 /// Returns a fleet in which a rule's machine was created and its claim released, but this member has never seen it.
@@ -75,7 +75,7 @@ fn unheard_of(seconds: u64) -> FleetScenario {
 }
 
 #[test]
-fn created_machine_that_never_answers_is_taken_over_by_one_member() {
+fn created_machine_that_never_responds_is_taken_over_by_one_member() {
     let scenario = unheard_of(20);
     assert_eq!(requested(&scenario), 0);
     let waiting = "waiting: local-4 was created, but is not reachable yet (rule default)";

@@ -196,7 +196,7 @@ fn with_data(mut scenario: FleetScenario, number: u8) -> FleetScenario {
 }
 
 #[test]
-fn stopped_machine_with_data_is_replaced_and_left_to_a_person() {
+fn stopped_machine_with_data_is_replaced_and_left_to_an_operator() {
     let mut scenario = with_data(FleetScenario::of(3).rule("default", 3, Some(3)), 3);
     scenario.record(3).lifecycle.stopped_at = Some(ago(999));
     let mut scenario = scenario.status(3, Status::Failed, 999);

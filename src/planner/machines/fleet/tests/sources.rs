@@ -45,8 +45,8 @@ impl FleetScenario {
     }
 
     fn install(&mut self, number: u8, compute_type: &str) {
-        let drives = self.member(number).driver_scopes.as_mut().unwrap();
-        drives.insert(compute_type.to_owned(), format!("{compute_type} {number}"));
+        let driver_scopes = self.member(number).driver_scopes.as_mut().unwrap();
+        driver_scopes.insert(compute_type.to_owned(), format!("{compute_type} {number}"));
     }
 
     /// Adds a pool host, which member 1 finds in `state`.

@@ -37,7 +37,8 @@ impl Assessment<'_> {
         nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(separator)
     }
 
-    /// Returns the error that keeps the standby or the witness from agreeing to a failover, if there is one.
+    /// Returns the error that keeps the standby or the witness from agreeing to a failover, if
+    /// there is one.
     fn grantor_error(&self, owner: NodeId, grantors: Grantors) -> Option<String> {
         if self.fork_error(grantors.standby).is_some() {
             let standby = self.name(grantors.standby);
@@ -49,7 +50,8 @@ impl Assessment<'_> {
         grantors.all().find_map(error).map(|error| printable_prefix(error, REASON_LENGTH_MAX))
     }
 
-    /// Returns `None` if the owner is reachable, or if only an operator recovers its volumes.
+    /// Predicts whether the volumes of `group` will fail over. Returns `None` if their owner is
+    /// reachable, or if only an operator recovers them.
     pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<FailoverOutlook> {
         let after = Duration::from_millis(effective_failover_ms(self.record)?)
             .saturating_sub(DETECTION_TIME);
@@ -108,8 +110,14 @@ impl Assessment<'_> {
         Some(Obstacle { cause, remedy: "check the disks of the standby and the witness" })
     }
 
-    /// Returns whether both `grantors` renew the owner's lease, and the standby has a recent copy of each volume.
-    fn is_armed(&self, group: &VolumeGroup, lease: &LeaseReport, grantors: Grantors) -> bool {
+    /// Returns whether a failover could happen now: the standby and the witness both renew the
+    /// owner's lease, and the standby has a recent copy of each volume.
+    fn is_ready_for_failover(
+        &self,
+        group: &VolumeGroup,
+        lease: &LeaseReport,
+        grantors: Grantors,
+    ) -> bool {
         let repositories =
             self.repositories().filter(|repository| repository.holder == grantors.standby);
         lease.grantors == Some(grantors)
@@ -170,9 +178,9 @@ impl Assessment<'_> {
             Some(outlook) => matches!(outlook, FailoverOutlook::Expected { .. }),
             None => {
                 self.problems.len() == earlier_problem_count
-                    && lease
-                        .zip(grantors)
-                        .is_some_and(|(lease, grantors)| self.is_armed(group, lease, grantors))
+                    && lease.zip(grantors).is_some_and(|(lease, grantors)| {
+                        self.is_ready_for_failover(group, lease, grantors)
+                    })
             }
         };
         Some(FailoverStatus {

@@ -24,7 +24,7 @@ fn moved_volume_needs_a_copy_on_a_member_that_stays() {
     let leaving = BTreeSet::from([node(1)]);
     let holders = BTreeSet::from([1, 2, 3].map(node));
     let missing = |repository: RepositoryReport| {
-        missing_copies(&apps, &[repository], &leaving, &holders, &Computers::default())
+        missing_copies(&apps, &[repository], &leaving, &holders, &HostGroups::default())
     };
 
     for useless in [
@@ -39,7 +39,7 @@ fn moved_volume_needs_a_copy_on_a_member_that_stays() {
 }
 
 #[test]
-fn status_warns_until_another_computer_has_the_moved_data() {
+fn status_warns_until_another_host_has_the_moved_data() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let warnings = |snapshots: Vec<Snapshot>| {
         let report = MemberReplicationReport {
@@ -61,7 +61,7 @@ fn status_warns_until_another_computer_has_the_moved_data() {
             ),
         ]);
         let (mut statuses, _) = assess_replication(("shop", &moved()), &members, at(5));
-        assess_protection("shop", &moved(), &members, &Computers::default(), &mut statuses)
+        assess_protection("shop", &moved(), &members, &HostGroups::default(), &mut statuses)
     };
 
     assert!(warnings(Vec::new())[0].to_string().contains("no other host has"));
@@ -78,7 +78,7 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
     ];
     let volumes = volumes_of("shop", &moved());
 
-    let found = unprotected_snapshots(&volumes[0], &repositories, &Computers::default());
+    let found = unprotected_snapshots(&volumes[0], &repositories, &HostGroups::default());
 
     assert_eq!(found, BTreeSet::from(["once".to_owned()]));
 }

@@ -16,7 +16,7 @@ pub enum PlacementError {
     #[error(
         "no member accepts tasks: `accept.tasks` is false in each member's local configuration"
     )]
-    AllRefuseTasks,
+    AllRejectTasks,
     /// The service needs Docker, and no member that accepts tasks has a responding engine.
     #[error(
         "{} reachable Docker engine; to install Docker, pass `--server-type docker` to `raptor spawn` or \
@@ -38,7 +38,7 @@ pub enum PlacementError {
         image_architectures: BTreeSet<String>,
     },
     /// The placement rules of the service exclude all remaining members.
-    #[error("no member matches its `placement` rules{0}")]
+    #[error("no member matches its `x-machines` or `placement` rules{0}")]
     NotAllowed(ExcludedMembers),
     /// Some member has Docker, but none of those that the placement rules allow.
     #[error("Docker is missing or unreachable on the members that may run it{0}")]
@@ -149,7 +149,7 @@ pub(super) const FORMER_MEMBER: &str = "a member that has left";
 fn who_lacks(only_member: Option<&Name>) -> String {
     match only_member {
         Some(name) => format!("{name} has no"),
-        None => "no member has".to_owned(),
+        None => "no member has a".to_owned(),
     }
 }
 
@@ -160,12 +160,13 @@ fn absent_owner(owner: Option<&Name>) -> String {
     }
 }
 
-/// A hint at the end of a placement error about reachable members that the user may have expected to run the service.
+/// The reachable members that could not be considered for a service, such as workers. A placement
+/// error ends with this hint, because the user may have expected them to run the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExcludedMembers {
     Nobody,
     Workers,
-    RefusingMember(Name),
+    RejectsTasks(Name),
 }
 
 impl fmt::Display for ExcludedMembers {
@@ -173,7 +174,7 @@ impl fmt::Display for ExcludedMembers {
         match self {
             Self::Nobody => Ok(()),
             Self::Workers => formatter.write_str("; workers run only services that ask for them"),
-            Self::RefusingMember(name) => {
+            Self::RejectsTasks(name) => {
                 write!(
                     formatter,
                     "; {name} does not accept tasks: `accept.tasks` is false in its local configuration"

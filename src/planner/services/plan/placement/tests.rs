@@ -140,7 +140,7 @@ fn successor_is_the_member_that_takes_over() {
 }
 
 #[test]
-fn service_moves_to_the_member_that_a_person_names() {
+fn service_moves_to_the_member_that_an_operator_names() {
     let mut view = view(&[("web", target(1))]);
     view.tasks = vec![task("web", 1, node(1))];
     view.moves.insert("web".to_owned(), node(3));
@@ -220,7 +220,7 @@ fn apps_of_a_dead_member_do_not_all_go_to_the_same_one() {
 }
 
 #[test]
-fn update_needs_no_spare_room() {
+fn update_needs_no_spare_capacity() {
     let mut one_each = target(2);
     one_each.placement.max_per_member = 1;
     for old in [one_each, large(2)] {
@@ -238,7 +238,7 @@ fn update_needs_no_spare_room() {
 }
 
 #[test]
-fn deploy_without_room_for_all_replicas_fails() {
+fn deploy_without_capacity_for_all_replicas_fails() {
     for fingerprint in ["1", "2"] {
         let mut view = view(&[("web", large(1))]);
         view.tasks = vec![task("web", 1, node(1))];
@@ -360,7 +360,7 @@ fn replicas_spread_again_when_it_is_quiet_and_never_fewer_serve() {
 }
 
 #[test]
-fn replicas_that_a_person_has_moved_stay_together() {
+fn replicas_that_an_operator_has_moved_stay_together() {
     let mut view = view(&[("web", ServiceTarget { moved_to: Some(node(2)), ..target(2) })]);
     view.tasks = vec![task("web", 1, node(2)), task("web", 2, node(2))];
     view.is_quiet = true;
@@ -431,7 +431,7 @@ fn service_does_not_follow_a_network_away_from_its_data() {
 }
 
 #[test]
-fn replicas_spread_over_computers_before_they_spread_over_members() {
+fn replicas_spread_over_hosts_before_they_spread_over_members() {
     for separate in 2..=4 {
         let mut members = members(4);
         for (_, member) in members.iter_mut().filter(|(id, _)| **id != node(separate)) {
@@ -528,7 +528,7 @@ fn immovable_on_first_member(views: Vec<AppView>) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn drain_stops_only_as_many_tasks_as_the_other_members_have_room_for() {
+fn drain_stops_only_as_many_tasks_as_the_other_members_have_capacity_for() {
     let large =
         ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(1) };
     let app = |name: &str| AppView {
@@ -543,7 +543,7 @@ fn drain_stops_only_as_many_tasks_as_the_other_members_have_room_for() {
 }
 
 #[test]
-fn replica_that_has_stopped_for_a_drain_gets_the_last_room() {
+fn replica_that_has_stopped_for_a_drain_gets_the_remaining_capacity() {
     let large =
         ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(2) };
     let view = AppView { tasks: vec![task("web", 2, node(1))], ..view(&[("web", large)]) };

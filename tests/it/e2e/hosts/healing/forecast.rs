@@ -14,17 +14,18 @@ use crate::support::wait::wait_until;
 
 const SERVICES: [&str; 3] = ["web", "pinned", "db"];
 
-/// `RAPTOR_TEST_SEEDS="$(seq 20)"` tries more clusters.
+/// Set `RAPTOR_TEST_SEEDS="$(seq 20)"` to try more clusters.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn forecast_matches_the_real_outage_in_random_clusters() {
     let seeds = std::env::var("RAPTOR_TEST_SEEDS").unwrap_or_else(|_| "1 2".to_owned());
     for seed in seeds.split_whitespace() {
-        compare(seed.parse().unwrap());
+        check_forecast(seed.parse().unwrap());
     }
 }
 
-fn compare(seed: u64) {
+/// Builds a random cluster, kills some of its members, and compares the outcome with the forecast.
+fn check_forecast(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let site = Site::new();
     let mut members: Vec<Container> =

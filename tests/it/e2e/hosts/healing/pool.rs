@@ -1,4 +1,4 @@
-//! Spare hosts.
+//! Tests the pool of spare hosts, from which the cluster takes new members.
 
 use serde_json::json;
 
@@ -35,7 +35,7 @@ fn cluster_and_app_outlive_all_original_members() {
     site.pool_add(&spares).success();
     site.raptor("scale 3").success();
 
-    // From here on, the operator's computer does nothing.
+    // From here on, the cluster must heal without any command from the operator.
     spares[0].kill();
     members[0].kill();
     wait_for_members(&members[2], &["adopted", "adopted", "pool"]);
@@ -228,7 +228,7 @@ fn stolen_machine_does_not_return_through_the_pool() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn spare_host_becomes_no_worker_and_is_quarantined_in_a_restored_cluster() {
+fn spare_host_cannot_become_a_worker_and_is_quarantined_in_a_restored_cluster() {
     let site = Site::new();
     let members = [site.numbered_host(1)];
     let spares = [site.numbered_host(2)];

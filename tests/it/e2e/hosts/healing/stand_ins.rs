@@ -1,4 +1,5 @@
-//! A survivor with Docker replaces dead servers with containers inside itself.
+//! Tests that a survivor with Docker replaces dead servers with stand-ins, which are containers on
+//! the survivor itself.
 
 use serde_json::json;
 
@@ -8,7 +9,8 @@ use crate::e2e::hosts::{Site, WORK_LIMIT, images, members_seen_by, names, text};
 use crate::support::docker::small_image;
 use crate::support::wait::wait_until;
 
-/// Makes an image with sshd and Docker from the host's own files, because test hosts reach no registry.
+/// A script that builds an image with sshd and Docker from the host's own files, because test hosts
+/// cannot reach a registry.
 const IMPORT_IMAGE: &str = "cd / && { tar -c --exclude='usr/local/*/raptor*' --exclude=etc/docker \
     --exclude='etc/cron.d/*' --exclude=usr/share/doc bin sbin lib* usr etc var/lib/dpkg \
     --no-recursion tmp run var/run var/log root | docker import - stand-in; }";
@@ -91,7 +93,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
     });
     wait_for_tasks(survivor, "web", |tasks| tasks == ["a", "b", "c"]);
 
-    // The operator's computer cannot reach the engine that runs a stand-in.
+    // The CLI cannot reach the Docker engine that runs a stand-in.
     site.raptor("destroy b c --yes").success();
     site.raptor("config log --all --limit 200")
         .success()

@@ -1,4 +1,4 @@
-//! Mounts whose source another container can replace with a link.
+//! Tests mounts whose source another container can replace with a symbolic link.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,8 @@ use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
 impl Containers {
-    /// Returns the command that deploys `app`, with one idle service for each pair of a name and a mount.
+    /// Returns the command that deploys `app`, with one idle service for each pair of a name and a
+    /// mount.
     fn deploy_mounts(&self, app: &str, services: &[(&str, String)]) -> Invocation {
         let mut lines = vec![format!("name: {app}\nservices:")];
         for (name, mount) in services {
@@ -36,8 +37,11 @@ impl Containers {
     }
 }
 
-/// `data` is the outer path as the Compose file has it, and `on_disk` is where the test fills it. The writer
-/// belongs to the app `writer_app`.
+/// Checks that a restarted container does not follow a symbolic link with which a writer has
+/// replaced the source of its mount.
+///
+/// `data` is the outer mount's source as written in the Compose file, and `on_disk` is the
+/// directory that the test fills. The writer belongs to the app `writer_app`.
 fn check_planted_link(app: &Containers, writer_app: &str, data: &str, on_disk: &Path) {
     let sandbox = &app.shop.sandbox;
     let outside = sandbox.path().join("outside");

@@ -1,4 +1,5 @@
-//! The project folder, from the person's disk to the containers and to every member.
+//! Tests how the project directory gets from the user's disk to every member and into the
+//! containers.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
@@ -43,7 +44,7 @@ configs: {{motd: {{content: hello}}}}
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn project_folder_is_copied_shared_merged_and_cleaned_up() {
+fn project_directory_is_copied_shared_merged_and_cleaned_up() {
     let app = Containers { shop: Shop::new(2), name: format!("folder{}", std::process::id()) };
     let sandbox = &app.shop.sandbox;
     let directory = sandbox.path().join("shop");
@@ -52,10 +53,10 @@ fn project_folder_is_copied_shared_merged_and_cleaned_up() {
         let service = format!("{}/{service}", app.name);
         sandbox.raptor(["service", "exec", &service, "--", "sh", "-c", script]).success().stdout
     };
-    let wait_for_entries = |place: &str, count: usize| {
-        wait_until(CONVERGENCE_LIMIT, &format!("{count} in {place} of each member"), || {
+    let wait_for_entries = |subdirectory: &str, count: usize| {
+        wait_until(CONVERGENCE_LIMIT, &format!("{count} in {subdirectory} of each member"), || {
             let entries = homes.iter().map(|home| {
-                let names = fs::read_dir(home.join(place)).into_iter().flatten().flatten();
+                let names = fs::read_dir(home.join(subdirectory)).into_iter().flatten().flatten();
                 names.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')).count()
             });
             let found: Vec<usize> = entries.collect();
@@ -69,7 +70,7 @@ fn project_folder_is_copied_shared_merged_and_cleaned_up() {
         "stat -c '%u %a' /s/empty; readlink /s/link; wc -c < /large; cat /key.pem /motd /s/new";
     let expected = format!("999 700\n/only/in/the/container\n{LARGE_BYTES}\n1hellonew");
     assert_eq!(shell("reader", script), expected);
-    // The manifest and one pack.
+    // Each member stores the manifest and one pack.
     wait_for_entries("services/packs", 2);
 
     app.shop.write("shared/mine", "2");
