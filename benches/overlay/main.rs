@@ -42,7 +42,7 @@ fn main() {
     world::build();
     let directory = tempfile::tempdir().unwrap();
     let outcome = std::panic::catch_unwind(|| {
-        measure(directory.path(), has_argument("quick"), has_argument("pause"))
+        measure(directory.path(), has_argument("quick"), has_argument("pause"));
     });
     raptor::sweep(&["a", "b", "c"]);
     if outcome.is_err() {

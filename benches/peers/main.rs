@@ -124,22 +124,22 @@ fn deploy_web(system: System, world: &World, app: App) -> f64 {
 
 /// Deploys three replicas without a published port. Returns the seconds until the last of them has
 /// started.
-fn deploy_unpublished(system: System, world: &World, word: &'static str) -> f64 {
+fn deploy_unpublished(system: System, world: &World, greeting: &'static str) -> f64 {
     let began = SystemTime::now();
-    world.sh(0, &system.deploy(App { is_published: false, ..App::web(word, 3) }));
+    world.sh(0, &system.deploy(App { is_published: false, ..App::web(greeting, 3) }));
 
-    until(LIMIT, "three new containers", || world.start_times(word).len() == 3);
-    let last_start = world.start_times(word).into_iter().max().unwrap();
+    until(LIMIT, "three new containers", || world.start_times(greeting).len() == 3);
+    let last_start = world.start_times(greeting).into_iter().max().unwrap();
     last_start.duration_since(began).unwrap().as_secs_f64()
 }
 
-/// Returns the seconds until `count` different containers have responded with `word`, or infinity
+/// Returns the seconds until `count` different containers have responded with `greeting`, or infinity
 /// after [`LIMIT`].
-fn until_served(world: &World, word: &str, count: u32) -> f64 {
+fn until_served(world: &World, greeting: &str, count: u32) -> f64 {
     let began = Instant::now();
     let mut found = BTreeSet::new();
     while began.elapsed() < LIMIT {
-        world.poll(word, &mut found);
+        world.poll(greeting, &mut found);
         if found.len() >= count as usize {
             return began.elapsed().as_secs_f64();
         }

@@ -83,12 +83,12 @@ impl UpgradePlan {
 
         let mut others = BTreeMap::new();
         for member in upgrade.later.iter().filter_map(|node| view.member(*node)) {
-            let away = if member.is_lost_in_switch() {
+            let reason = if member.is_lost_in_switch() {
                 "it has been unreachable since its last upgrade began, possibly because of the new binary"
             } else {
                 "it is unreachable, and will be upgraded later"
             };
-            others.insert(member.name.clone(), member.skip_reason().unwrap_or(away).to_owned());
+            others.insert(member.name.clone(), member.skip_reason().unwrap_or(reason).to_owned());
         }
 
         Self {

@@ -110,7 +110,7 @@ pub enum MeshOutput {
     MtuChanged,
     /// A neighbour has reported a new address at which it sees this machine.
     ObservedAddress(SocketAddr),
-    /// The response to an echo request has arrived. See [`Mesh::send_echo_request`](crate::Mesh::echo).
+    /// The response to an echo request has arrived. See [`Mesh::send_echo_request`](crate::Mesh::send_echo_request).
     EchoReplyReceived {
         /// The token that was returned when the request was sent.
         token: EchoToken,

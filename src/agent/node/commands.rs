@@ -59,7 +59,7 @@ impl Core {
                 self.admit(&request, Vec::new(), BOOTSTRAP_PEERS_MAX, reply);
             }
             Command::AddBootstrapPeers(bootstrap, reply) => {
-                self.add_bootstrap_peers(&bootstrap, reply)
+                self.add_bootstrap_peers(&bootstrap, reply);
             }
             Command::Evict(name, reply) => self.evict(&name, reply),
             Command::DeliverEviction(proof, reply) => {

@@ -61,7 +61,7 @@ impl PacketChannelDriver {
         poll_fn(|context| self.outgoing.poll_pop(context)).await
     }
 
-    /// Returns the next QUIC packet to send without waiting. Use this after [`outgoing`](Self::outgoing) to get
+    /// Returns the next QUIC packet to send without waiting. Use this after [`Self::next_outgoing`] to get
     /// the rest of a burst.
     pub fn try_next_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         self.outgoing.try_pop()

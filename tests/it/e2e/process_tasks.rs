@@ -393,7 +393,7 @@ fn supervisor_needs_little_memory() {
     for line in maps.lines() {
         match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             ["Private_Dirty:", kib, _] if !is_file => {
-                own_bytes += kib.parse::<u64>().unwrap() * 1024
+                own_bytes += kib.parse::<u64>().unwrap() * 1024;
             }
             [range, _, _, _, inode, ..] if range.contains('-') => is_file = inode != "0",
             _ => {}

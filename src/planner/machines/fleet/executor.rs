@@ -459,7 +459,7 @@ impl MachineOperation {
             }
             (OperationStage::Creating, StepOutcome::Done) => self.stage = OperationStage::Joining,
             (OperationStage::Joining, StepOutcome::Done) => {
-                self.stage = OperationStage::ReleasingClaim
+                self.stage = OperationStage::ReleasingClaim;
             }
             (OperationStage::Creating | OperationStage::Joining, StepOutcome::Failed(reason)) => {
                 self.switch_to_destroying(reason, true);

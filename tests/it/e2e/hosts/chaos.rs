@@ -113,7 +113,7 @@ fn inject_fault(cluster: &str, random: &mut SmallRng, fault: Fault, machines: &B
             }
         }
         Fault::Crash => {
-            run_in_each(cluster, &pick_some(random, machines, machines.len()), KILL_AGENT)
+            run_in_each(cluster, &pick_some(random, machines, machines.len()), KILL_AGENT);
         }
     }
 }

@@ -104,7 +104,7 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
 
     let plan = upgrade(sandbox, &next).args(["--dry-run", "-o", "json"]).success().stdout_json();
     assert_eq!(plan["batches"], serde_json::json!([["local-1"], ["local-2"], ["local-4"]]));
-    assert!(text(&plan["others"]["local-3"]).contains("away"), "{plan}");
+    assert!(text(&plan["others"]["local-3"]).contains("unreachable"), "{plan}");
     let mut first = upgrade(sandbox, &next).start();
     first.wait_for_stderr("checking the new agent");
     first.signal(Signal::INT);
@@ -146,7 +146,7 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     sandbox.kill_machine("local-2");
     sandbox.raptor(["agent", "start"]).success();
     assert!(runs_binary(sandbox, "local-2", &next));
-    wait_until(LIMIT * 2, "that the member which was away has caught up", || {
+    wait_until(LIMIT * 2, "that the member which was unreachable has caught up", || {
         let state = fs::read_to_string(sandbox.machine("local-3").join("agent/upgrade.json"));
         let state = state.map_err(|error| error.to_string())?;
         if state.contains("\"done\"") { Ok(()) } else { Err(state) }
