@@ -1,7 +1,8 @@
 //! The command line.
 //!
-//! Each module in `commands` defines the arguments of one command, calls `raptor_client`, and renders the result.
-//! A command returns an `Outcome`, which is either a result, or a plan together with the work that performs it.
+//! Each module in `commands` defines the arguments of one command, calls `raptor_client`, and
+//! renders the result. A command returns an `Outcome`, which is either a result, or a plan together
+//! with the work that performs it.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -16,7 +17,8 @@ use raptor_machines::ssh::shell::quote;
 use crate::cli::arguments::Arguments;
 use crate::cli::output::colour::Colour;
 
-// The doc comments of arguments are help texts, where names such as `WebDAV` should not get backticks.
+// The doc comments of arguments are help texts, where names such as `WebDAV` should not get
+// backticks.
 #[allow(clippy::doc_markdown)]
 #[allow(missing_docs, reason = "a doc comment on a command would replace its help text")]
 pub mod arguments;
@@ -40,8 +42,8 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().collect();
     let is_empty = |name: &str| std::env::var_os(name).is_some_and(|value| value.is_empty());
 
-    // The help layout copies every global option into every command. That takes time, so it is only applied after the
-    // plain parser has failed or found `--help`.
+    // The help layout copies every global option into every command. That takes time, so it is only
+    // applied after the plain parser has failed or found `--help`.
     let parsed = command(is_empty)
         .try_get_matches_from(&words)
         .or_else(|_| help::apply_help_layout(command(is_empty)).try_get_matches_from(&words));
@@ -61,7 +63,8 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
             if error.use_stderr() && wants_json(&words) {
                 return report_error(&usage_error(&error), true).into();
             }
-            // clap reports `--help` and `--version` as errors too. It prints those to standard output, with exit code 0.
+            // clap reports `--help` and `--version` as errors too. It prints those to standard
+            // output, with exit code 0.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
@@ -75,7 +78,8 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     status.into()
 }
 
-/// Builds the argument parser. Ignores `RAPTOR_CLUSTER` and `RAPTOR_HOME` if `is_empty` says that they are empty.
+/// Builds the argument parser. Ignores `RAPTOR_CLUSTER` and `RAPTOR_HOME` if `is_empty` says that
+/// they are empty.
 fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
     let mut command = without_empty_names(Arguments::command());
     for (argument, variable) in [("cluster", "RAPTOR_CLUSTER"), ("home", "RAPTOR_HOME")] {
@@ -87,7 +91,8 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
     command
 }
 
-/// Makes `command` reject empty names and IDs, which a script passes when one of its variables is not set.
+/// Makes `command` reject empty names and IDs, which a script passes when one of its variables is
+/// not set.
 fn without_empty_names(command: clap::Command) -> clap::Command {
     let text = clap::builder::ValueParser::string().type_id();
     let reject_empty = |argument: clap::Arg| {
@@ -113,7 +118,8 @@ fn wants_json(words: &[OsString]) -> bool {
         || own.windows(2).any(|pair| ["-o", "--output"].contains(&pair[0]) && pair[1] == "json")
 }
 
-/// Converts a clap error into a usage error that has only the message and the hint, without clap's layout.
+/// Converts a clap error into a usage error that has only the message and the hint, without clap's
+/// layout.
 fn usage_error(error: &clap::Error) -> CommandError {
     let text = error.render().to_string();
     let mut parts = text.trim_start_matches("error: ").split("\n\n").map(str::trim);
@@ -135,7 +141,8 @@ fn help(words: &[OsString]) -> String {
     command.render_help().to_string()
 }
 
-/// Returns the `--home` and `-c` options of this invocation, so that commands suggested in hints can repeat them.
+/// Returns the `--home` and `-c` options of this invocation, so that commands suggested in hints
+/// can repeat them.
 fn repeated_options(matches: &clap::ArgMatches) -> String {
     let mut options = String::new();
     for (id, flag) in [("home", "--home"), ("cluster", "-c")] {

@@ -1,7 +1,7 @@
 //! The command line of raptor: parses the arguments, runs a command, and prints its result.
 //!
-//! This is the only crate that prints or prompts the user. Logic that an agent needs too belongs in the
-//! lower crates (see `ARCHITECTURE.md`).
+//! This is the only crate that prints or prompts the user. Logic that an agent needs too belongs in
+//! the lower crates (see `ARCHITECTURE.md`).
 
 pub mod cli;
 

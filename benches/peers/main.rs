@@ -133,8 +133,8 @@ fn deploy_unpublished(system: System, world: &World, greeting: &'static str) -> 
     last_start.duration_since(began).unwrap().as_secs_f64()
 }
 
-/// Returns the seconds until `count` different containers have responded with `greeting`, or infinity
-/// after [`LIMIT`].
+/// Returns the seconds until `count` different containers have responded with `greeting`, or
+/// infinity after [`LIMIT`].
 fn until_served(world: &World, greeting: &str, count: u32) -> f64 {
     let began = Instant::now();
     let mut found = BTreeSet::new();

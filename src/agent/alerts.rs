@@ -1,7 +1,7 @@
 //! Records problems in the journal, and notifies operators about them (decision 70).
 //!
-//! Every agent runs the [`AlertController`], but it acts only on the coordinator. [`raptor_planner::alerts`] makes the
-//! decisions.
+//! Every agent runs the [`AlertController`], but it acts only on the coordinator.
+//! [`raptor_planner::alerts`] makes the decisions.
 
 pub(crate) mod delivery;
 mod event_log;
@@ -32,10 +32,12 @@ use crate::journal::JournalHandle;
 /// The interval between two checks of the cluster's problems.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The timeout for fetching the state of the apps or machines. The state is then unknown, as in `raptor status`.
+/// The timeout for fetching the state of the apps or machines. The state is then unknown, as in
+/// `raptor status`.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum interval between two messages to one target. Events in between are batched into the next message.
+/// The minimum interval between two messages to one target. Events in between are batched into the
+/// next message.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -69,7 +71,8 @@ struct FinishedRequest {
     is_accepted: bool,
     /// The pause before the next request, if this request was accepted.
     interval: Duration,
-    /// The events that record the delivery. They are added to the log only if the target accepted the request.
+    /// The events that record the delivery. They are added to the log only if the target accepted
+    /// the request.
     receipts: Vec<NewEvent>,
 }
 
@@ -183,7 +186,8 @@ impl AlertController {
             return self.start_empty_request(name);
         }
         let Some(recipient) = recipient else {
-            // Without its secret, the request fails at once. That makes `raptor status` warn before a message is lost.
+            // Without its secret, the request fails at once. That makes `raptor status` warn before
+            // a message is lost.
             return self.start_empty_request(name);
         };
 
@@ -204,7 +208,8 @@ impl AlertController {
         }
     }
 
-    /// Describes a target for the planner. Returns `None` if the secret with the target's URL does not exist.
+    /// Describes a target for the planner. Returns `None` if the secret with the target's URL does
+    /// not exist.
     fn recipient(&self, name: &str, target: &NotifyTarget) -> Option<Recipient> {
         let document = self.notifier.cluster.document();
         let (version, value) = document.secrets.get(target.secret.as_str())?.current()?;
@@ -255,8 +260,8 @@ impl AlertController {
     }
 }
 
-/// Removes the services that a running deploy starts for the first time, because a slow image download is not an
-/// outage. If the deploy fails, the failure is reported as a problem of the app.
+/// Removes the services that a running deploy starts for the first time, because a slow image
+/// download is not an outage. If the deploy fails, the failure is reported as a problem of the app.
 fn without_new_services(mut apps: Vec<AppStatus>, records: &AppRecords) -> Vec<AppStatus> {
     for app in apps.iter_mut().filter(|app| app.state == AppState::Deploying) {
         let last_good = records

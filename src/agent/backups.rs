@@ -1,8 +1,8 @@
-//! Creates backups of the cluster's document and modules, and restores them into a new cluster or an existing
-//! one.
+//! Creates backups of the cluster's document and modules, and restores them into a new cluster or
+//! an existing one.
 //!
-//! A new cluster gets its own ID and none of the old machines. If the old cluster still exists, neither cluster
-//! ever contacts or destroys machines of the other.
+//! A new cluster gets its own ID and none of the old machines. If the old cluster still exists,
+//! neither cluster ever contacts or destroys machines of the other.
 
 pub(crate) mod scheduler;
 
@@ -58,14 +58,16 @@ pub enum BackupError {
     Random(#[from] RandomError),
 }
 
-/// Creates an encrypted archive of `document` and the modules in `home`, and returns its header and its bytes.
+/// Creates an encrypted archive of `document` and the modules in `home`, and returns its header and
+/// its bytes.
 ///
-/// `status` identifies the cluster and the member that writes the archive. If `proof` is given, the archive is
-/// authenticated with that key.
+/// `status` identifies the cluster and the member that writes the archive. If `proof` is given, the
+/// archive is authenticated with that key.
 ///
 /// # Errors
 ///
-/// Fails if the cluster has no valid recovery key, if the modules cannot be read, or if encryption fails.
+/// Fails if the cluster has no valid recovery key, if the modules cannot be read, or if encryption
+/// fails.
 pub fn create_encrypted_archive(
     document: &Value,
     status: &AgentStatus,
@@ -101,7 +103,8 @@ pub fn create_encrypted_archive(
     Ok((head, bytes))
 }
 
-/// Returns the earlier clusters from whose backups this cluster was restored. Skips invalid entries.
+/// Returns the earlier clusters from whose backups this cluster was restored. Skips invalid
+/// entries.
 pub fn ancestor_clusters(document: &Value) -> AncestorClusters {
     let mut ancestors = AncestorClusters::new();
     for (id, value) in
@@ -153,10 +156,11 @@ impl UnfinishedRestore {
     }
 }
 
-/// Installs the module files of an archive into `home`, and returns the relative paths of the new files.
+/// Installs the module files of an archive into `home`, and returns the relative paths of the new
+/// files.
 ///
-/// `modules` maps relative paths to Base64-encoded content. Existing files, invalid content, and paths that could
-/// leave the modules directory are skipped.
+/// `modules` maps relative paths to Base64-encoded content. Existing files, invalid content, and
+/// paths that could leave the modules directory are skipped.
 ///
 /// # Errors
 ///
@@ -181,14 +185,16 @@ pub fn install_modules(
     Ok(installed)
 }
 
-/// The reason recorded for a former recipient of a secret that is not a member of the restored cluster.
+/// The reason recorded for a former recipient of a secret that is not a member of the restored
+/// cluster.
 const NOT_A_MEMBER_REASON: &str = "not a member of the restored cluster";
 
-/// The maximum size of the changes in one write, in bytes. An update of the document is limited to 1 MiB.
+/// The maximum size of the changes in one write, in bytes. An update of the document is limited to
+/// 1 MiB.
 const BATCH_SIZE_MAX: usize = 512 * 1024;
 
-/// The top-level keys of the document that a restore does not copy, because they describe the old cluster itself or
-/// are restored separately.
+/// The top-level keys of the document that a restore does not copy, because they describe the old
+/// cluster itself or are restored separately.
 const UNCOPIED_KEYS: [&str; 13] = [
     "version",
     "cluster",
@@ -216,12 +222,14 @@ pub enum SecretRestoreError {
     Random(#[from] RandomError),
 }
 
-/// The document changes that restore a backup, in the order of writing. The configuration and its rules come last.
+/// The document changes that restore a backup, in the order of writing. The configuration and its
+/// rules come last.
 #[derive(Debug, Default)]
 pub struct RestoreChanges {
     /// Changes in batches that are small enough for one write.
     pub batches: Vec<Vec<FieldChange>>,
-    /// The names of the secrets that the recovery key cannot decrypt. These secrets are not restored.
+    /// The names of the secrets that the recovery key cannot decrypt. These secrets are not
+    /// restored.
     pub lost: Vec<String>,
 }
 
@@ -230,20 +238,23 @@ pub struct RestoreChanges {
 pub struct RestoreTarget {
     /// The member that writes the changes. The restored secrets are encrypted for this member.
     pub writer: NodeId,
-    /// The members of the cluster. Any other former recipient of a secret is recorded as possibly knowing it.
+    /// The members of the cluster. Any other former recipient of a secret is recorded as possibly
+    /// knowing it.
     pub members: BTreeSet<NodeId>,
-    /// The earlier clusters that a new cluster descends from. `None` when restoring into a running cluster.
+    /// The earlier clusters that a new cluster descends from. `None` when restoring into a running
+    /// cluster.
     pub ancestors: Option<AncestorClusters>,
 }
 
 /// Returns the changes that restore the backed-up `document` into the `target` cluster.
 ///
-/// Secrets are decrypted with the recovery key `key`, and encrypted for the member that writes the changes.
+/// Secrets are decrypted with the recovery key `key`, and encrypted for the member that writes the
+/// changes.
 ///
 /// # Errors
 ///
-/// Fails if the random number generator fails. A secret that cannot be decrypted is not an error; it is listed in
-/// [`RestoreChanges::lost`].
+/// Fails if the random number generator fails. A secret that cannot be decrypted is not an error;
+/// it is listed in [`RestoreChanges::lost`].
 pub fn restore_changes(
     document: &Value,
     key: &AgeIdentity,
@@ -277,7 +288,8 @@ pub fn restore_changes(
             continue;
         }
 
-        // A running cluster keeps its later generations. Its services must not return to a former owner.
+        // A running cluster keeps its later generations. Its services must not return to a former
+        // owner.
         for (key, history) in data["histories"].as_object().into_iter().flatten() {
             let generations = path.join("histories").join(key).join("generations");
             for (id, generation) in history["generations"].as_object().into_iter().flatten() {
@@ -297,7 +309,8 @@ pub fn restore_changes(
     Ok(RestoreChanges { batches: split_into_batches(changes), lost })
 }
 
-/// Returns the batches of changes that write the configuration `layer` into the document of a new cluster.
+/// Returns the batches of changes that write the configuration `layer` into the document of a new
+/// cluster.
 pub fn initial_configuration_changes(layer: &Value) -> Vec<Vec<FieldChange>> {
     split_into_batches(configuration_changes(Some(layer)))
 }
@@ -327,8 +340,9 @@ fn configuration_changes(config: Option<&Value>) -> Vec<FieldChange> {
 
 /// Returns a record with only the current value of a secret.
 ///
-/// The value is encrypted for its recipients that are still members, for the writing member and for the recovery
-/// keys. The other recipients are recorded as exposures, because they may still know the value.
+/// The value is encrypted for its recipients that are still members, for the writing member and for
+/// the recovery keys. The other recipients are recorded as exposures, because they may still know
+/// the value.
 fn restore_secret(
     document: &Value,
     value: &Value,
@@ -368,7 +382,8 @@ fn restore_secret(
     Ok(record)
 }
 
-/// Groups consecutive changes into batches of at most [`BATCH_SIZE_MAX`] bytes. A larger change gets its own batch.
+/// Groups consecutive changes into batches of at most [`BATCH_SIZE_MAX`] bytes. A larger change
+/// gets its own batch.
 fn split_into_batches(changes: Vec<FieldChange>) -> Vec<Vec<FieldChange>> {
     let mut batches: Vec<Vec<FieldChange>> = Vec::new();
     let mut size = usize::MAX;

@@ -1,6 +1,8 @@
-//! Cluster-wide bans of IP addresses: this member's copy of the ban list, its file and its packet filter.
+//! Cluster-wide bans of IP addresses: this member's copy of the ban list, its file and its packet
+//! filter.
 //!
-//! [`raptor_store::bans`] makes the decisions. All loops in this module sleep while the list is not in use.
+//! [`raptor_store::bans`] makes the decisions. All loops in this module sleep while the list is not
+//! in use.
 
 mod exchange;
 mod filter;
@@ -47,7 +49,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The minimum pause after an enforcement round, during which changes are batched.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
-/// The pause after an enforcement round for each entry of the list, because a round writes the whole list.
+/// The pause after an enforcement round for each entry of the list, because a round writes the
+/// whole list.
 const PAUSE_PER_ENTRY: Duration = Duration::from_micros(200);
 
 /// How often SSH logins are read while the ban list does not change.
@@ -93,7 +96,8 @@ impl Trigger {
     }
 }
 
-/// This member's ban list and packet filter, shared by the background loops and the request handlers.
+/// This member's ban list and packet filter, shared by the background loops and the request
+/// handlers.
 pub(crate) struct Bans {
     home: Home,
     list: Mutex<BanList>,
@@ -147,7 +151,8 @@ impl Bans {
         remove_rules(&self.home);
     }
 
-    /// Updates the packet filter and the file to match the ban list. Returns the faults that occurred.
+    /// Updates the packet filter and the file to match the ban list. Returns the faults that
+    /// occurred.
     fn apply(&self, view: &BanView, progress: &mut EnforcementProgress) -> Vec<BanFault> {
         let mut filter = lock(&self.filter);
         let Some(filter) = filter.as_mut() else { return Vec::new() };
@@ -163,8 +168,8 @@ impl Bans {
         let unsaved = if needs_saving { Some(list.entries().cloned().collect()) } else { None };
         drop(list);
 
-        // The file is written before the rules and removed after them, because it tells the next agent to look
-        // for rules.
+        // The file is written before the rules and removed after them, because it tells the next
+        // agent to look for rules.
         let mut problems = Vec::new();
         if let Some(entries) = unsaved {
             match save(&self.home, view.cluster, entries) {
@@ -189,7 +194,8 @@ impl Bans {
     }
 }
 
-/// Runs the loops that enforce bans, exchange them with other members and read SSH logins. Never returns.
+/// Runs the loops that enforce bans, exchange them with other members and read SSH logins. Never
+/// returns.
 pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
     let enforcer = BanEnforcer {
         agent: &agent,
@@ -270,7 +276,8 @@ impl Controller for BanEnforcer<'_> {
     }
 }
 
-/// Runs one enforcement round: refreshes the SSH logins if they are stale, then applies the ban list.
+/// Runs one enforcement round: refreshes the SSH logins if they are stale, then applies the ban
+/// list.
 async fn run_round(
     agent: &BanContext,
     progress: &mut EnforcementProgress,
@@ -311,8 +318,8 @@ fn add_networks(view: &mut BanView) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Makes the packet filter block exactly the `wanted` addresses. Returns a fault if an address could not be blocked
-/// or unblocked.
+/// Makes the packet filter block exactly the `wanted` addresses. Returns a fault if an address
+/// could not be blocked or unblocked.
 fn update_filter(
     filter: &mut BanFilter,
     view: &BanView,
@@ -365,7 +372,8 @@ fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
         .collect()
 }
 
-/// Removes the nftables rules for the bans of the member in `home`, and logs a warning if that fails.
+/// Removes the nftables rules for the bans of the member in `home`, and logs a warning if that
+/// fails.
 ///
 /// The caller must ensure that the member's agent does not install the rules again.
 pub fn remove_rules(home: &Home) {

@@ -1,7 +1,7 @@
 //! How features read and write the state of the cluster (decision 64).
 //!
-//! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read that view
-//! without waiting, and send their own writes through [`Cluster`].
+//! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read
+//! that view without waiting, and send their own writes through [`Cluster`].
 
 pub(crate) mod backups;
 pub mod configuration_problems;
@@ -27,8 +27,8 @@ use crate::cluster::view::ViewReader;
 
 /// A feature's access to the cluster. Clones are cheap.
 ///
-/// The asynchronous methods are requests to the event loop. All of them fail with [`AgentError::Stopping`] once
-/// the event loop has exited.
+/// The asynchronous methods are requests to the event loop. All of them fail with
+/// [`AgentError::Stopping`] once the event loop has exited.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     genesis: Arc<Genesis>,
@@ -80,8 +80,8 @@ impl Cluster {
         Arc::clone(&self.document().apps_with_removed)
     }
 
-    /// Like [`Self::apps`], but includes the writes that wait for the disk. A caller that is about to write must
-    /// check its preconditions against these.
+    /// Like [`Self::apps`], but includes the writes that wait for the disk. A caller that is about
+    /// to write must check its preconditions against these.
     pub(crate) async fn staged_apps(&self) -> Result<Arc<AppRecords>, AgentError> {
         self.event_loop.ask(Command::StagedApps).await
     }
@@ -91,8 +91,8 @@ impl Cluster {
         self.event_loop.ask(Command::Document).await
     }
 
-    /// Returns which members are reachable now, and for how long. This is not part of the view, because it changes
-    /// with time alone: a copy would be wrong after a pause of the agent.
+    /// Returns which members are reachable now, and for how long. This is not part of the view,
+    /// because it changes with time alone: a copy would be wrong after a pause of the agent.
     pub(crate) async fn observe_fleet(&self) -> Result<FleetObservation, AgentError> {
         self.event_loop.ask(Command::Fleet).await
     }

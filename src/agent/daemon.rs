@@ -84,8 +84,8 @@ pub struct AgentSettings {
     pub interface: InterfaceSettings,
     /// The settings of the DNS server that resolves the names of members and services.
     pub dns: DnsSettings,
-    /// The existing network that the cluster uses, as an interface name or an address range; `None` for any
-    /// network.
+    /// The existing network that the cluster uses, as an interface name or an address range; `None`
+    /// for any network.
     pub network: Option<String>,
     /// Whether to ask the router for a port mapping to the mesh port.
     pub maps_port: bool,
@@ -95,9 +95,11 @@ pub struct AgentSettings {
     pub link_policy: LinkPolicy,
 }
 
-/// An agent that has loaded its state and opened its sockets, but does nothing until [`Self::run`] is called.
+/// An agent that has loaded its state and opened its sockets, but does nothing until [`Self::run`]
+/// is called.
 pub struct StartedAgent {
-    /// The thread of the event loop and QUIC. It is dropped first, so that it stops before `lock` is released.
+    /// The thread of the event loop and QUIC. It is dropped first, so that it stops before `lock`
+    /// is released.
     network_thread: RuntimeThread,
     home: Home,
     lock: FileLock,
@@ -130,7 +132,8 @@ pub enum AgentFailure {
     /// The machine was evicted from the named cluster.
     #[error("this machine was evicted from cluster {0}")]
     Evicted(String),
-    /// The machine was evicted, but its tasks could not be stopped. The supervisor restarts the agent to try again.
+    /// The machine was evicted, but its tasks could not be stopped. The supervisor restarts the
+    /// agent to try again.
     #[error("this machine was evicted, but its tasks may still be running")]
     TasksRemain(#[from] RetirementError),
     /// Another running machine uses the key of the named member.
@@ -163,8 +166,8 @@ pub enum AgentFailure {
 ///
 /// # Errors
 ///
-/// Fails if another agent holds the lock, if the machine is not a member of a cluster, if its state is unreadable,
-/// or if a socket cannot be opened. Nothing stays open after a failure.
+/// Fails if another agent holds the lock, if the machine is not a member of a cluster, if its state
+/// is unreadable, or if a socket cannot be opened. Nothing stays open after a failure.
 pub async fn start(
     host: Arc<dyn Host>,
     home: Home,
@@ -366,7 +369,8 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
     tasks
 }
 
-/// Starts the controllers that act outside this member: they create machines, write backups and send notifications.
+/// Starts the controllers that act outside this member: they create machines, write backups and
+/// send notifications.
 fn spawn_fleet_controllers(
     agent: &AgentContext,
     queue: FleetRequests,
@@ -395,9 +399,11 @@ fn spawn_fleet_controllers(
 
 /// Returns the last known endpoints of the other members.
 ///
-/// The endpoints that this machine was given when it joined are the fallback, because a new machine knows no others.
+/// The endpoints that this machine was given when it joined are the fallback, because a new machine
+/// knows no others.
 fn remembered_endpoints(home: &Home, file: &MachineFile) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-    // A member without endpoints was never seen, so after a restart it is still booting, not missing.
+    // A member without endpoints was never seen, so after a restart it is still booting, not
+    // missing.
     let saved = storage::load_peers(home).into_iter().filter(|peer| !peer.endpoints.is_empty());
     let introducers = file.peers.iter().cloned().chain(saved);
     introducers.map(|peer| (peer.id, peer.endpoints)).collect()
@@ -429,9 +435,9 @@ fn log_repairs(notes: &[RepairNote]) -> Vec<RepairNote> {
 impl StartedAgent {
     /// Runs the agent until it stops. All its state is on disk afterwards.
     ///
-    /// If `controls_fleet` is set, the agent also creates machines, writes backups and sends notifications.
-    /// Returns the lock of the home directory, which keeps other agents from starting until it is dropped, and
-    /// the reason for stopping.
+    /// If `controls_fleet` is set, the agent also creates machines, writes backups and sends
+    /// notifications. Returns the lock of the home directory, which keeps other agents from
+    /// starting until it is dropped, and the reason for stopping.
     pub async fn run(
         mut self,
         controls_fleet: bool,
@@ -439,7 +445,8 @@ impl StartedAgent {
         let cluster = self.context.cluster().id();
         let me = self.core.me();
 
-        // The first timers set up the interface, whose addresses the controllers need in their first view.
+        // The first timers set up the interface, whose addresses the controllers need in their
+        // first view.
         self.core.handle_timeout();
         let (hooks, hook_events) = HookQueue::new();
         let hook_runner = HookRunner::new(&self.home, self.context.cluster());
@@ -449,7 +456,8 @@ impl StartedAgent {
         let fleet = if controls_fleet {
             Some(spawn_fleet_controllers(&self.context, self.queue, hooks))
         } else {
-            // Closing the queue makes requests to the fleet controller fail instead of waiting forever.
+            // Closing the queue makes requests to the fleet controller fail instead of waiting
+            // forever.
             drop(self.queue);
             drop(hooks);
             None
@@ -504,14 +512,16 @@ fn record_exclusion(home: &Home, reason: StopReason) -> AgentFailure {
 
 /// The result of [`map_port`].
 struct PortMapper {
-    /// The signal that the machine's addresses have changed, so that the mapping must be requested again.
+    /// The signal that the machine's addresses have changed, so that the mapping must be requested
+    /// again.
     moved: Arc<Notify>,
     /// The running port mapping, or `None` if none was requested.
     mapping: Option<PortMapping>,
     reports: mpsc::Receiver<MappingReport>,
 }
 
-/// Asks the router to forward the port of `socket`, unless that is not wanted or the socket is bound to loopback.
+/// Asks the router to forward the port of `socket`, unless that is not wanted or the socket is
+/// bound to loopback.
 fn map_port(is_wanted: bool, socket: &dyn Socket) -> PortMapper {
     let moved = Arc::<Notify>::default();
     let (report, reports) = mpsc::channel(1);
@@ -527,7 +537,8 @@ fn map_port(is_wanted: bool, socket: &dyn Socket) -> PortMapper {
     PortMapper { moved, mapping, reports }
 }
 
-/// Opens the mesh socket on the configured port. Without that setting, tries the previous port and then any free port.
+/// Opens the mesh socket on the configured port. Without that setting, tries the previous port and
+/// then any free port.
 fn bind(
     host: &dyn Host,
     home: &Home,

@@ -1,7 +1,9 @@
-//! The fleet controller, which creates and destroys machines according to the rules. Whenever something changes, it
-//! observes the cluster, plans, and runs the steps that are assigned to this member.
+//! The fleet controller, which creates and destroys machines according to the rules. Whenever
+//! something changes, it observes the cluster, plans, and runs the steps that are assigned to this
+//! member.
 //!
-//! [`raptor_planner::machines`] makes the decisions, and [`raptor_machines::executor`] performs them.
+//! [`raptor_planner::machines`] makes the decisions, and [`raptor_machines::executor`] performs
+//! them.
 
 mod fingerprint;
 mod hooks;
@@ -73,7 +75,8 @@ pub(crate) struct FleetController {
     clock: Clock,
     executor: FleetExecutor,
     observer: FleetObserver,
-    /// Runs the steps. `None` before the first round, and while the local configuration file is invalid.
+    /// Runs the steps. `None` before the first round, and while the local configuration file is
+    /// invalid.
     runner: Option<StepRunner>,
     fingerprints: DriverFingerprints,
     spare_hosts: SpareHostMonitor,
@@ -85,7 +88,8 @@ pub(crate) struct FleetController {
     requests: FleetRequests,
     /// The pending requests for a [`FleetSnapshot`], which the next round responds to.
     received_requests: Vec<oneshot::Sender<FleetSnapshot>>,
-    /// The interrupt signal that the executor requires. It is never sent, because the agent cancels steps instead.
+    /// The interrupt signal that the executor requires. It is never sent, because the agent cancels
+    /// steps instead.
     interrupt: watch::Sender<bool>,
 }
 
@@ -228,7 +232,8 @@ impl FleetController {
         Ok(self.observer.view(now, wall_clock(), inputs, self.executor.machines_in_progress()))
     }
 
-    /// Loads the configuration and builds a step runner from it. Returns `None` if the configuration is invalid.
+    /// Loads the configuration and builds a step runner from it. Returns `None` if the
+    /// configuration is invalid.
     fn build_runner(&mut self, me: NodeId) -> Option<StepRunner> {
         let shared_home = home_for_new_machines(&self.context.home);
         let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
@@ -239,7 +244,8 @@ impl FleetController {
                 let name = self.context.cluster.own_name();
                 let problem = Fault::LocalFileInvalid.to_problem(&[name], Role::Full);
                 if *self.context.faults.borrow() != [problem.clone()] {
-                    // The error may quote a secret from that file, so it stays out of the journal and of notifications.
+                    // The error may quote a secret from that file, so it stays out of the journal
+                    // and of notifications.
                     tracing::warn!(%error, "a configuration file is invalid");
                     self.context.faults.send_replace(vec![problem]);
                 }
@@ -255,7 +261,8 @@ impl FleetController {
             self.context.faults.send_replace(faults);
         }
 
-        // A `local` member reads the operator's file, and a pending edit there must not rent a machine.
+        // A `local` member reads the operator's file, and a pending edit there must not rent a
+        // machine.
         if shared_home != self.context.home
             && let Ok(applied) =
                 load::load_without_file(&shared_home, Some(self.observer.config_layer()))

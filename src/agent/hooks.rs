@@ -1,8 +1,9 @@
 //! Runs the hooks of this agent. [`crate::process::hooks`] runs a single hook.
 //!
-//! Most events wait in a single [`HookQueue`], so their hooks run one after the other. Two kinds of events bypass that
-//! queue and call the [`HookRunner`] directly. User events wait in the journal, so that neither a burst nor a restart
-//! drops any. Ticks wait in the token ring, so that they do not crowd out rare events.
+//! Most events wait in a single [`HookQueue`], so their hooks run one after the other. Two kinds of
+//! events bypass that queue and call the [`HookRunner`] directly. User events wait in the journal,
+//! so that neither a burst nor a restart drops any. Ticks wait in the token ring, so that they do
+//! not crowd out rare events.
 
 use std::sync::Arc;
 
@@ -47,8 +48,8 @@ impl HookRunner {
         Ok(loaded.config.accepted_hooks())
     }
 
-    /// Runs the `hooks` of `event`, and logs their results. `details` is an object with the fields of their input,
-    /// except for `event` and `node`.
+    /// Runs the `hooks` of `event`, and logs their results. `details` is an object with the fields
+    /// of their input, except for `event` and `node`.
     pub(crate) async fn run(&self, hooks: &Hooks, event: HookEvent, details: Value) {
         let mut input = json!({"event": event, "node": self.cluster.me()});
         if let (Some(input), Value::Object(details)) = (input.as_object_mut(), details) {
@@ -79,8 +80,8 @@ pub(crate) struct QueuedEvent {
     details: Value,
 }
 
-/// The queue of events whose hooks [`HookRunner::run_queued`] runs. Sending never waits: a fleet event is dropped if the
-/// queue is full, and an app event is dropped if the queue is half full.
+/// The queue of events whose hooks [`HookRunner::run_queued`] runs. Sending never waits: a fleet
+/// event is dropped if the queue is full, and an app event is dropped if the queue is half full.
 #[derive(Clone)]
 pub(crate) struct HookQueue(mpsc::Sender<QueuedEvent>);
 

@@ -1,4 +1,5 @@
-//! Abstracts the machine on which an agent runs: its socket, its signals, and the processes that work for the agent.
+//! Abstracts the machine on which an agent runs: its socket, its signals, and the processes that
+//! work for the agent.
 //!
 //! `daemon::system::SystemHost` implements [`Host`] for a real machine, and `tests/sim` for a
 //! simulated machine. Clocks, randomness and disks are replaced one level lower, by
@@ -55,12 +56,12 @@ pub trait Host: Send + Sync {
     /// Fails if the operating system rejects a signal handler or a timer.
     fn subscribe(&self) -> io::Result<HostSubscription>;
 
-    /// Returns whether the machine has a packet filter and a login history. Without them, the agent neither enforces
-    /// bans nor writes firewall rules.
+    /// Returns whether the machine has a packet filter and a login history. Without them, the agent
+    /// neither enforces bans nor writes firewall rules.
     fn has_firewall(&self) -> bool;
 
-    /// Returns whether the kernel counts the usage of CPU, memory, disk and network. If not, all usage is unknown, and
-    /// the agent neither records a history nor opens the port for Prometheus.
+    /// Returns whether the kernel counts the usage of CPU, memory, disk and network. If not, all
+    /// usage is unknown, and the agent neither records a history nor opens the port for Prometheus.
     fn has_usage_counters(&self) -> bool;
 
     /// Returns the name or the path of the Docker client. The client need not be installed.
@@ -86,10 +87,11 @@ pub trait Host: Send + Sync {
     /// Returns the drivers with which this member creates and destroys machines.
     fn infrastructure(&self) -> Arc<dyn Infrastructure>;
 
-    /// Runs `argv` for `raptor exec` with `input` on standard input, and sends its output and exit status to `events`.
+    /// Runs `argv` for `raptor exec` with `input` on standard input, and sends its output and exit
+    /// status to `events`.
     ///
-    /// The command is killed after `limit`, when `events` is closed, or when the future is dropped. A `raptor` command
-    /// that it runs uses the member in `home`.
+    /// The command is killed after `limit`, when `events` is closed, or when the future is dropped.
+    /// A `raptor` command that it runs uses the member in `home`.
     async fn run_program(
         &self,
         home: &Home,
@@ -109,8 +111,8 @@ pub trait Host: Send + Sync {
         paths: BTreeSet<String>,
     ) -> Result<BTreeMap<String, FoundContents>, AgentError>;
 
-    /// Runs `job` in a copier, the child process that works on volume snapshots. `handler` serves the copier's
-    /// requests. Dropping the future terminates the copier.
+    /// Runs `job` in a copier, the child process that works on volume snapshots. `handler` serves
+    /// the copier's requests. Dropping the future terminates the copier.
     ///
     /// # Errors
     ///
@@ -128,7 +130,8 @@ pub trait Host: Send + Sync {
     /// Fails unless the target accepts the request in time.
     async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError>;
 
-    /// Starts a fence: a process that locks the file `lease`, and kills the lease's tasks when the lease expires.
+    /// Starts a fence: a process that locks the file `lease`, and kills the lease's tasks when the
+    /// lease expires.
     ///
     /// # Errors
     ///
@@ -140,8 +143,8 @@ pub trait Host: Send + Sync {
 pub struct HostSubscription {
     /// The events, in the order in which they occur.
     pub events: BoxStream<'static, HostEvent>,
-    /// Whether the machine reports address changes. If not, [`HostEvent::AddressesChanged`] never arrives, and the
-    /// agent must poll.
+    /// Whether the machine reports address changes. If not, [`HostEvent::AddressesChanged`] never
+    /// arrives, and the agent must poll.
     pub reports_addresses: bool,
 }
 
@@ -166,22 +169,24 @@ pub trait Socket: Send + Sync {
     /// Fails if the operating system cannot report the socket's address.
     fn local_address(&self) -> io::Result<SocketAddr>;
 
-    /// Returns the addresses at which other members can reach this socket. Addresses that share a network with one of
-    /// `members` come first.
+    /// Returns the addresses at which other members can reach this socket. Addresses that share a
+    /// network with one of `members` come first.
     ///
     /// # Errors
     ///
     /// Fails if the machine's network interfaces cannot be listed.
     fn local_endpoints(&self, members: &[IpAddr]) -> Result<LocalEndpoints, InterfacesError>;
 
-    /// Waits until [`Self::receive`] has datagrams, or [`Self::flush`] can send. This method is cancel safe.
+    /// Waits until [`Self::receive`] has datagrams, or [`Self::flush`] can send. This method is
+    /// cancel safe.
     ///
     /// # Errors
     ///
     /// Fails if the socket cannot be polled. The socket is then unusable.
     async fn ready(&self) -> io::Result<()>;
 
-    /// Calls `handle` for each datagram of one batch, and returns their number. This method does not block.
+    /// Calls `handle` for each datagram of one batch, and returns their number. This method does
+    /// not block.
     ///
     /// # Errors
     ///
@@ -197,8 +202,8 @@ pub trait Socket: Send + Sync {
     /// Returns the socket's traffic counters, including the traffic of the data plane.
     fn counters(&self) -> SocketCounters;
 
-    /// Hands receiving over to the threads of the data plane, and returns a socket for them. This socket then only
-    /// sends.
+    /// Hands receiving over to the threads of the data plane, and returns a socket for them. This
+    /// socket then only sends.
     ///
     /// # Errors
     ///

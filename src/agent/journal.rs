@@ -1,6 +1,8 @@
-//! The journal in the agent: writes, lists and follows events. `docs/internals/journal.md` has the design.
+//! The journal in the agent: writes, lists and follows events. `docs/internals/journal.md` has the
+//! design.
 //!
-//! The journal has no thread or timer of its own. Callers use its file one at a time, on tokio's blocking pool.
+//! The journal has no thread or timer of its own. Callers use its file one at a time, on tokio's
+//! blocking pool.
 
 pub(crate) mod hooks;
 pub(crate) mod replication;
@@ -33,7 +35,8 @@ use crate::cluster::observations::{JournalMember, JournalView};
 use crate::journal::replication::Outbox;
 use crate::peers::client::PeerClient;
 
-/// How long a writer waits for a second member to store its event. The writer's own member may be about to leave.
+/// How long a writer waits for a second member to store its event. The writer's own member may be
+/// about to leave.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of background operations that may wait for the disk.
@@ -51,7 +54,8 @@ struct JournalSummary {
     /// The cutoff at which old events were last dropped.
     cutoff: Option<Timestamp>,
     disk_problem: Option<String>,
-    /// Whether records were lost. The flag is cleared once another member turns out to have the same events.
+    /// Whether records were lost. The flag is cleared once another member turns out to have the
+    /// same events.
     is_damaged: bool,
 }
 
@@ -73,7 +77,8 @@ struct SharedJournal {
     backlog: Arc<Semaphore>,
     /// The number of rejected events, indexed by [`EventError::label_index`].
     refused: [AtomicU64; EventError::LABELS.len()],
-    /// The events that wait to be pushed to each neighbour. An entry exists while a push task is running.
+    /// The events that wait to be pushed to each neighbour. An entry exists while a push task is
+    /// running.
     outboxes: Mutex<BTreeMap<NodeId, Outbox>>,
     /// The queue of members to pull events from. The pull from the first member is in progress.
     pulls: Mutex<VecDeque<NodeId>>,
@@ -103,7 +108,8 @@ impl JournalHandle {
         }))
     }
 
-    /// Adds an event and returns it once it is on disk. If an event with the same id exists, returns that event.
+    /// Adds an event and returns it once it is on disk. If an event with the same id exists,
+    /// returns that event.
     pub async fn append(&self, content: NewEvent) -> Result<Event, AgentError> {
         let view = self.view().await?;
         match self.own_member(&view)? {
@@ -121,8 +127,8 @@ impl JournalHandle {
         Ok(event)
     }
 
-    /// Signs and stores an event, and pushes it to the neighbours. `copied` is signalled when a full member has
-    /// stored a copy.
+    /// Signs and stores an event, and pushes it to the neighbours. `copied` is signalled when a
+    /// full member has stored a copy.
     fn write(
         &self,
         store: &mut JournalStore,
@@ -166,7 +172,8 @@ impl JournalHandle {
         });
     }
 
-    /// Writes `event` in the background, with a new random id. Long texts are cut. A failure goes to the log.
+    /// Writes `event` in the background, with a new random id. Long texts are cut. A failure goes
+    /// to the log.
     pub(crate) fn record_event(&self, mut event: NewEvent) {
         let optional_texts = event.operator.iter_mut().chain(&mut event.error);
         for text in [&mut event.subject, &mut event.text].into_iter().chain(optional_texts) {
@@ -184,8 +191,8 @@ impl JournalHandle {
         Ok(self.select(JournalFilter { kind, since, limit, after_arrivals: 0 }).await?.0)
     }
 
-    /// Returns a stream of events. Its first item holds the newest `latest` events and may be empty. Later items hold
-    /// new events as they arrive. A slow reader misses nothing.
+    /// Returns a stream of events. Its first item holds the newest `latest` events and may be
+    /// empty. Later items hold new events as they arrive. A slow reader misses nothing.
     pub fn follow(&self, latest: usize) -> BoxStream<'static, Vec<Event>> {
         let start = (self.clone(), self.0.state.subscribe(), None);
         let events = unfold(start, move |(this, mut changes, mut arrivals)| async move {
@@ -213,7 +220,8 @@ impl JournalHandle {
         events.boxed()
     }
 
-    /// Returns the events that match `selection`, and the total number of events that have arrived so far.
+    /// Returns the events that match `selection`, and the total number of events that have arrived
+    /// so far.
     async fn select(&self, selection: JournalFilter) -> Result<(Vec<Event>, u32), AgentError> {
         let now = self.view().await?.now;
         let reading = self.with_store(move |_, store| {
@@ -226,7 +234,8 @@ impl JournalHandle {
         Ok((events.into_iter().map(|event| view.to_api_event(event)).collect(), arrivals))
     }
 
-    /// Drops events older than `cutoff`, and checks whether a failed disk works again. Most calls do nothing.
+    /// Drops events older than `cutoff`, and checks whether a failed disk works again. Most calls
+    /// do nothing.
     pub(crate) fn maintain(&self, cutoff: Timestamp) {
         let state = self.0.state.borrow();
         let has_failed = state.disk_problem.is_some();
@@ -359,8 +368,8 @@ impl JournalHandle {
         });
     }
 
-    /// Runs `work` on the journal's file in the blocking pool. Once started, `work` finishes even if the caller is
-    /// cancelled.
+    /// Runs `work` on the journal's file in the blocking pool. Once started, `work` finishes even
+    /// if the caller is cancelled.
     async fn with_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self, &mut JournalStore) -> Result<T, StoreFailure> + Send + 'static,

@@ -5,12 +5,14 @@
 //! [`daemon::start`] locks raptor's home directory, loads the document and opens the sockets.
 //! [`daemon::StartedAgent::run`] then runs three kinds of work until the agent stops:
 //!
-//! - **The event loop** ([`node`]) has its own thread. It owns the mesh socket, the membership and the document.
-//!   After a write has reached the disk, the loop publishes a new immutable view of the cluster.
-//! - **Controllers** make reality match that view. Each controller selects a part of the view, and the driver in
-//!   [`cluster`] runs the controller whenever that part changes. `blobs/artefact_fetcher.rs` is a short example.
-//! - **Request handlers** ([`server`]) serve the API, to local users on a unix socket and to other members over
-//!   the mesh. [`peers`] is the client side of requests between members.
+//! - **The event loop** ([`node`]) has its own thread. It owns the mesh socket, the membership and
+//!   the document. After a write has reached the disk, the loop publishes a new immutable view of
+//!   the cluster.
+//! - **Controllers** make reality match that view. Each controller selects a part of the view, and
+//!   the driver in [`cluster`] runs the controller whenever that part changes.
+//!   `blobs/artefact_fetcher.rs` is a short example.
+//! - **Request handlers** ([`server`]) serve the API, to local users on a unix socket and to other
+//!   members over the mesh. [`peers`] is the client side of requests between members.
 //!
 //! The other top-level modules are one feature each:
 //!
@@ -25,8 +27,8 @@
 //!
 //! # Rules
 //!
-//! `ARCHITECTURE.md` shows which features may import which. The agent must not block its event loop, print for
-//! users, or make decisions that the planner can make without I/O.
+//! `ARCHITECTURE.md` shows which features may import which. The agent must not block its event
+//! loop, print for users, or make decisions that the planner can make without I/O.
 
 mod alerts;
 pub mod backups;

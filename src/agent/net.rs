@@ -1,4 +1,5 @@
-//! This machine's networking: the mesh interface, DNS, forwarded connections, and the port mapping on its router.
+//! This machine's networking: the mesh interface, DNS, forwarded connections, and the port mapping
+//! on its router.
 
 pub mod dns;
 pub(crate) mod dns_redirect;

@@ -1,4 +1,5 @@
-//! The agent's state and everything that changes it. The event loop owns [`Core`], and nothing here blocks.
+//! The agent's state and everything that changes it. The event loop owns [`Core`], and nothing here
+//! blocks.
 //!
 //! This file has the state and its timers. Each submodule adds the methods for one subject.
 
@@ -85,8 +86,9 @@ const REFRESH_DELAY: Duration = Duration::from_millis(10);
 /// That limits the share of CPU time that rebuilds take.
 const REFRESH_DELAY_FACTOR: u32 = 10;
 
-/// The longest delay before the member list is rebuilt. A rebuild during which the process was suspended appears to
-/// be very slow, and without this limit all controllers would keep an outdated list for a long time.
+/// The longest delay before the member list is rebuilt. A rebuild during which the process was
+/// suspended appears to be very slow, and without this limit all controllers would keep an outdated
+/// list for a long time.
 const REFRESH_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The state of the features that the event loop reads or updates.
@@ -135,7 +137,8 @@ pub(crate) struct CoreParts {
     /// The seed for random choices that need no secrecy.
     pub seed: u64,
     pub instance: AgentInstance,
-    /// The repairs made while loading the document. They are reported until another member has an equal document.
+    /// The repairs made while loading the document. They are reported until another member has an
+    /// equal document.
     pub repairs: Vec<RepairNote>,
     /// The wall-clock time at which a previous agent last saved the other members' endpoints.
     pub last_ran_at: Option<Timestamp>,
@@ -163,7 +166,8 @@ pub(crate) struct Core {
     outbox: BTreeMap<NodeId, UnsentUpdates>,
     /// The neighbours to which a push is in progress.
     pushing: BTreeSet<NodeId>,
-    /// The members with which a document sync is in progress. The value says whether another sync must follow.
+    /// The members with which a document sync is in progress. The value says whether another sync
+    /// must follow.
     syncing: BTreeMap<NodeId, bool>,
     /// The members with which a gossip exchange is in progress.
     exchanging: BTreeSet<NodeId>,
@@ -173,7 +177,8 @@ pub(crate) struct Core {
     export_at: Option<Moment>,
     /// When the endpoints of the other members must next be saved to disk.
     save_endpoints_at: Option<Moment>,
-    /// The IPv4 addresses that the boot firewall must protect. They are saved together with the endpoints.
+    /// The IPv4 addresses that the boot firewall must protect. They are saved together with the
+    /// endpoints.
     protected_ipv4: ProtectedIpv4,
     rng_state: u64,
     stopping: Option<StopReason>,
@@ -188,10 +193,11 @@ pub(crate) struct Core {
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// The recipients of secrets that have no member record in the document.
     unknown_recipients: UnknownRecipients,
-    /// The members that are trusted although the document does not list them yet, each with the time when that
-    /// trust expires.
+    /// The members that are trusted although the document does not list them yet, each with the
+    /// time when that trust expires.
     introduced: BTreeMap<NodeId, Moment>,
-    /// A member that does not accept this member's latest changes yet, because this machine's clock is ahead.
+    /// A member that does not accept this member's latest changes yet, because this machine's clock
+    /// is ahead.
     clock_ahead_of: Option<NodeId>,
     /// Recent warnings about the document for `raptor status`, each with the time when it arose.
     notices: VecDeque<(Timestamp, Problem)>,
@@ -220,7 +226,8 @@ pub(crate) struct Core {
     /// machines it sees. `None` before the first check.
     driver_scopes: Option<BTreeMap<String, String>>,
     capacity: MachineHostingCapacity,
-    /// The members that are restarting for an upgrade. They count as suspect, although gossip has declared them dead.
+    /// The members that are restarting for an upgrade. They count as suspect, although gossip has
+    /// declared them dead.
     awaited_restarts: BTreeSet<NodeId>,
     upgrade_progress: UpgradeProgress,
     os: String,
@@ -235,8 +242,9 @@ pub(crate) enum CoreEvent {
     Pushed(NodeId, usize),
     /// The result of asking a neighbour to pull this member's updates of the document.
     ///
-    /// Updates are normally pushed. If they are too large for one message, the agent sends a `Notify` request
-    /// instead, and the neighbour fetches them itself. This event arrives when that pull has finished or failed.
+    /// Updates are normally pushed. If they are too large for one message, the agent sends a
+    /// `Notify` request instead, and the neighbour fetches them itself. This event arrives when
+    /// that pull has finished or failed.
     Notified(NodeId, Result<(), AgentError>),
     /// A document sync with a member has finished. The result is `None` if it failed.
     Synced(NodeId, Option<SyncResult>),
@@ -370,8 +378,8 @@ impl Core {
         self.parts.features.tasks.published_ports.subscribe()
     }
 
-    /// Closes the links and stops at once, without handing over pending updates. If `leave` is set, gossip first
-    /// announces that this member has left for good.
+    /// Closes the links and stops at once, without handing over pending updates. If `leave` is set,
+    /// gossip first announces that this member has left for good.
     pub fn stop(&mut self, reason: StopReason, leave: bool) {
         let now = self.now();
         if leave {
@@ -472,8 +480,8 @@ impl Core {
         self.refresh_at = Some(self.refresh_at.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Returns a pseudorandom index below `count`, which is not suitable for secrets. The constants are those of
-    /// Knuth's MMIX linear congruential generator.
+    /// Returns a pseudorandom index below `count`, which is not suitable for secrets. The constants
+    /// are those of Knuth's MMIX linear congruential generator.
     fn random_index(&mut self, count: usize) -> usize {
         self.rng_state = self
             .rng_state

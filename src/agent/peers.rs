@@ -1,8 +1,9 @@
 //! Requests between members.
 //!
-//! Each request is one bidirectional stream that starts with a JSON header frame. The stream's handshake has already
-//! checked the peer's key. Only gossip, replication and gateways have their own kinds of streams. Everything else is
-//! a typed request of the API, which [`api::MemberApi`] sends.
+//! Each request is one bidirectional stream that starts with a JSON header frame. The stream's
+//! handshake has already checked the peer's key. Only gossip, replication and gateways have their
+//! own kinds of streams. Everything else is a typed request of the API, which [`api::MemberApi`]
+//! sends.
 
 pub(crate) mod api;
 pub(crate) mod caller;
@@ -16,18 +17,20 @@ use serde::{Deserialize, Serialize};
 /// The maximum size of the header frame of a stream, in bytes.
 pub(crate) const HEADER_SIZE_MAX: usize = 256 * 1024;
 
-/// The maximum size of a body frame, in bytes. It fits a gossip exchange of thousands of members, or a batch of
-/// updates.
+/// The maximum size of a body frame, in bytes. It fits a gossip exchange of thousands of members,
+/// or a batch of updates.
 pub(crate) const BODY_SIZE_MAX: usize = 8 * 1024 * 1024;
 
-/// The header that opens a stream to another member. Unknown fields are ignored, but an unknown kind is rejected.
+/// The header that opens a stream to another member. Unknown fields are ignored, but an unknown
+/// kind is rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub enum PeerRequest {
-    /// Performs a gossip push-pull. Client and server take turns to send a frame until the client closes its stream.
+    /// Performs a gossip push-pull. Client and server take turns to send a frame until the client
+    /// closes its stream.
     Exchange,
-    /// Compares the documents and exchanges the updates that either lacks. See "Exchange" in `docs/internals/document.md`.
-    /// The server's last frame is the digest of its journal.
+    /// Compares the documents and exchanges the updates that either lacks. See "Exchange" in
+    /// `docs/internals/document.md`. The server's last frame is the digest of its journal.
     Sync {
         /// The digest of the client's journal.
         #[serde(default)]
@@ -42,10 +45,11 @@ pub enum PeerRequest {
     },
     /// Sends new updates of the document. The server responds when they are on disk.
     Push,
-    /// The client has updates that are too large for a push. The server pulls them, and responds when they are on
-    /// disk. This works like NOTIFY in DNS (RFC 1996).
+    /// The client has updates that are too large for a push. The server pulls them, and responds
+    /// when they are on disk. This works like NOTIFY in DNS (RFC 1996).
     Notify,
-    /// Connects the client's gateway to the server's gateway. The stream then carries raw bytes in both directions.
+    /// Connects the client's gateway to the server's gateway. The stream then carries raw bytes in
+    /// both directions.
     Gateway,
     /// Connects to the API of the server's agent. The stream then carries HTTP.
     Api,

@@ -1,4 +1,5 @@
-//! Starts child processes: commands and terminals for users, hooks, jobs, and the supervised agent itself.
+//! Starts child processes: commands and terminals for users, hooks, jobs, and the supervised agent
+//! itself.
 
 pub(crate) mod file_job;
 pub mod hooks;

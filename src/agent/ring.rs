@@ -1,8 +1,8 @@
 //! The token ring: forwards the token, serves the clients that watch it, and runs the `tick` hooks.
 //! [`raptor_mesh::token_ring`] makes the decisions.
 //!
-//! The *monitor* is the member that starts each lap, and does so only while a watcher's request is waiting. While a
-//! `tick` hook exists, one agent acts as a watcher.
+//! The *monitor* is the member that starts each lap, and does so only while a watcher's request is
+//! waiting. While a `tick` hook exists, one agent acts as a watcher.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -39,7 +39,8 @@ use crate::peers::api::MemberApi;
 /// [`HOP_TIMEOUT`], so that a waiting monitor can be told apart from one that hangs.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// How often the `tick` hooks are reloaded, to notice new hooks and changes in this machine's configuration file.
+/// How often the `tick` hooks are reloaded, to notice new hooks and changes in this machine's
+/// configuration file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts of the agent that the token ring uses.
@@ -81,7 +82,8 @@ impl RingState {
         }
     }
 
-    /// Returns the challenge that another member must sign in order to pass the token to this member.
+    /// Returns the challenge that another member must sign in order to pass the token to this
+    /// member.
     pub fn challenge(&self) -> TokenChallenge {
         lock(&self.ring_node).challenge(self.clock.now())
     }
@@ -102,8 +104,8 @@ impl RingState {
     }
 }
 
-/// Returns the current ring of full members. Workers are excluded, because they may neither call other members nor
-/// cause commands to run there.
+/// Returns the current ring of full members. Workers are excluded, because they may neither call
+/// other members nor cause commands to run there.
 async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
     let members = agent.cluster.observe_fleet().await?.members;
     let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
@@ -122,7 +124,8 @@ where
     timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(timed_out)
 }
 
-/// Converts the requested interval between laps to a duration. Fails if it is outside [`LAP_INTERVAL_MS_RANGE`].
+/// Converts the requested interval between laps to a duration. Fails if it is outside
+/// [`LAP_INTERVAL_MS_RANGE`].
 fn lap_interval(every_ms: u64) -> Result<Duration, AgentError> {
     if !LAP_INTERVAL_MS_RANGE.contains(&every_ms) {
         let (least, most) = LAP_INTERVAL_MS_RANGE.into_inner();
@@ -131,7 +134,8 @@ fn lap_interval(every_ms: u64) -> Result<Duration, AgentError> {
     Ok(Duration::from_millis(every_ms))
 }
 
-/// Returns a stream of the token's completed laps. Fails if the interval is invalid or this member is not in the ring.
+/// Returns a stream of the token's completed laps. Fails if the interval is invalid or this member
+/// is not in the ring.
 pub async fn watch_laps(
     agent: RingContext,
     request: WatchRing,
@@ -143,7 +147,8 @@ pub async fn watch_laps(
         return Err(AgentError::Unavailable(message.to_owned()));
     }
 
-    // The first lap is requested with the shortest interval, so that the watcher does not have to wait for it.
+    // The first lap is requested with the shortest interval, so that the watcher does not have to
+    // wait for it.
     let first = (agent, None, *LAP_INTERVAL_MS_RANGE.start());
     let laps = stream::unfold(first, move |(agent, mut last, wait_ms)| async move {
         loop {
@@ -193,9 +198,11 @@ impl Controller for TickWatcher {
     }
 }
 
-/// Returns the ring if this member must keep the token moving for a `tick` hook, and `None` otherwise.
+/// Returns the ring if this member must keep the token moving for a `tick` hook, and `None`
+/// otherwise.
 ///
-/// The monitor is responsible for the hooks in the document. Each member is responsible for those in its own file.
+/// The monitor is responsible for the hooks in the document. Each member is responsible for those
+/// in its own file.
 async fn ring_to_watch(agent: &RingContext) -> anyhow::Result<Option<Ring>> {
     let layer = agent.cluster.document().config.clone();
     let mut shared_hooks = layer["hooks"].as_object().into_iter().flatten();
@@ -243,7 +250,8 @@ async fn request_next_lap(
     None
 }
 
-/// Handles a watcher's request as the monitor: starts a lap if one is due, and waits up to [`HOLD_TIME`] for a lap.
+/// Handles a watcher's request as the monitor: starts a lap if one is due, and waits up to
+/// [`HOLD_TIME`] for a lap.
 pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapResponse, AgentError> {
     let state = &agent.ring;
     let every = lap_interval(request.every_ms)?;

@@ -1,4 +1,5 @@
-//! Decides where the tasks of all apps run. Every agent has a [`coordinator`], but only the elected one is active.
+//! Decides where the tasks of all apps run. Every agent has a [`coordinator`], but only the elected
+//! one is active.
 
 mod app_status;
 pub(crate) mod coordinator;

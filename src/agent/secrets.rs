@@ -1,10 +1,12 @@
-//! Reads and writes the cluster's encrypted secrets. The [`Vault`] decrypts them on demand. `changes` writes the
-//! secrets that the members create themselves, such as the keys of certificates.
+//! Reads and writes the cluster's encrypted secrets. The [`Vault`] decrypts them on demand.
+//! `changes` writes the secrets that the members create themselves, such as the keys of
+//! certificates.
 //!
-//! The key of a secret is encrypted again when its recipients change: when a member joins or is evicted, or when
-//! the recovery key is replaced.
+//! The key of a secret is encrypted again when its recipients change: when a member joins or is
+//! evicted, or when the recovery key is replaced.
 //!
-//! This module also keeps the cluster's SSH key in `authorized_keys` on a machine that raptor has created.
+//! This module also keeps the cluster's SSH key in `authorized_keys` on a machine that raptor has
+//! created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -80,18 +82,21 @@ impl Vault {
     ///
     /// # Errors
     ///
-    /// Fails if the secret does not exist, if none of the vault's keys is a recipient, or if the value is damaged.
+    /// Fails if the secret does not exist, if none of the vault's keys is a recipient, or if the
+    /// value is damaged.
     pub fn decrypt(&self, name: &str) -> Result<Zeroizing<String>, SecretReadError> {
         self.decrypt_from_records(&self.records(), name)
     }
 
-    /// Returns a snapshot of the encrypted secrets, which [`Self::decrypt_from_records`] can decrypt.
+    /// Returns a snapshot of the encrypted secrets, which [`Self::decrypt_from_records`] can
+    /// decrypt.
     pub fn records(&self) -> Arc<SecretRecords> {
         Arc::clone(&self.records.borrow())
     }
 
-    /// Decrypts the secret `name` from a snapshot of the records. Use this instead of [`Self::decrypt`] to read a value
-    /// together with its record, because the event loop may replace the vault's records between two reads.
+    /// Decrypts the secret `name` from a snapshot of the records. Use this instead of
+    /// [`Self::decrypt`] to read a value together with its record, because the event loop may
+    /// replace the vault's records between two reads.
     ///
     /// # Errors
     ///
@@ -134,8 +139,8 @@ impl Vault {
         })
     }
 
-    /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member cannot decrypt them,
-    /// `app` is returned unchanged.
+    /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member
+    /// cannot decrypt them, `app` is returned unchanged.
     pub(crate) fn decrypt_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
         let secret = app.services.get(service).and_then(|spec| spec.sealed.as_ref());
         let mut app = Arc::clone(app);
@@ -147,16 +152,17 @@ impl Vault {
         app
     }
 
-    /// Returns `app` with the sealed values of all services decrypted. This includes the options of volumes, which
-    /// are sealed with the services that use them.
+    /// Returns `app` with the sealed values of all services decrypted. This includes the options of
+    /// volumes, which are sealed with the services that use them.
     pub(crate) fn decrypt_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
         app.services
             .keys()
             .fold(Arc::clone(app), |app, service| self.decrypt_service(&app, service))
     }
 
-    /// Returns the key and the decrypted secrets of `app`, with which a deploy finds out which values have changed.
-    /// The agent provides them, because many users who deploy have no key of their own.
+    /// Returns the key and the decrypted secrets of `app`, with which a deploy finds out which
+    /// values have changed. The agent provides them, because many users who deploy have no key of
+    /// their own.
     pub(crate) async fn stored_secrets_of_app(
         &self,
         app: &str,
@@ -185,7 +191,8 @@ impl Vault {
         Ok(StoredSecrets { key: key.to_text().to_string(), values })
     }
 
-    /// Returns whether the secret `name` is meant for all members, but its key has not reached this member yet.
+    /// Returns whether the secret `name` is meant for all members, but its key has not reached this
+    /// member yet.
     ///
     /// A secret that `app` may not use is not awaited, because a worker never gets its key.
     pub(crate) fn is_key_pending(&self, app: &str, name: &str) -> bool {
@@ -209,8 +216,8 @@ impl Vault {
     }
 }
 
-/// Returns the document changes that store `text` as the new value of `name`, a secret that the members manage.
-/// `public` is stored unencrypted beside the value.
+/// Returns the document changes that store `text` as the new value of `name`, a secret that the
+/// members manage. `public` is stored unencrypted beside the value.
 pub(crate) fn store_managed_secret_changes(
     document: &Value,
     name: &str,
@@ -227,7 +234,8 @@ pub(crate) fn store_managed_secret_changes(
     let id = clock::random_id()?;
     let secret = fields::secret(name);
     Ok(if secret.values().exists(document) {
-        // The owner and the selector may be forged, or somebody may be removing the secret at the same time.
+        // The owner and the selector may be forged, or somebody may be removing the secret at the
+        // same time.
         vec![
             secret.owner().set(&SecretOwner::Members),
             secret.select().set(&Selector::default()),
@@ -256,8 +264,9 @@ pub(crate) struct RewrappedKeys {
 
 /// Returns the document changes that add and remove the recipients of a secret, as `rewrap` plans.
 ///
-/// An evicted member is recorded with the value that it knows. During a network partition, both sides may evict a
-/// member that knows different values. Both records then stay true when the sides merge.
+/// An evicted member is recorded with the value that it knows. During a network partition, both
+/// sides may evict a member that knows different values. Both records then stay true when the sides
+/// merge.
 pub(crate) fn rewrap_changes(
     rewrap: &Rewrap,
     rewrapped: RewrappedKeys,
@@ -292,8 +301,8 @@ pub(crate) fn rewrap_changes(
     changes
 }
 
-/// Returns the secrets that could not be encrypted for a new recovery key, because neither `decryptors` nor a
-/// `running` member can decrypt them.
+/// Returns the secrets that could not be encrypted for a new recovery key, because neither
+/// `decryptors` nor a `running` member can decrypt them.
 pub fn undecryptable_secrets<'s>(
     secrets: &'s SecretRecords,
     decryptors: &[Decryptor],
@@ -312,7 +321,8 @@ pub fn undecryptable_secrets<'s>(
     secrets.iter().filter(is_lost).map(|(name, _)| name).collect()
 }
 
-/// Returns the document changes that let the recovery key `to` decrypt every secret that `decryptors` can decrypt.
+/// Returns the document changes that let the recovery key `to` decrypt every secret that
+/// `decryptors` can decrypt.
 ///
 /// # Errors
 ///
@@ -340,8 +350,9 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most bytes of the script's output that an error message includes.
 const OUTPUT_LENGTH_MAX: usize = 1024;
 
-/// A shell script that writes the line `$2` into the `authorized_keys` of the user `$1`. It replaces the line that
-/// ends with the same word, and removes the lines that contain a line of `$3`. The file is replaced atomically.
+/// A shell script that writes the line `$2` into the `authorized_keys` of the user `$1`. It
+/// replaces the line that ends with the same word, and removes the lines that contain a line of
+/// `$3`. The file is replaced atomically.
 const SCRIPT: &str = r#"
 set -eu
 umask 077
@@ -378,8 +389,8 @@ pub(crate) enum AuthorizeError {
     Failed { status: i32, output: String },
 }
 
-/// Adds `line` to the `authorized_keys` of `user`, and replaces an earlier line that ends with the same word.
-/// The keys in `revoked`, which has one Base64 key per line, are removed.
+/// Adds `line` to the `authorized_keys` of `user`, and replaces an earlier line that ends with the
+/// same word. The keys in `revoked`, which has one Base64 key per line, are removed.
 pub(crate) async fn update_authorized_keys(
     user: &str,
     line: &str,
@@ -546,8 +557,8 @@ mod tests {
         assert_eq!(record.select.to_string(), "zone=home");
     }
 
-    /// Both sides of a network partition evict the same member, and one side has set a new value. The other side
-    /// has made `noise` more writes, so it wins where both have written.
+    /// Both sides of a network partition evict the same member, and one side has set a new value.
+    /// The other side has made `noise` more writes, so it wins where both have written.
     #[test]
     fn evicted_member_is_listed_as_knowing_a_secret_after_a_partition() {
         for noise in [0, 20] {

@@ -1,8 +1,9 @@
-//! Runs the tasks of this member. The [`manager`] carries out the scheduler's orders, with one [`runner`] for each
-//! task.
+//! Runs the tasks of this member. The [`manager`] carries out the scheduler's orders, with one
+//! [`runner`] for each task.
 //!
-//! No loop in this module awaits Docker, the gateway or a hook. Those calls run in separate futures, which are
-//! cancelled when their owner is dropped. The tasks themselves keep running when the agent exits.
+//! No loop in this module awaits Docker, the gateway or a hook. Those calls run in separate
+//! futures, which are cancelled when their owner is dropped. The tasks themselves keep running when
+//! the agent exits.
 
 pub(crate) mod boot_marker;
 pub(crate) mod data_directories;

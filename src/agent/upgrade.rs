@@ -1,9 +1,9 @@
-//! Performs this member's part of the cluster upgrade in the document. `planner::upgrade` decides when it is this
-//! member's turn.
+//! Performs this member's part of the cluster upgrade in the document. `planner::upgrade` decides
+//! when it is this member's turn.
 //!
-//! The old agent installs the new binary and restarts. The new binary then runs on trial, as a child of the old one,
-//! until it has been healthy for a while ([`launcher`]). Finally, the new agent starts permanently and replaces the
-//! gateway.
+//! The old agent installs the new binary and restarts. The new binary then runs on trial, as a
+//! child of the old one, until it has been healthy for a while ([`launcher`]). Finally, the new
+//! agent starts permanently and replaces the gateway.
 
 pub mod launcher;
 pub(crate) mod library;
@@ -61,7 +61,8 @@ enum SkipReason {
     NoBinary { architecture: String },
 }
 
-/// The reason why an upgrade has failed on this member. Failures of the trial itself are defined in [`launcher`].
+/// The reason why an upgrade has failed on this member. Failures of the trial itself are defined in
+/// [`launcher`].
 #[derive(Debug, thiserror::Error)]
 enum UpgradeError {
     #[error("the new binary cannot be installed")]
@@ -85,12 +86,14 @@ pub(crate) struct UpgradeContext {
     pub(crate) download_errors: DownloadErrors,
 }
 
-/// Returns the upgrade progress that the previous agent saved, which a starting agent publishes in its first facts.
+/// Returns the upgrade progress that the previous agent saved, which a starting agent publishes in
+/// its first facts.
 pub(crate) fn stored_progress(home: &Home) -> UpgradeProgress {
     UpgradeState::load(home).progress
 }
 
-/// Finishes the trial of a new binary, if there is one, and then performs upgrades as they appear in the document.
+/// Finishes the trial of a new binary, if there is one, and then performs upgrades as they appear
+/// in the document.
 pub(crate) async fn run(agent: UpgradeContext, home: Home, driver: ControllerDriver) {
     let state = UpgradeState::load(&home);
     let mut upgrader = Upgrader { agent, home, state, own_sha256: OnceCell::new() };
@@ -148,7 +151,8 @@ impl Upgrader {
         Ok(())
     }
 
-    /// Performs the next step of the upgrade. Returns `false` if there is nothing to do until the document changes.
+    /// Performs the next step of the upgrade. Returns `false` if there is nothing to do until the
+    /// document changes.
     async fn advance(&mut self) -> Result<bool, AgentError> {
         let observation = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
         let me = observation.view.member(self.agent.cluster.me()).filter(|me| !me.build.is_empty());
@@ -167,7 +171,8 @@ impl Upgrader {
             *progress =
                 UpgradeProgress { upgrade: upgrade.id.clone(), ..UpgradeProgress::default() };
         } else if matches!(progress.phase, UpgradePhase::Done | UpgradePhase::Failed) {
-            // Keep polling until the failure appears in this member's facts, because only then can it be recorded.
+            // Keep polling until the failure appears in this member's facts, because only then can
+            // it be recorded.
             return Ok(progress.phase == UpgradePhase::Failed && failure.is_none());
         }
 
@@ -189,7 +194,8 @@ impl Upgrader {
             return Ok(true);
         }
         if failure.is_some() {
-            // A worker's failure is not recorded in the document, so it is cleared when that worker is evicted.
+            // A worker's failure is not recorded in the document, so it is cleared when that worker
+            // is evicted.
             self.report(UpgradePhase::Idle, "").await?;
             return Ok(upgrade.stopped.is_none());
         }
@@ -213,7 +219,8 @@ impl Upgrader {
         upgrade: &'u Upgrade,
         me: &UpgradeMember,
     ) -> Result<&'u BinaryFile, SkipReason> {
-        // Read the files again, because the machine's owner may have disallowed upgrades since the agent started.
+        // Read the files again, because the machine's owner may have disallowed upgrades since the
+        // agent started.
         let accept = load::read_accept_section(&self.home)
             .intersection(load::read_accept_section(&home_for_new_machines(&self.home)));
         if !accept.intersection(self.agent.tasks.accept).takes_upgrades() {
@@ -264,8 +271,8 @@ impl Upgrader {
         self.state.save(&self.home).map_err(UpgradeError::SaveState)
     }
 
-    /// Waits until this agent has been healthy for [`MIN_HEALTHY_TIME`].
-    /// There is no timeout here, because the old binary terminates this process if the trial takes too long.
+    /// Waits until this agent has been healthy for [`MIN_HEALTHY_TIME`]. There is no timeout here,
+    /// because the old binary terminates this process if the trial takes too long.
     async fn wait_until_healthy(&mut self, mut trial: Trial) -> Result<(), AgentError> {
         let mut healthy_since = Instant::now();
         while healthy_since.elapsed() < MIN_HEALTHY_TIME {
@@ -290,7 +297,8 @@ impl Upgrader {
         Ok(())
     }
 
-    /// Waits until the gateway runs the same binary as this agent, and starts a new gateway if that takes too long.
+    /// Waits until the gateway runs the same binary as this agent, and starts a new gateway if that
+    /// takes too long.
     async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), UpgradeError> {
         let gateway = GatewayClient::new(&self.home.gateway_directory());
         let began = Instant::now();
@@ -323,7 +331,8 @@ impl Upgrader {
         std::future::pending().await
     }
 
-    /// Saves and reports the outcome, so that this upgrade never replaces a binary that an operator installs later.
+    /// Saves and reports the outcome, so that this upgrade never replaces a binary that an operator
+    /// installs later.
     async fn finish(&mut self, failure: Option<UpgradeError>) -> Result<(), AgentError> {
         let failure = failure.map(|error| format_error_chain(&error));
         self.finish_with(UpgradeState::finished(&self.state.progress.upgrade, failure)).await
@@ -365,8 +374,8 @@ impl Upgrader {
 
 /// Describes something that worked under the old agent and does not work now, if there is anything.
 ///
-/// `tasks` maps task IDs to their readiness. Unready tasks are ignored while this member is cut off from the
-/// cluster, because they may depend on other members.
+/// `tasks` maps task IDs to their readiness. Unready tasks are ignored while this member is cut off
+/// from the cluster, because they may depend on other members.
 fn regression(
     trial: &Trial,
     observation: &UpgradeObservation,

@@ -1,7 +1,7 @@
 //! Measures the CPU, memory, disk and network usage of this member and its tasks (decision 71).
 //!
-//! [`UsageMeter`] reads the kernel's counters on request. [`UsageRecorder`] uses it to fill the history of the last
-//! 24 hours, which stays in this agent's memory.
+//! [`UsageMeter`] reads the kernel's counters on request. [`UsageRecorder`] uses it to fill the
+//! history of the last 24 hours, which stays in this agent's memory.
 
 mod history;
 mod metrics;
@@ -103,8 +103,8 @@ impl UsageMeter {
     }
 }
 
-/// Reads the kernel's counters for the machine and its tasks. `processes` has the process group of each process task.
-/// This function blocks.
+/// Reads the kernel's counters for the machine and its tasks. `processes` has the process group of
+/// each process task. This function blocks.
 fn read_kernel(
     at: Moment,
     home: &Home,

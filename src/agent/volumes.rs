@@ -1,8 +1,8 @@
 //! Snapshots, replication, restores and moves of volumes (`docs/guides/volumes.md`).
 //!
-//! As the `owner` of a volume, a member takes snapshots and sends them to its standbys. As a standby, it keeps those
-//! snapshots in restic repositories (`repositories`). Work that reads a volume's files or needs `rustic_core` runs in a
-//! separate process, the [`copier`].
+//! As the `owner` of a volume, a member takes snapshots and sends them to its standbys. As a
+//! standby, it keeps those snapshots in restic repositories (`repositories`). Work that reads a
+//! volume's files or needs `rustic_core` runs in a separate process, the [`copier`].
 
 pub mod copier;
 pub mod failover;
@@ -54,8 +54,9 @@ use crate::tasks::handle::TasksHandle;
 use crate::volumes::failover::{grantor, lease_holder};
 use crate::volumes::repositories::Repositories;
 
-/// The most scheduled snapshots that a member takes at the same time. A copier usually needs under 100 MB of memory.
-/// With a lower limit, the first copies of two large apps would hold up all other apps.
+/// The most scheduled snapshots that a member takes at the same time. A copier usually needs under
+/// 100 MB of memory. With a lower limit, the first copies of two large apps would hold up all other
+/// apps.
 const SCHEDULED_COPIERS_MAX: usize = 3;
 
 /// The parts of the agent that volumes use.
@@ -85,11 +86,11 @@ pub(crate) struct VolumeState {
     pub(crate) repositories: Repositories,
     pub(crate) granted: grantor::GrantedLeases,
     holders: lease_holder::LeaseHolders,
-    /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and backups also take
-    /// locks here, under names of their own.
+    /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and
+    /// backups also take locks here, under names of their own.
     work: NamedLocks,
-    /// Announces the name of an app whose volumes a restore or a move is about to use, or has changed. The app's
-    /// scheduled snapshot is then cancelled and scheduled again.
+    /// Announces the name of an app whose volumes a restore or a move is about to use, or has
+    /// changed. The app's scheduled snapshot is then cancelled and scheduled again.
     restored: watch::Sender<String>,
     /// The snapshots that have been unpacked for a move to this member, keyed by app name.
     staged: Mutex<BTreeMap<String, restore::StagedSnapshots>>,
@@ -120,8 +121,9 @@ impl VolumeState {
         self.work.lock(app).await
     }
 
-    /// Reserves bandwidth for `length` bytes, and returns the time at which they may be sent. All uploads of this
-    /// member share `rate`, which is in bytes per second. A rate of 0 means no limit.
+    /// Reserves bandwidth for `length` bytes, and returns the time at which they may be sent. All
+    /// uploads of this member share `rate`, which is in bytes per second. A rate of 0 means no
+    /// limit.
     fn reserve_bandwidth(&self, length: usize, rate: u64) -> Instant {
         let mut next = lock(&self.next_send_at);
         let turn = Instant::now().max(*next);
@@ -130,7 +132,8 @@ impl VolumeState {
         turn
     }
 
-    /// Returns the directory for an app's working files, such as the shadow copy of its volumes and restic's cache.
+    /// Returns the directory for an app's working files, such as the shadow copy of its volumes and
+    /// restic's cache.
     fn scratch(&self, app: &str) -> PathBuf {
         self.home.services_directory().join("copies").join(app)
     }
@@ -151,8 +154,8 @@ fn unavailable(error: &dyn std::error::Error) -> AgentError {
     AgentError::Unavailable(raptor_api::error::format_error_chain(error))
 }
 
-/// Writes `value` to `path` as JSON, and creates the parent directory if needed. The write is atomic, so a crash
-/// leaves either the old content or the new.
+/// Writes `value` to `path` as JSON, and creates the parent directory if needed. The write is
+/// atomic, so a crash leaves either the old content or the new.
 async fn write_json(
     path: PathBuf,
     value: impl Serialize + Send + 'static,
@@ -167,8 +170,8 @@ async fn write_json(
     .await
 }
 
-/// Runs blocking I/O on another thread. A missing file becomes [`AgentError::NotFound`], and any other failure
-/// becomes [`AgentError::Unavailable`].
+/// Runs blocking I/O on another thread. A missing file becomes [`AgentError::NotFound`], and any
+/// other failure becomes [`AgentError::Unavailable`].
 pub(crate) async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, AgentError> {

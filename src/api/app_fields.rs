@@ -1,6 +1,7 @@
 //! Typed changes of an app's record. Only this module builds paths below `apps.NAME`.
 //!
-//! For example, `IntentFields("shop").scale().entry("web").set(&3)` writes 3 to `apps.shop.scale.web`.
+//! For example, `IntentFields("shop").scale().entry("web").set(&3)` writes 3 to
+//! `apps.shop.scale.web`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +27,8 @@ impl Field<RecordedRuns> {
 impl Field<HostPathRecord> {
     /// Returns the change that sets this record, including the keys that have default values.
     ///
-    /// Concurrent writes of an object are merged key by key, so a key that [`Self::set`] omits could keep another
-    /// member's value.
+    /// Concurrent writes of an object are merged key by key, so a key that [`Self::set`] omits
+    /// could keep another member's value.
     pub fn set_all(&self, state: &HostPathRecord) -> FieldChange {
         self.set_json(json!({"lacking": state.lacking, "is_new": state.is_new}))
     }
@@ -38,8 +39,8 @@ pub(crate) fn app_record(app: &str) -> Field<AppRecord> {
     section::<AppRecords>(APPS_SECTION).child(app)
 }
 
-/// Defines a method that returns the [`Field`] for each listed name. The compiler checks each name and type against
-/// the struct `$part`.
+/// Defines a method that returns the [`Field`] for each listed name. The compiler checks each name
+/// and type against the struct `$part`.
 macro_rules! fields {
     ($part:ty { $($name:ident: $type:ty,)* }) => {$(
         #[doc = concat!("Returns the document field that stores [`", stringify!($part), "::", stringify!($name), "`].")]
@@ -50,7 +51,8 @@ macro_rules! fields {
     )*};
 }
 
-/// The document fields that record what users want of the named app, such as its revision and number of replicas.
+/// The document fields that record what users want of the named app, such as its revision and
+/// number of replicas.
 #[derive(Debug, Clone, Copy)]
 pub struct IntentFields<'a>(pub &'a str);
 

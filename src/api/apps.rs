@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::one_off::CommandOptions;
 
-/// The host that [`ServiceReport::published`] shows for a port that is open on all addresses of the members.
+/// The host that [`ServiceReport::published`] shows for a port that is open on all addresses of the
+/// members.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
 
 /// The status of one app, as `GET /v1/apps` returns it.
@@ -30,7 +31,8 @@ pub struct AppStatus {
     pub app: String,
     /// The members that run the app's tasks.
     pub nodes: Vec<Name>,
-    /// The most recently requested deploy attempt: a revision, or `REVISION.N` if that revision is being retried.
+    /// The most recently requested deploy attempt: a revision, or `REVISION.N` if that revision is
+    /// being retried.
     pub desired: Attempt,
     /// The user who requested the desired attempt, as `USER@HOST`.
     pub by: Option<String>,
@@ -54,21 +56,23 @@ pub struct AppStatus {
     /// The replication status of those volumes that are copied to other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeProtectionStatus>,
-    /// The app's problems that cannot be derived from `services`. [`crate::problems`] builds the complete list.
+    /// The app's problems that cannot be derived from `services`. [`crate::problems`] builds the
+    /// complete list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
 }
 
 impl AppStatus {
-    /// Returns false if the coordinator has not responded. The services then have no tasks and no counts.
+    /// Returns false if the coordinator has not responded. The services then have no tasks and no
+    /// counts.
     pub fn has_known_tasks(&self) -> bool {
         self.state != AppState::Unreachable
     }
 
     /// Returns the service that caused the last deploy to fail, if one is known.
     pub fn blamed_service(&self) -> Option<&ServiceReport> {
-        // Without a response from the coordinator, the app's error is about the coordinator and not about a
-        // service.
+        // Without a response from the coordinator, the app's error is about the coordinator and not
+        // about a service.
         if !self.has_known_tasks() {
             return None;
         }
@@ -92,7 +96,8 @@ pub enum AppState {
     RolledBack,
     /// The first revision did not become ready.
     Failed,
-    /// The state is unknown, because the coordinator does not respond or is waiting for another member.
+    /// The state is unknown, because the coordinator does not respond or is waiting for another
+    /// member.
     Unreachable,
     /// The app has been removed, and its last tasks are stopping.
     Removing,
@@ -104,10 +109,11 @@ pub struct AppReports {
     /// The report of each app by name, from the last scheduling round in which the coordinator was
     /// able to make a plan.
     pub by_app: BTreeMap<String, AppReport>,
-    /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from before that wait.
+    /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from
+    /// before that wait.
     pub is_outdated: bool,
-    /// One problem for each member that the coordinator is waiting for, because that member sends no report or
-    /// accepts no orders. The status of every app includes these problems.
+    /// One problem for each member that the coordinator is waiting for, because that member sends
+    /// no report or accepts no orders. The status of every app includes these problems.
     pub wait_problems: Vec<Problem>,
 }
 
@@ -133,7 +139,8 @@ pub struct AppReport {
     pub problems: Vec<Problem>,
 }
 
-/// Asks which steps a deploy of a revision would take, without changing anything (`POST /v1/apps/{app}/plan`).
+/// Asks which steps a deploy of a revision would take, without changing anything
+/// (`POST /v1/apps/{app}/plan`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
     /// The name of the app to deploy.
@@ -148,11 +155,13 @@ pub struct PlanRequest {
     /// What the deploy would record about the app's data.
     #[serde(default)]
     pub data: DataPlan,
-    /// The member that the deploy would choose to run the app. See [`raptor_model::AppIntent::node`].
+    /// The member that the deploy would choose to run the app. See
+    /// [`raptor_model::AppIntent::node`].
     pub node: Option<NodeId>,
 }
 
-/// Asks for the command line that runs a command inside an existing task (`POST /v1/apps/{app}/command`).
+/// Asks for the command line that runs a command inside an existing task
+/// (`POST /v1/apps/{app}/command`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
     /// The name of the app that the task belongs to.
@@ -182,8 +191,8 @@ pub struct TaskCommand {
 pub struct ServiceReport {
     /// The service's name within its app.
     pub service: String,
-    /// The numbers of ready and desired tasks, or `None` while the coordinator does not respond. In JSON, `ready`
-    /// and `replicas` are then `null`.
+    /// The numbers of ready and desired tasks, or `None` while the coordinator does not respond. In
+    /// JSON, `ready` and `replicas` are then `null`.
     #[serde(flatten, with = "nullable_counts")]
     pub counts: Option<TaskCounts>,
     /// Whether the service is stateless, stateful or exclusive.
@@ -193,30 +202,33 @@ pub struct ServiceReport {
     /// The members and addresses on which the service's ports are open.
     #[serde(default)]
     pub open: Vec<OpenPorts>,
-    /// The part of a request that selects its task, such as `path`. `None` unless the service has `balance: hash`.
+    /// The part of a request that selects its task, such as `path`. `None` unless the service has
+    /// `balance: hash`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_key: Option<String>,
     /// The ports that some or all members could not open.
     #[serde(default)]
     pub unpublished: Vec<UnpublishedPort>,
-    /// One problem for each member that runs or should run the service's containers, and whose Docker engine does
-    /// not respond.
+    /// One problem for each member that runs or should run the service's containers, and whose
+    /// Docker engine does not respond.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub engine_problems: BTreeSet<Problem>,
-    /// The unreachable members on which the service was last seen. Their tasks are not listed, and may still be
-    /// running.
+    /// The unreachable members on which the service was last seen. Their tasks are not listed, and
+    /// may still be running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_nodes: BTreeSet<Name>,
     /// The services and volumes that this service needs in order to start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub depends_on: BTreeSet<Subject>,
-    /// What is wrong with the service, or what it is waiting for. Empty if there is nothing to report.
+    /// What is wrong with the service, or what it is waiting for. Empty if there is nothing to
+    /// report.
     pub note: String,
-    /// The last run if the service is a job, or `None` for a long-running service. A job counts as ready unless it
-    /// is about to run, is running or has failed.
+    /// The last run if the service is a job, or `None` for a long-running service. A job counts as
+    /// ready unless it is about to run, is running or has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobReport>,
-    /// True if one member runs several replicas of the service although another member could take some.
+    /// True if one member runs several replicas of the service although another member could take
+    /// some.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_uneven: bool,
     /// The service's tasks on the reachable members.
@@ -239,7 +251,8 @@ impl ServiceReport {
         self.counts.is_some_and(|counts| counts.ready >= counts.replicas)
     }
 
-    /// Counts the ready replicas of all revisions. [`TaskCounts::ready`] leaves out the tasks that are being replaced.
+    /// Counts the ready replicas of all revisions. [`TaskCounts::ready`] leaves out the tasks that
+    /// are being replaced.
     pub fn serving_count(&self) -> usize {
         let is_serving =
             |task: &&TaskReport| task.state == TaskStateSummary::Ready && !task.id.is_one_off();
@@ -290,8 +303,8 @@ mod nullable_counts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent JSON keys")]
 pub struct JobReport {
-    /// The state of the last run, or `None` if the job has never run. The state is `unknown` while the member that
-    /// runs the job is unreachable.
+    /// The state of the last run, or `None` if the job has never run. The state is `unknown` while
+    /// the member that runs the job is unreachable.
     pub state: Option<JobState>,
     /// When the last run was requested.
     pub at: Option<Timestamp>,
@@ -303,10 +316,12 @@ pub struct JobReport {
     /// True if `raptor service stop` has paused the job's schedule.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
-    /// True if the job is running now, and either its previous run or the current run of another replica has failed.
+    /// True if the job is running now, and either its previous run or the current run of another
+    /// replica has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_retry: bool,
-    /// True if the job's last run was started for a revision that the app no longer runs, for example before a rollback.
+    /// True if the job's last run was started for a revision that the app no longer runs, for
+    /// example before a rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_from_other_revision: bool,
 }
@@ -365,11 +380,12 @@ pub struct TaskReport {
     pub started_at: Option<Timestamp>,
     /// Why the task is not ready. Empty if there is nothing to report.
     pub problem: String,
-    /// Messages about changes to the user's files that were not applied when the task started, with the reasons.
+    /// Messages about changes to the user's files that were not applied when the task started, with
+    /// the reasons.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
-    /// What has recently gone wrong, even if the task is ready: its restarts with the last reason, or a failure to
-    /// stop it.
+    /// What has recently gone wrong, even if the task is ready: its restarts with the last reason,
+    /// or a failure to stop it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
     /// The severity of what `note` describes, or `None` if it happened long ago.
@@ -381,8 +397,8 @@ pub struct TaskReport {
     /// True if the kernel has recently killed the task's process for lack of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
-    /// True during the task's first start, until the `start_period` of its health check is over. The coordinator
-    /// sets this.
+    /// True during the task's first start, until the `start_period` of its health check is over.
+    /// The coordinator sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_in_start_period: bool,
 }
@@ -390,7 +406,8 @@ pub struct TaskReport {
 /// A port that some or all members could not publish, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnpublishedPort {
-    /// The cause as a sentence for users. It names the affected members, unless all members are affected.
+    /// The cause as a sentence for users. It names the affected members, unless all members are
+    /// affected.
     pub message: String,
     /// The error that the members' gateways have reported.
     pub cause: ListenerError,
@@ -466,29 +483,32 @@ pub struct BlockedPort {
 
 /// A member's report to the coordinator about its tasks, runtimes and gateway.
 ///
-/// `GET /v1/apps/member?after=VERSION` returns the report as soon as it differs from `VERSION`, or after some
-/// seconds. `POST /v1/apps/member` performs [`TaskAction`]s and then returns the report.
+/// `GET /v1/apps/member?after=VERSION` returns the report as soon as it differs from `VERSION`, or
+/// after some seconds. `POST /v1/apps/member` performs [`TaskAction`]s and then returns the report.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct MemberReport {
     /// A random number that identifies this run of the agent.
     pub instance: u32,
-    /// A counter that increases with each change of the report. Versions of different instances cannot be compared.
+    /// A counter that increases with each change of the report. Versions of different instances
+    /// cannot be compared.
     pub version: u64,
     /// Whether the member has a Docker engine that responds.
     pub has_docker: bool,
     /// The names of the member's runtime plug-ins.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plugins: BTreeSet<Name>,
-    /// Why the Docker engine does not list its containers. The coordinator then plans with their last known state.
+    /// Why the Docker engine does not list its containers. The coordinator then plans with their
+    /// last known state.
     pub docker_problem: Option<RuntimeProblem>,
     /// Why the member cannot list its process tasks. The report then has their last known state.
     pub process_problem: Option<RuntimeProblem>,
-    /// Why the member's gateway has not responded, or has not accepted its listeners, for a long time.
+    /// Why the member's gateway has not responded, or has not accepted its listeners, for a long
+    /// time.
     pub gateway_problem: Option<String>,
-    /// True if the gateway may not change the machine's network configuration. Tasks then do not see the addresses
-    /// of their clients.
+    /// True if the gateway may not change the machine's network configuration. Tasks then do not
+    /// see the addresses of their clients.
     #[serde(default)]
     pub is_unprivileged: bool,
     /// True if the gateway handles traffic from the internet while running as root.
@@ -574,8 +594,8 @@ pub struct MemberTask {
     /// Whether the task is known to listen on a port.
     #[serde(default)]
     pub is_listening: bool,
-    /// The task's anonymous volumes, which the Compose file does not name. The key is a volume's name on the
-    /// member.
+    /// The task's anonymous volumes, which the Compose file does not name. The key is a volume's
+    /// name on the member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
@@ -602,7 +622,8 @@ pub struct FetchReport {
     pub order: FetchOrder,
     /// How far the download has got.
     pub state: FetchState,
-    /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
+    /// Whether the task would get volumes that the Compose file does not name. This is false until
+    /// the fetch is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unnamed_volumes: bool,
 }
@@ -627,8 +648,9 @@ pub enum TaskAction {
         last_serial: u64,
         /// The revision that specifies the task.
         revision: Revision,
-        /// The hash of the configuration that the coordinator expects the task to have. A member that computes
-        /// another hash has a different secret or revision, and waits for the document to catch up.
+        /// The hash of the configuration that the coordinator expects the task to have. A member
+        /// that computes another hash has a different secret or revision, and waits for the
+        /// document to catch up.
         fingerprint: Fingerprint,
     },
     /// Starts the process of a task that the Docker engine has left stopped.
@@ -648,7 +670,8 @@ pub enum TaskAction {
     },
     /// Prevents a task's process from starting, or does nothing if the process may have started.
     ///
-    /// A cancelled task is reported until [`Self::Stop`] arrives, so that the coordinator cannot miss the outcome.
+    /// A cancelled task is reported until [`Self::Stop`] arrives, so that the coordinator cannot
+    /// miss the outcome.
     Cancel {
         /// The task to cancel.
         task: TaskId,
@@ -672,12 +695,12 @@ pub struct LogsRequest {
     pub since_ms: Option<u64>,
     /// Whether to wait for new lines and new tasks.
     pub follow: bool,
-    /// Whether to return the last lines of tasks that were replaced, moved or removed, instead of the current
-    /// tasks' lines.
+    /// Whether to return the last lines of tasks that were replaced, moved or removed, instead of
+    /// the current tasks' lines.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub previous: bool,
-    /// Whether to return the gateways' HTTP access log instead of the tasks' output. The slot and serial number in
-    /// [`LogRecord::task`] are then 0.
+    /// Whether to return the gateways' HTTP access log instead of the tasks' output. The slot and
+    /// serial number in [`LogRecord::task`] are then 0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub access: bool,
 }
@@ -698,7 +721,8 @@ pub struct LogRecord {
 /// One volume on one member, as `GET /v1/volumes` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
-    /// The volume's name. It is empty in a placeholder row, which only says why a member's volumes are unknown.
+    /// The volume's name. It is empty in a placeholder row, which only says why a member's volumes
+    /// are unknown.
     pub name: String,
     /// Whether Docker or raptor manages the volume.
     pub driver: VolumeDriver,
@@ -711,7 +735,8 @@ pub struct VolumeReport {
     /// The total size of the volume's files, or `None` if the agent cannot read them.
     #[serde(default)]
     pub size_bytes: Option<u64>,
-    /// Why no details are known: the volume is missing, or its member or Docker engine does not respond.
+    /// Why no details are known: the volume is missing, or its member or Docker engine does not
+    /// respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// True if an app expects the volume on a member that does not have it.
@@ -729,7 +754,8 @@ pub struct VolumeReport {
     /// all of that member's volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_empty: bool,
-    /// The id of the Docker engine that has the volume. Members on the same host may share an engine.
+    /// The id of the Docker engine that has the volume. Members on the same host may share an
+    /// engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<String>,
 }
@@ -802,7 +828,8 @@ pub struct VolumeRequest {
     pub node: Option<Name>,
 }
 
-/// The TLS certificate of a host name that is published as `https`, as `GET /v1/certificates` lists it.
+/// The TLS certificate of a host name that is published as `https`, as `GET /v1/certificates` lists
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateStatus {
     /// The host name that the certificate covers.
@@ -821,7 +848,8 @@ impl CertificateStatus {
     /// The value of `issuer` for a certificate that the user supplies in the Compose file.
     pub const USER_SUPPLIED_ISSUER: &str = "own";
 
-    /// Describes the certificate problem that visitors see or will see. Returns `None` if there is no problem.
+    /// Describes the certificate problem that visitors see or will see. Returns `None` if there is
+    /// no problem.
     pub fn problem(&self) -> Option<String> {
         let Self { host, expires_at, error, .. } = self;
         match (expires_at, error) {

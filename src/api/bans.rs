@@ -38,8 +38,8 @@ pub struct AddBans {
 pub struct RemoveBans {
     /// The addresses whose bans to lift.
     pub addresses: Vec<IpAddr>,
-    /// Limits the request to the bans that this tool has added on the receiving member. It is not an error if there
-    /// are none.
+    /// Limits the request to the bans that this tool has added on the receiving member. It is not
+    /// an error if there are none.
     pub source: Option<String>,
     /// Whether to only report what would change.
     pub dry_run: bool,
@@ -72,7 +72,8 @@ pub struct BanRow {
     pub address: IpAddr,
     /// When the ban expires, by the agent's clock.
     pub expires_at: Timestamp,
-    /// The milliseconds until the ban expires. Use this rather than `expires_at` if the clocks may differ.
+    /// The milliseconds until the ban expires. Use this rather than `expires_at` if the clocks may
+    /// differ.
     pub left_ms: u64,
     /// The user or tool that added the ban.
     pub by: String,
@@ -194,8 +195,8 @@ pub struct PushBans {
 
 /// Asks a member whether its ban list equals the sender's.
 ///
-/// The response is `None` if the lists are equal. Otherwise it has the digest of each bucket of the receiver's
-/// list.
+/// The response is `None` if the lists are equal. Otherwise it has the digest of each bucket of the
+/// receiver's list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CompareBans {
     /// The digest of the sender's whole ban list.

@@ -47,20 +47,21 @@ impl fmt::Debug for ApiClient {
 }
 
 impl ApiClient {
-    /// Creates a client for the agent that listens on the Unix socket `socket`. The first request connects.
+    /// Creates a client for the agent that listens on the Unix socket `socket`. The first request
+    /// connects.
     ///
     /// # Errors
     ///
-    /// Fails with [`ClientError::Unreachable`] if the socket's path is unusable, or if the HTTP client cannot be
-    /// set up.
+    /// Fails with [`ClientError::Unreachable`] if the socket's path is unusable, or if the HTTP
+    /// client cannot be set up.
     pub fn new(socket: &Path) -> Result<Self, ClientError> {
         Self::with_tunnel(socket, (), Duration::ZERO)
     }
 
     /// Creates a client for an agent whose Unix socket is forwarded to `socket` by `tunnel`.
     ///
-    /// The tunnel is dropped with the last clone of the client. `tunnel_delay` is added to the timeout of each
-    /// request.
+    /// The tunnel is dropped with the last clone of the client. `tunnel_delay` is added to the
+    /// timeout of each request.
     ///
     /// # Errors
     ///
@@ -86,7 +87,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable, times out or rejects the request, or if the response cannot be parsed.
+    /// Fails if the agent is unreachable, times out or rejects the request, or if the response
+    /// cannot be parsed.
     pub async fn call<R>(&self, request: &R) -> Result<R::Response, ClientError>
     where
         R: Request<Response: DeserializeOwned>,
@@ -103,7 +105,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the request. [`JsonLines::next`] reports later failures.
+    /// Fails if the agent is unreachable or rejects the request. [`JsonLines::next`] reports later
+    /// failures.
     pub async fn stream_json_lines<R, T>(&self, request: &R) -> Result<JsonLines<T>, ClientError>
     where
         R: Request<Response = JsonLines<T>>,
@@ -118,7 +121,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the upgrade.
+    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during
+    /// the upgrade.
     pub async fn upgrade<R>(&self, request: &R) -> Result<UpgradedStream, ClientError>
     where
         R: Request<Response = UpgradedStream>,
@@ -136,7 +140,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the download.
+    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during
+    /// the download.
     pub async fn download<R>(&self, request: &R) -> Result<Vec<u8>, ClientError>
     where
         R: Request<Response = Bytes>,
@@ -144,11 +149,13 @@ impl ApiClient {
         Ok(self.send_and_read_body(RawRequest::new(request)?).await?.into())
     }
 
-    /// Sends a request with `file` as its body. `file` is either bytes or a [`crate::transport::file_body`].
+    /// Sends a request with `file` as its body. `file` is either bytes or a
+    /// [`crate::transport::file_body`].
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the file, or if the connection breaks during the upload.
+    /// Fails if the agent is unreachable or rejects the file, or if the connection breaks during
+    /// the upload.
     pub async fn upload<R>(&self, request: &R, file: impl Into<Body>) -> Result<(), ClientError>
     where
         R: Request<Response = ()>,
@@ -162,7 +169,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the transport fails. An HTTP error status becomes [`ClientError::Rejected`] with the agent's error.
+    /// Fails if the transport fails. An HTTP error status becomes [`ClientError::Rejected`] with
+    /// the agent's error.
     pub async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let path = request.path.clone();
         let is_upgrade = request.upgrade.is_some();
@@ -238,7 +246,8 @@ impl ApiClient {
         self.call(&GetDocument::default()).await
     }
 
-    /// Returns a document that has only the top-level keys `sections`. The whole document grows with every app.
+    /// Returns a document that has only the top-level keys `sections`. The whole document grows
+    /// with every app.
     ///
     /// # Errors
     ///
@@ -256,7 +265,8 @@ impl ApiClient {
         self.sections(&[APPS_SECTION, VOLUME_HISTORIES_SECTION]).await
     }
 
-    /// Returns the value of one field of the document, or `None` if the value is missing or has another type.
+    /// Returns the value of one field of the document, or `None` if the value is missing or has
+    /// another type.
     ///
     /// # Errors
     ///
@@ -291,13 +301,14 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the change is too large, or if the agent rejects it or does not respond. If the response is lost,
-    /// the change may still have been written.
+    /// Fails if the change is too large, or if the agent rejects it or does not respond. If the
+    /// response is lost, the change may still have been written.
     pub async fn write_document(&self, request: &WriteRequest) -> Result<(), ClientError> {
         self.call(request).await
     }
 
-    /// Evicts a member even if it has data. The caller must have checked that data, or accepted its loss.
+    /// Evicts a member even if it has data. The caller must have checked that data, or accepted its
+    /// loss.
     ///
     /// # Errors
     ///
@@ -311,12 +322,12 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable, if the member is unknown, or if the member has data and the request is
-    /// not forced.
+    /// Fails if the agent is unreachable, if the member is unknown, or if the member has data and
+    /// the request is not forced.
     pub async fn send_eviction(&self, request: Evict) -> Result<(), ClientError> {
         match self.send_and_read_body(RawRequest::new(&request)?).await {
-            // An SSH connection may break under load. Repeating is safe: if the member is gone, the first
-            // request evicted it.
+            // An SSH connection may break under load. Repeating is safe: if the member is gone, the
+            // first request evicted it.
             Err(ClientError::Disconnected { .. }) => {
                 match self.send_and_read_body(RawRequest::new(&request)?).await {
                     Ok(_) | Err(ClientError::Rejected(AgentError::NotFound(_))) => Ok(()),
@@ -327,12 +338,13 @@ impl ApiClient {
         }
     }
 
-    /// Runs a short command on the member `node`. Returns the exit status, or `None` if the command did not run,
-    /// for example because that member is unreachable.
+    /// Runs a short command on the member `node`. Returns the exit status, or `None` if the command
+    /// did not run, for example because that member is unreachable.
     ///
     /// # Errors
     ///
-    /// Fails if this client's agent is unreachable or rejects the request, or if the response breaks off.
+    /// Fails if this client's agent is unreachable or rejects the request, or if the response
+    /// breaks off.
     pub async fn run_on_member(
         &self,
         node: NodeId,
@@ -353,13 +365,14 @@ impl ApiClient {
 
     /// Watches the status of `app`, or of all apps, until `check` returns a value.
     ///
-    /// `check` is called at once, after each change, and every [`crate::request::LONG_POLL_DURATION`] without a change. It
-    /// may miss states that last only briefly. There is no overall timeout, and the future can be dropped at any
-    /// point.
+    /// `check` is called at once, after each change, and every
+    /// [`crate::request::LONG_POLL_DURATION`] without a change. It may miss states that last only
+    /// briefly. There is no overall timeout, and the future can be dropped at any point.
     ///
     /// # Errors
     ///
-    /// Fails on a permanent error, or if temporary errors, such as a restart of the agent, last for `outage_max`.
+    /// Fails on a permanent error, or if temporary errors, such as a restart of the agent, last for
+    /// `outage_max`.
     pub async fn watch_apps_until<T>(
         &self,
         app: Option<&str>,
@@ -382,8 +395,8 @@ impl ApiClient {
                     if !error.is_temporary() || outage >= outage_max {
                         return Err(error);
                     }
-                    // Ask for an immediate response, so that the outage is over as soon as the agent is back, even
-                    // if no app has changed.
+                    // Ask for an immediate response, so that the outage is over as soon as the
+                    // agent is back, even if no app has changed.
                     request.after = None;
                     sleep(RETRY_INTERVAL).await;
                 }

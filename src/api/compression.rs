@@ -1,7 +1,8 @@
 //! Compresses files while they are sent to a member.
 //!
-//! A file is split into chunks, and each chunk is compressed into its own frame with DEFLATE (RFC 1951). A download
-//! can therefore resume at any offset, and no frame can expand to more than 256 KiB.
+//! A file is split into chunks, and each chunk is compressed into its own frame with DEFLATE (RFC
+//! 1951). A download can therefore resume at any offset, and no frame can expand to more than
+//! 256 KiB.
 
 use std::io::{self, Read as _};
 
@@ -20,10 +21,12 @@ use crate::transport::Body;
 /// The maximum number of uncompressed bytes in one frame.
 const CHUNK_SIZE: usize = 256 * 1024;
 
-/// The maximum size of a compressed frame, in bytes. Incompressible data grows a little when it is compressed.
+/// The maximum size of a compressed frame, in bytes. Incompressible data grows a little when it is
+/// compressed.
 const FRAME_SIZE_MAX: usize = 2 * CHUNK_SIZE;
 
-/// The DEFLATE compression level. This is the fastest level that does not inflate random data, as level 1 does.
+/// The DEFLATE compression level. This is the fastest level that does not inflate random data, as
+/// level 1 does.
 const LEVEL: u32 = 2;
 
 /// Reads and compresses the next chunk of `file`. Returns `None` at the end of the file.

@@ -10,7 +10,8 @@ pub struct ControllerStatus {
     pub name: String,
     /// The number of finished runs.
     pub runs: u64,
-    /// The number of consecutive runs that have failed. It determines the delay before the next run.
+    /// The number of consecutive runs that have failed. It determines the delay before the next
+    /// run.
     pub consecutive_failures: u32,
     /// When the current run began, or `None` between runs.
     pub running_since: Option<Timestamp>,

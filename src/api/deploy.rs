@@ -1,5 +1,5 @@
-//! Computes the document changes that deploy or remove an app, and derives a deploy's outcome from the app's
-//! status. This module does no I/O.
+//! Computes the document changes that deploy or remove an app, and derives a deploy's outcome from
+//! the app's status. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,8 +37,8 @@ pub fn deployed_app_records(document: &Value) -> AppRecords {
     apps
 }
 
-/// Returns the records of the deployed apps in `document`, and those of [removed](AppRecord::is_removed) apps,
-/// which still have the histories of their volumes.
+/// Returns the records of the deployed apps in `document`, and those of
+/// [removed](AppRecord::is_removed) apps, which still have the histories of their volumes.
 pub fn all_app_records(document: &Value) -> AppRecords {
     let objects_in = |section: &str| {
         let entries = document.get(section).and_then(Value::as_object).into_iter().flatten();
@@ -48,8 +48,8 @@ pub fn all_app_records(document: &Value) -> AppRecords {
     AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
 }
 
-/// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if earlier
-/// attempts have failed.
+/// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if
+/// earlier attempts have failed.
 pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
     let has_failed =
         |name: &Attempt| record.is_some_and(|record| record.observed.failed.contains_key(name));
@@ -63,18 +63,19 @@ pub fn secret_name_with_id(stem: &str, id: &str) -> Name {
     Name::from_hostname(&format!("{stem}-{id}"))
 }
 
-/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored` maps the names of
-/// the app's existing secrets to their values.
+/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored`
+/// maps the names of the app's existing secrets to their values.
 ///
-/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different values to one
-/// name, and the revision that wins the merge finds its own values.
+/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different
+/// values to one name, and the revision that wins the merge finds its own values.
 pub fn compose_secret_name(
     key: &AppKey,
     stem: &str,
     value: &str,
     stored: &BTreeMap<&str, &str>,
 ) -> Name {
-    // An unchanged value keeps its name even if the key has changed, so that its tasks keep running.
+    // An unchanged value keeps its name even if the key has changed, so that its tasks keep
+    // running.
     for (known_name, known_value) in stored {
         let Some((_, id)) = known_name.rsplit_once('-') else { continue };
         let name = secret_name_with_id(stem, id);
@@ -99,8 +100,8 @@ pub fn compose_secret_name(
 
 /// Returns the changes that make `attempt` the app's desired attempt.
 ///
-/// `json` is the specification of the attempt's revision. It is written even if the document has it, because
-/// another member may have pruned it concurrently.
+/// `json` is the specification of the attempt's revision. It is written even if the document has
+/// it, because another member may have pruned it concurrently.
 pub fn desired_attempt_changes(
     app: &str,
     record: Option<&AppRecord>,
@@ -124,8 +125,8 @@ pub fn desired_attempt_changes(
     let Some(record) = record else { return changes };
     changes.extend(reacceptance_change(app, record, attempt.revision(), now));
 
-    // A rollback of the replaced attempt would have restored the replica counts that it discarded. That can no
-    // longer happen, so restore them now.
+    // A rollback of the replaced attempt would have restored the replica counts that it discarded.
+    // That can no longer happen, so restore them now.
     if let Some(replaced) = record.intent.deploys.get(&record.intent.desired) {
         for (service, count) in record.scale_of_last_good() {
             if replaced.discarded_scale.contains_key(&service)
@@ -138,8 +139,8 @@ pub fn desired_attempt_changes(
     changes
 }
 
-/// Returns the name of a new deploy attempt, and the changes that make `spec` the desired revision. `node` is
-/// recorded as the app's member.
+/// Returns the name of a new deploy attempt, and the changes that make `spec` the desired revision.
+/// `node` is recorded as the app's member.
 pub fn deploy_changes(
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -245,12 +246,14 @@ fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
     }
 }
 
-/// Returns whether a deploy of `spec` discards the number of replicas that a user has set for `service`.
+/// Returns whether a deploy of `spec` discards the number of replicas that a user has set for
+/// `service`.
 pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
     spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
 }
 
-/// Returns the changes that delete the manually set replica counts which a deploy of `spec` discards.
+/// Returns the changes that delete the manually set replica counts which a deploy of `spec`
+/// discards.
 fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange> {
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
     services.extend(record.into_iter().flat_map(|record| record.intent.scale.keys()));
@@ -296,8 +299,8 @@ pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -
     changes
 }
 
-/// Returns the changes that remove an app but keep the histories of its volumes. `volumes` lists the volumes that
-/// exist on the members.
+/// Returns the changes that remove an app but keep the histories of its volumes. `volumes` lists
+/// the volumes that exist on the members.
 pub fn removal_changes(
     app: &str,
     apps: &AppRecords,
@@ -319,8 +322,8 @@ pub fn removal_changes(
     changes
 }
 
-/// Returns the change that records that the machine of `node` has leftover data `name` from `app`, so that no rule
-/// destroys the machine.
+/// Returns the change that records that the machine of `node` has leftover data `name` from `app`,
+/// so that no rule destroys the machine.
 ///
 /// Returns `None` if the member has no machine record. Rules never destroy such a member.
 pub fn leftover_data_change(
@@ -333,13 +336,14 @@ pub fn leftover_data_change(
     Some(fields::machine(*request_id).left_data().entry(name).set(app))
 }
 
-/// Returns the specification of the app's last good revision, or of its desired revision if none has been good yet.
+/// Returns the specification of the app's last good revision, or of its desired revision if none
+/// has been good yet.
 pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
     record.spec(record.observed.last_good.as_ref().unwrap_or(record.intent.desired.revision()))
 }
 
-/// Returns `old` with the services in `only` replaced by their versions from `new`. If `only` is empty, returns
-/// `new`.
+/// Returns `old` with the services in `only` replaced by their versions from `new`. If `only` is
+/// empty, returns `new`.
 ///
 /// # Errors
 ///
@@ -414,7 +418,8 @@ pub enum DeployResult {
     NotReady,
     /// The app is unchanged, and a job that the user named has not succeeded.
     JobFailed,
-    /// All tasks are ready, but a published port is open on no member, or may belong to an unprivileged process.
+    /// All tasks are ready, but a published port is open on no member, or may belong to an
+    /// unprivileged process.
     PortTaken,
     /// Someone deployed another revision or removed the app in the meantime.
     Superseded,
@@ -447,7 +452,8 @@ pub struct DeployOutcome {
 }
 
 impl DeployOutcome {
-    /// Derives the outcome of `attempt` from the app's `status`. Returns `None` while the deploy is in progress.
+    /// Derives the outcome of `attempt` from the app's `status`. Returns `None` while the deploy is
+    /// in progress.
     pub fn of(status: Option<&AppStatus>, attempt: &Attempt) -> Option<Self> {
         let Some(status) = status.filter(|status| status.state != AppState::Removing) else {
             let error = Some("the app was removed meanwhile".to_owned());
@@ -470,7 +476,8 @@ impl DeployOutcome {
                 return None;
             }
             AppState::Ready => DeployResult::Deployed,
-            // A service that the deploy did not change is still failing, as it was before the deploy.
+            // A service that the deploy did not change is still failing, as it was before the
+            // deploy.
             AppState::Degraded if status.is_settled => DeployResult::Deployed,
             AppState::RolledBack => DeployResult::RolledBack,
             AppState::Failed => DeployResult::NotReady,

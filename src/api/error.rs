@@ -1,5 +1,5 @@
-//! The errors of the API. An agent responds with an [`AgentError`]. A [`ClientError`] also covers requests that get
-//! no valid response.
+//! The errors of the API. An agent responds with an [`AgentError`]. A [`ClientError`] also covers
+//! requests that get no valid response.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use raptor_model::root_cause::innermost_message;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
-/// Why an agent has rejected a request or could not perform it. The caller gets the same variant, even if another
-/// member has forwarded the request.
+/// Why an agent has rejected a request or could not perform it. The caller gets the same variant,
+/// even if another member has forwarded the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(from = "ErrorBody", into = "ErrorBody")]
 pub enum AgentError {
@@ -24,13 +24,15 @@ pub enum AgentError {
     /// The request is malformed, or has an invalid value.
     #[error("{0}")]
     Invalid(String),
-    /// Something that the agent contacted for the request has refused, such as a TCP port or the Docker engine.
+    /// Something that the agent contacted for the request has refused, such as a TCP port or the
+    /// Docker engine.
     #[error("{0}")]
     Refused(String),
     /// The request cannot be performed now, but may succeed later.
     #[error("{0}")]
     Unavailable(String),
-    /// The agent is shutting down. It will not serve the next request either, but another member may.
+    /// The agent is shutting down. It will not serve the next request either, but another member
+    /// may.
     #[error("the agent is stopping")]
     Stopping,
     /// The caller lacks the permission for this request.
@@ -133,7 +135,8 @@ pub enum ClientError {
         /// The URL path of the request.
         request: String,
     },
-    /// The connection broke before the response was complete. The agent may have performed the request.
+    /// The connection broke before the response was complete. The agent may have performed the
+    /// request.
     #[error("the agent closed the connection while responding to {request}: {why}")]
     Disconnected {
         /// The URL path of the request, or its last segment.
@@ -169,7 +172,8 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Creates a [`Self::Disconnected`] for the URL path `request`, with the innermost cause of `error`.
+    /// Creates a [`Self::Disconnected`] for the URL path `request`, with the innermost cause of
+    /// `error`.
     pub fn disconnected(request: &str, error: &dyn std::error::Error) -> Self {
         Self::Disconnected { request: request.to_owned(), why: innermost_message(error) }
     }
@@ -237,7 +241,8 @@ impl UnreachableCause {
     }
 }
 
-/// Converts the failure of an agent's request to another member into the error for that agent's own caller.
+/// Converts the failure of an agent's request to another member into the error for that agent's own
+/// caller.
 impl From<ClientError> for AgentError {
     fn from(error: ClientError) -> Self {
         match error {

@@ -1,4 +1,5 @@
-//! The paths of the document, with the type of the value at each. [`crate::app_fields`] continues them inside an app.
+//! The paths of the document, with the type of the value at each. [`crate::app_fields`] continues
+//! them inside an app.
 //!
 //! For example, `fields::machine(id).name().set(&name)` is the change that renames a machine, and
 //! `fields::machine(id).name().get(&document)` reads that name.
@@ -32,9 +33,11 @@ use crate::member_overview::REVOKED_AT;
 /// The document's top-level key for the cluster's identity.
 pub const CLUSTER_SECTION: &str = "cluster";
 
-/// The document's top-level key for the public recovery key of which the operator has confirmed a saved copy.
+/// The document's top-level key for the public recovery key of which the operator has confirmed a
+/// saved copy.
 ///
-/// The confirmation is not in the key's own record, because a late write there would bring a replaced key back.
+/// The confirmation is not in the key's own record, because a late write there would bring a
+/// replaced key back.
 pub const RECOVERY_SAVED_SECTION: &str = "recovery_saved";
 
 /// A typed path into the cluster's document. The value at the path has the type `T`.
@@ -91,7 +94,8 @@ impl<T> Field<T> {
 }
 
 impl<K, V> Field<BTreeMap<K, V>> {
-    /// Returns the field for one entry of this map. Concurrent writes to different entries do not conflict.
+    /// Returns the field for one entry of this map. Concurrent writes to different entries do not
+    /// conflict.
     pub fn entry<Q: ToString + ?Sized>(&self, key: &Q) -> Field<V>
     where
         K: Borrow<Q>,
@@ -188,7 +192,8 @@ impl Field<MemberRecord> {
     }
 }
 
-/// Returns the field that marks `node` as drained. It exists while that member's tasks must move to other members.
+/// Returns the field that marks `node` as drained. It exists while that member's tasks must move to
+/// other members.
 pub fn drain(node: NodeId) -> Field<Drain> {
     section::<Value>(DRAINED_MEMBERS_SECTION).child(&node.to_string())
 }
@@ -212,7 +217,8 @@ impl Field<TicketRecord> {
         uses_left: u32,
     }
 
-    /// Returns the field for the time at which the ticket was revoked. It is missing unless the ticket was revoked.
+    /// Returns the field for the time at which the ticket was revoked. It is missing unless the
+    /// ticket was revoked.
     pub fn revoked_at(&self) -> Field<Timestamp> {
         self.child(REVOKED_AT)
     }
@@ -264,7 +270,8 @@ pub fn tombstones() -> Field<Tombstones> {
     section(TOMBSTONES_SECTION)
 }
 
-/// Returns the field with the public SSH key that new machines accept from `owner`, as a line of `authorized_keys`.
+/// Returns the field with the public SSH key that new machines accept from `owner`, as a line of
+/// `authorized_keys`.
 pub fn ssh_key(owner: &str) -> Field<String> {
     section::<Value>(SSH_KEYS_SECTION).child(owner)
 }
@@ -298,7 +305,8 @@ impl Field<EncryptedValue> {
         exposed: BTreeMap<NodeId, SecretExposure>,
     }
 
-    /// Returns the field with the value's encryption key, which is encrypted once for each recipient.
+    /// Returns the field with the value's encryption key, which is encrypted once for each
+    /// recipient.
     pub fn member_keys(&self) -> Field<BTreeMap<NodeId, String>> {
         self.child("keys")
     }
@@ -327,12 +335,14 @@ pub fn throwaway_cluster_flag() -> Field<bool> {
     section(THROWAWAY_FLAG_SECTION)
 }
 
-/// Returns the field with the result of the last backup to `target`. The agent's crate defines the value's type.
+/// Returns the field with the result of the last backup to `target`. The agent's crate defines the
+/// value's type.
 pub fn last_backup(target: &str) -> Field<Value> {
     section::<Value>(BACKUPS_SECTION).child(target)
 }
 
-/// Returns the field that exists until `raptor restore` has finished. The agent's crate defines the value's type.
+/// Returns the field that exists until `raptor restore` has finished. The agent's crate defines the
+/// value's type.
 pub fn restore_in_progress() -> Field<Value> {
     section(RESTORING_SECTION)
 }
@@ -362,8 +372,8 @@ impl Field<Upgrade> {
 
 /// Returns the field for the setting `path` in the configuration layer that the document stores.
 ///
-/// Settings are not typed here, because a layer contains only some keys of each setting. [`settings`] has the paths
-/// that raptor itself writes.
+/// Settings are not typed here, because a layer contains only some keys of each setting.
+/// [`settings`] has the paths that raptor itself writes.
 pub fn setting(path: &FieldPath) -> Field<Value> {
     Field {
         path: path.prefixed_with(&FieldPath::root().join(CONFIG_SECTION)),

@@ -1,5 +1,5 @@
-//! Requests about the pool's spare hosts, about destroying a machine through a member, and about hypothetical
-//! outages.
+//! Requests about the pool's spare hosts, about destroying a machine through a member, and about
+//! hypothetical outages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ pub struct PlanWithout {
 /// The response to [`PlanWithout`]: how the cluster would react to the loss of some members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailureForecast {
-    /// The members assumed to be down: the requested members, those that run inside them, and those that are
-    /// already down.
+    /// The members assumed to be down: the requested members, those that run inside them, and those
+    /// that are already down.
     pub without: BTreeSet<Name>,
     /// What the fleet rules would do about the lost machines.
     pub machines: MachineForecast,
@@ -29,7 +29,8 @@ pub struct FailureForecast {
     pub apps: AppForecast,
 }
 
-/// Makes the full members log in to some spare hosts now, to check them or to change the pool's SSH key there.
+/// Makes the full members log in to some spare hosts now, to check them or to change the pool's SSH
+/// key there.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VisitSpareHosts {
     /// The hosts to log in to. All of them must be listed in the pool.
@@ -38,8 +39,8 @@ pub struct VisitSpareHosts {
     pub purpose: VisitPurpose,
     /// The pool's current public key. A member that still has an older key visits no host.
     pub public_key: String,
-    /// True if another member has forwarded this request. The receiver then tries by itself, and does not forward
-    /// it again.
+    /// True if another member has forwarded this request. The receiver then tries by itself, and
+    /// does not forward it again.
     #[serde(default)]
     pub is_forwarded: bool,
 }
@@ -50,7 +51,8 @@ pub struct VisitSpareHosts {
 pub enum VisitPurpose {
     /// To find out whether the host is usable and free. This skips quarantined hosts.
     Check,
-    /// To install the pool's current SSH key in place of older keys. This includes quarantined hosts.
+    /// To install the pool's current SSH key in place of older keys. This includes quarantined
+    /// hosts.
     ReplaceKey,
     /// To remove the pool's SSH key. This includes quarantined hosts.
     RemoveKey,
@@ -62,7 +64,8 @@ pub type SpareReports = BTreeMap<String, SpareReport>;
 /// The result of one member's login to a spare host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpareReport {
-    /// What the member found on the host. The visit has done its work if [`SpareState::was_inspected`] is true.
+    /// What the member found on the host. The visit has done its work if
+    /// [`SpareState::was_inspected`] is true.
     pub state: SpareState,
     /// Why the host is not free. This may be empty.
     pub detail: String,
@@ -70,18 +73,20 @@ pub struct SpareReport {
     pub member: NodeId,
 }
 
-/// Destroys a machine through a member that can use its driver. The machine's member must have been evicted.
+/// Destroys a machine through a member that can use its driver. The machine's member must have been
+/// evicted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DestroyMachine {
     /// The id of the machine request that created the machine.
     pub request_id: RequestId,
-    /// True if another member has forwarded this request. The receiver then tries by itself, and does not forward
-    /// it again.
+    /// True if another member has forwarded this request. The receiver then tries by itself, and
+    /// does not forward it again.
     #[serde(default)]
     pub is_forwarded: bool,
 }
 
-/// Changes the pool's SSH keys in the document. The response is the current key, as a line of `authorized_keys`.
+/// Changes the pool's SSH keys in the document. The response is the current key, as a line of
+/// `authorized_keys`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "snake_case")]
 pub enum ChangePoolKey {
@@ -89,7 +94,8 @@ pub enum ChangePoolKey {
     Create,
     /// Adds a new key, which becomes the current key.
     Rotate {
-        /// True if a member has been stolen. The rotation then succeeds even if the old keys cannot be read.
+        /// True if a member has been stolen. The rotation then succeeds even if the old keys cannot
+        /// be read.
         after_theft: bool,
     },
     /// Deletes the older keys, unless another rotation has replaced `current`.

@@ -15,7 +15,8 @@ pub struct AppImage {
     pub apps: Vec<String>,
     /// The members that have the image.
     pub nodes: Vec<Name>,
-    /// The image's size on disk, including layers that other images share. `None` if no member has the image.
+    /// The image's size on disk, including layers that other images share. `None` if no member has
+    /// the image.
     pub size_bytes: Option<u64>,
 }
 
@@ -48,7 +49,8 @@ pub struct PinImage {
     pub image: String,
     /// The pinned reference from the last deploy, which is used if no registry is reachable.
     pub last: Option<String>,
-    /// The pinned reference of the image on the caller's host, which is used if no registry has the image.
+    /// The pinned reference of the image on the caller's host, which is used if no registry has the
+    /// image.
     pub local: Option<String>,
     /// True if a member without a Docker engine has forwarded this request.
     #[serde(default)]
@@ -83,8 +85,8 @@ pub struct ExportImage {
     pub layers: Vec<String>,
 }
 
-/// A container image, described as a list of blobs. `POST /v1/images/load` loads it into the receiving member's
-/// Docker engine.
+/// A container image, described as a list of blobs. `POST /v1/images/load` loads it into the
+/// receiving member's Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageContent {
     /// The image's reference.
@@ -105,8 +107,8 @@ pub struct ImageLayer {
 }
 
 impl ImageContent {
-    /// Describes an image whose layers have the diff IDs `layers`. `blobs` maps a diff ID to its blob, and omits
-    /// the layers that need not be sent.
+    /// Describes an image whose layers have the diff IDs `layers`. `blobs` maps a diff ID to its
+    /// blob, and omits the layers that need not be sent.
     pub fn new(
         image: &str,
         config: ImageBlob,
@@ -127,7 +129,8 @@ impl ImageContent {
     }
 }
 
-/// Makes the receiving member download the blobs of an image from another member, and load the image.
+/// Makes the receiving member download the blobs of an image from another member, and load the
+/// image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyImage {
     /// The image and the blobs of which it consists.
@@ -139,7 +142,8 @@ pub struct CopyImage {
 /// The response to a request to load an [`ImageContent`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// The SHA-256 of each blob that the caller must upload first. If this is empty, the image has been loaded.
+    /// The SHA-256 of each blob that the caller must upload first. If this is empty, the image has
+    /// been loaded.
     pub missing: Vec<String>,
     /// Whether the missing blobs may be uploaded with compression. Older agents omit this field.
     #[serde(default)]

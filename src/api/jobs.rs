@@ -1,4 +1,5 @@
-//! Decides which jobs a deploy runs, and builds the document changes that trigger them. This module does no I/O.
+//! Decides which jobs a deploy runs, and builds the document changes that trigger them. This module
+//! does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,8 @@ pub struct ServiceSelection<'a> {
 
 /// Returns the jobs that a deploy of `spec` as `attempt` must run.
 ///
-/// A job that the user has named always runs. The other jobs run only if the app changes. A `pre_start` command
-/// runs when its service changes.
+/// A job that the user has named always runs. The other jobs run only if the app changes. A
+/// `pre_start` command runs when its service changes.
 pub fn due_jobs(
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -67,7 +68,8 @@ pub fn due_jobs(
     due
 }
 
-/// Returns the changes that request one run of `job`. The job runs even if a user has stopped its previous run.
+/// Returns the changes that request one run of `job`. The job runs even if a user has stopped its
+/// previous run.
 pub fn trigger_changes(
     app: &str,
     job: &str,
@@ -84,7 +86,8 @@ pub fn trigger_changes(
 
 /// Returns the changes that keep a rollback from starting any job.
 ///
-/// A scheduled trigger is kept, because it expires by itself and is the only record of a missed run.
+/// A scheduled trigger is kept, because it expires by itself and is the only record of a missed
+/// run.
 pub fn trigger_cancellation_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
     let requested = record.intent.job_triggers.iter().filter(|(_, trigger)| !trigger.is_scheduled);
     requested.map(|(job, _)| IntentFields(app).job_triggers().entry(job).unset()).collect()
@@ -97,8 +100,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns an app whose service `web` waits for `migrate` and has a `pre_start` command. `seed` and `reset` are
-    /// jobs because they have exited by themselves.
+    /// Returns an app whose service `web` waits for `migrate` and has a `pre_start` command. `seed`
+    /// and `reset` are jobs because they have exited by themselves.
     fn app(version: &str) -> AppSpec {
         let condition = DependencyCondition::CompletedSuccessfully;
         let web = ServiceSpec {

@@ -1,17 +1,21 @@
-//! The HTTP API of a raptor agent: its requests, responses and errors, and the client that sends them.
+//! The HTTP API of a raptor agent: its requests, responses and errors, and the client that sends
+//! them.
 //!
-//! The command line and the agents use the same types and the same client. A good order to read them in:
+//! The command line and the agents use the same types and the same client. A good order to read
+//! them in:
 //!
-//! - [`request`] has the table of all routes. Each route is a type that implements [`Request`], which names the
-//!   type of its response. The modules [`apps`], [`snapshots`], [`images`], [`bans`] and others define the types of
-//!   their features.
+//! - [`request`] has the table of all routes. Each route is a type that implements [`Request`],
+//!   which names the type of its response. The modules [`apps`], [`snapshots`], [`images`],
+//!   [`bans`] and others define the types of their features.
 //! - [`ApiClient`] sends any request over a [`Transport`], and fails with a [`ClientError`].
-//! - [`fields`] and [`app_fields`] are typed paths into the cluster's document. [`deploy`], [`jobs`] and
-//!   [`volume_history`] use them to compute the changes that a [`WriteRequest`] carries.
-//! - [`problems`], [`member_overview`] and [`mesh_view`] turn the cluster's state into what users see.
+//! - [`fields`] and [`app_fields`] are typed paths into the cluster's document. [`deploy`],
+//!   [`jobs`] and [`volume_history`] use them to compute the changes that a [`WriteRequest`]
+//!   carries.
+//! - [`problems`], [`member_overview`] and [`mesh_view`] turn the cluster's state into what users
+//!   see.
 //!
-//! This crate does not serve requests; `raptor-agent` does. Its only transport is a Unix socket. The crates that
-//! depend on it add SSH and the streams between members.
+//! This crate does not serve requests; `raptor-agent` does. Its only transport is a Unix socket.
+//! The crates that depend on it add SSH and the streams between members.
 
 pub mod app_fields;
 pub mod apps;

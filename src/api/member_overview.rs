@@ -1,5 +1,6 @@
-//! Builds the list of members that users see, from the document and from what gossip and the mesh have observed.
-//! Also finds members by name and reports missing members as problems. This module does no I/O.
+//! Builds the list of members that users see, from the document and from what gossip and the mesh
+//! have observed. Also finds members by name and reports missing members as problems. This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -96,8 +97,8 @@ pub fn build_member_row(
 ///
 /// # Errors
 ///
-/// Fails with [`AgentError::Conflict`] if several members match. Fails with [`AgentError::NotFound`] if none
-/// matches; the message then suggests a similar name.
+/// Fails with [`AgentError::Conflict`] if several members match. Fails with
+/// [`AgentError::NotFound`] if none matches; the message then suggests a similar name.
 pub fn find_member<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
     if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
         return Ok(member);
@@ -143,14 +144,16 @@ pub fn ticket_rejection_reason(ticket: &TicketRecord, now: Timestamp) -> Option<
     None
 }
 
-/// A member that is not known to be alive: it is suspected, has failed, has left or has not been seen yet.
+/// A member that is not known to be alive: it is suspected, has failed, has left or has not been
+/// seen yet.
 #[derive(Debug, Clone)]
 pub struct MissingMember {
     /// The member's row in the member list.
     pub member: Member,
     /// Whether a rule has created another machine in its place.
     pub is_replaced: bool,
-    /// Whether `raptor prune` will ask for `--force`, because the member has data or may only be cut off.
+    /// Whether `raptor prune` will ask for `--force`, because the member has data or may only be
+    /// cut off.
     pub needs_force: bool,
 }
 
@@ -173,8 +176,8 @@ const NAMES_MAX: usize = 5;
 /// Members that were lost less than this far apart are reported as one outage, with one time.
 const SAME_OUTAGE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Returns the problems that `raptor status` shows for the `missing` members. All unreachable members share one
-/// problem.
+/// Returns the problems that `raptor status` shows for the `missing` members. All unreachable
+/// members share one problem.
 pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut unreachable = Vec::new();
@@ -255,7 +258,8 @@ fn sorted_names<'a>(members: &[&'a MissingMember]) -> Vec<&'a str> {
     names
 }
 
-/// Returns the advice to restart unreachable members. It comes first, because no other remedy is free of data loss.
+/// Returns the advice to restart unreachable members. It comes first, because no other remedy is
+/// free of data loss.
 pub(crate) fn restart_advice(names: &[&str]) -> String {
     format!(
         "bring {} back: start the machine, or run `raptor agent start` on it (`raptor doctor` finds the \
@@ -281,8 +285,8 @@ fn removal_advice(members: &[&MissingMember]) -> String {
     }
 }
 
-/// Returns a warning for each machine that still exists although its member was evicted. Such a machine may cost
-/// money.
+/// Returns a warning for each machine that still exists although its member was evicted. Such a
+/// machine may cost money.
 pub fn evicted_machine_warnings<'a>(
     machines: &'a MachineRecords,
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
@@ -303,7 +307,8 @@ pub fn evicted_machine_warnings<'a>(
     })
 }
 
-/// Returns the error message for a `word` that matches no member. The message suggests the most similar name.
+/// Returns the error message for a `word` that matches no member. The message suggests the most
+/// similar name.
 fn unknown_member_message(members: &[Member], word: &str) -> String {
     /// The minimum Jaro-Winkler similarity of a suggested name.
     const SIMILARITY_MIN: f64 = 0.75;
@@ -320,10 +325,11 @@ fn unknown_member_message(members: &[Member], word: &str) -> String {
     }
 }
 
-/// Renames members that have the same name, which happens when two members admit machines concurrently.
+/// Renames members that have the same name, which happens when two members admit machines
+/// concurrently.
 ///
-/// The member that joined first keeps the name. The result depends only on the document, so all members agree on
-/// it.
+/// The member that joined first keeps the name. The result depends only on the document, so all
+/// members agree on it.
 pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
     let mut by_age: Vec<NodeId> = members.keys().copied().collect();
     by_age.sort_by_key(|node| (members.get(node).map(|admission| admission.added_at), *node));
@@ -363,8 +369,8 @@ pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
         .unwrap_or_else(|| wanted.clone())
 }
 
-/// Returns a message which explains that a member is called `name` because `wanted` was taken. Returns `None` if
-/// the member was not renamed for that reason.
+/// Returns a message which explains that a member is called `name` because `wanted` was taken.
+/// Returns `None` if the member was not renamed for that reason.
 pub fn rename_notice(wanted: &Name, name: &Name) -> Option<String> {
     if wanted == name || !is_same_or_numbered_name(name, wanted) {
         return None;
@@ -372,7 +378,8 @@ pub fn rename_notice(wanted: &Name, name: &Name) -> Option<String> {
     Some(format!("its name is {name}, because {wanted} is another member"))
 }
 
-/// Returns whether `name` is `wanted`, or a numbered variant of `wanted` that [`free_name`] could return.
+/// Returns whether `name` is `wanted`, or a numbered variant of `wanted` that [`free_name`] could
+/// return.
 pub fn is_same_or_numbered_name(name: &Name, wanted: &Name) -> bool {
     let numbered = name.as_str().rsplit_once('-').and_then(|(_, number)| number.parse().ok());
     name == wanted

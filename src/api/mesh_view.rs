@@ -1,5 +1,5 @@
-//! Describes the mesh as one member sees it: its links, its routes, and the reason for each route. This module does
-//! no I/O.
+//! Describes the mesh as one member sees it: its links, its routes, and the reason for each route.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// One member's links and routes in the mesh, as `GET /v1/mesh` returns them.
 ///
-/// The JSON keys are stable, because `raptor net links -o json` prints them. Unknown values are `null`.
+/// The JSON keys are stable, because `raptor net links -o json` prints them. Unknown values are
+/// `null`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MeshView {
     /// The name of the member whose view this is.
@@ -53,8 +54,8 @@ pub struct LinkView {
     pub loss: Option<f64>,
     /// The mean deviation of the round-trip time, in milliseconds.
     pub rtt_deviation_ms: Option<f64>,
-    /// The link's routing cost in milliseconds: the round-trip time, plus a penalty for loss, plus a fixed cost per
-    /// hop.
+    /// The link's routing cost in milliseconds: the round-trip time, plus a penalty for loss, plus
+    /// a fixed cost per hop.
     pub cost_ms: f64,
     /// True if either member suspects that the link is dead. Routes then avoid the link.
     pub suspect: bool,
@@ -140,7 +141,8 @@ pub struct MeshViewInput<'a> {
 }
 
 impl MeshView {
-    /// Builds the view by adding the members' names and an explanation of each route to the mesh's report.
+    /// Builds the view by adding the members' names and an explanation of each route to the mesh's
+    /// report.
     pub fn new(input: &MeshViewInput<'_>) -> Self {
         let MeshViewInput { report, members, endpoints, link_mode, parent, clocks } = *input;
 

@@ -1,7 +1,8 @@
 //! The agent's metrics, and their rendering in the [text format of
 //! Prometheus](https://prometheus.io/docs/instrumenting/exposition_formats/).
 //!
-//! To limit the output, a metric has at most one sample per neighbour, and never one per pair of members.
+//! To limit the output, a metric has at most one sample per neighbour, and never one per pair of
+//! members.
 
 use std::fmt::Write as _;
 
@@ -32,8 +33,8 @@ pub struct MetricSample {
 /// One Prometheus metric with all its samples.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MetricFamily {
-    /// The metric's name. It starts with `raptor_` or `process_`, and ends with the unit, or with `total` for a
-    /// counter.
+    /// The metric's name. It starts with `raptor_` or `process_`, and ends with the unit, or with
+    /// `total` for a counter.
     pub name: String,
     /// The sentence that describes the metric in the `# HELP` line.
     pub help: String,

@@ -13,7 +13,8 @@ pub struct CallTarget {
     pub notification: Option<Notification>,
 }
 
-/// Sends a test notification in the same way as a real one. The response names the member that has delivered it.
+/// Sends a test notification in the same way as a real one. The response names the member that has
+/// delivered it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TestTarget {
     /// The name of the notification target in the configuration.
@@ -36,7 +37,8 @@ pub enum DeliveryResult {
     Failed(DeliveryError),
 }
 
-/// Why a target has not accepted a request. No variant contains the target's URL, which is a secret.
+/// Why a target has not accepted a request. No variant contains the target's URL, which is a
+/// secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(tag = "error", rename_all = "snake_case")]
 pub enum DeliveryError {

@@ -1,5 +1,5 @@
-//! The requests for one-off tasks, which `raptor service run` starts. A one-off task has slot 0, and lives as long
-//! as its request is open.
+//! The requests for one-off tasks, which `raptor service run` starts. A one-off task has slot 0,
+//! and lives as long as its request is open.
 
 use std::collections::BTreeMap;
 
@@ -23,16 +23,16 @@ pub struct CommandOptions {
 /// Creates a one-off task of a service (`POST /v1/apps/{app}/run`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRequest {
-    /// The command to run. Its `target` is a service. If its `argv` is empty, the task runs the service's own
-    /// command.
+    /// The command to run. Its `target` is a service. If its `argv` is empty, the task runs the
+    /// service's own command.
     #[serde(flatten)]
     pub command: CommandRequest,
     /// A replacement for the service's entrypoint. Setting it also drops the service's command.
     pub entrypoint: Option<Vec<String>>,
 }
 
-/// One line of the response to a [`RunRequest`]. A line is sent after each change, and every few seconds without a
-/// change.
+/// One line of the response to a [`RunRequest`]. A line is sent after each change, and every few
+/// seconds without a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunUpdate {
     /// The member that runs the one-off task.
@@ -44,8 +44,8 @@ pub struct RunUpdate {
     pub progress: RunProgress,
 }
 
-/// A member's progress in creating a one-off task. It names no member, because the caller knows which member it
-/// asked.
+/// A member's progress in creating a one-off task. It names no member, because the caller knows
+/// which member it asked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunProgress {
     /// What the task is waiting for, such as its image.
@@ -56,8 +56,8 @@ pub struct RunProgress {
     pub error: Option<String>,
 }
 
-/// Asks the coordinator to choose the member for a one-off task. That member becomes the owner of any of the
-/// service's data that has no owner yet.
+/// Asks the coordinator to choose the member for a one-off task. That member becomes the owner of
+/// any of the service's data that has no owner yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PlaceRun {
     /// The name of the task's app.
@@ -75,7 +75,8 @@ pub struct RunPlace {
     pub name: Name,
     /// The revision of the app that specifies the task.
     pub revision: Revision,
-    /// The keys of [`raptor_model::DataOwnership::volumes`] that the coordinator has written for this task.
+    /// The keys of [`raptor_model::DataOwnership::volumes`] that the coordinator has written for
+    /// this task.
     pub volumes: Vec<String>,
 }
 

@@ -1,5 +1,5 @@
-//! Builds the cluster's list of problems, which `raptor status`, `raptor plan` and the web UI show. This module
-//! does no I/O.
+//! Builds the cluster's list of problems, which `raptor status`, `raptor plan` and the web UI show.
+//! This module does no I/O.
 
 mod causes;
 mod jobs;
@@ -63,7 +63,8 @@ fn dependencies(apps: &[AppStatus]) -> Dependencies {
     dependencies
 }
 
-/// Returns the problem that a client reports when its agent is unreachable. `why` is the connection's error.
+/// Returns the problem that a client reports when its agent is unreachable. `why` is the
+/// connection's error.
 pub fn unreachable_agent_problem(why: &str) -> Problem {
     unknown(Reason::AgentUnreachable, None, "the cluster", why)
 }
@@ -80,7 +81,8 @@ fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> P
     Problem::with_command(reason, subject, message, "members", "shows which members are reachable")
 }
 
-/// Returns the problems and warnings about rules that are not met, overdue machines, and blocked fleet actions.
+/// Returns the problems and warnings about rules that are not met, overdue machines, and blocked
+/// fleet actions.
 fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     let problem =
         |reason, subject: Option<Subject>, message: String, remedy: Option<(&str, &str)>| {
@@ -101,8 +103,8 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
         problems.push(not_met.into_warning_if(rule.alive >= rule.min));
     }
 
-    // The problem of an unmet rule already covers what that rule waits for. Without rules, no user expects the
-    // fleet to act.
+    // The problem of an unmet rule already covers what that rule waits for. Without rules, no user
+    // expects the fleet to act.
     let should_report_waits = problems.is_empty() && !fleet.rules.is_empty();
     for rule in fleet.rules.iter().filter(|rule| rule.is_satisfied()) {
         if let Some(warning) = rule.replacement_warning() {
@@ -138,8 +140,8 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     problems
 }
 
-/// Returns the command that unblocks a fleet action, and a description of its effect. Returns `None` if the user
-/// need not act.
+/// Returns the command that unblocks a fleet action, and a description of its effect. Returns
+/// `None` if the user need not act.
 fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
     Some(match wait.why {
         BlockReason::Paused => (RESUME_HEALING, "resumes healing"),
@@ -193,8 +195,8 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             let message = format!("the last deploy of {name} failed: {why}");
             let mut warning = deploy(Reason::RolledBack, message).into_warning();
 
-            // This warning replaces the problem of the failed job. Naming the job as a subject keeps an earlier
-            // failure of that job from being reported as resolved.
+            // This warning replaces the problem of the failed job. Naming the job as a subject
+            // keeps an earlier failure of that job from being reported as resolved.
             let failed_job =
                 app.services.iter().find(|service| has_failed_the_deploy(app, service));
             warning.subjects.extend(failed_job.map(|job| Subject::service(name, &job.service)));
@@ -273,7 +275,8 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     }
 }
 
-/// Returns the problem of the service's most severely troubled task, which represents all its tasks.
+/// Returns the problem of the service's most severely troubled task, which represents all its
+/// tasks.
 fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let troubled = service.tasks.iter().filter_map(|task| Some((task.severity?, task)));
     let (severity, task) = troubled.min_by_key(|(severity, _)| *severity)?;

@@ -1,7 +1,9 @@
-//! The table of every request that an agent serves, with its HTTP method, path, response type and timeout.
+//! The table of every request that an agent serves, with its HTTP method, path, response type and
+//! timeout.
 //!
-//! A request is one value. The fields that its path template names go into the path. The other fields go into the
-//! query string of a `GET` or `PUT`, and otherwise into a JSON body. `docs/reference/api.md` describes the routes for users.
+//! A request is one value. The fields that its path template names go into the path. The other
+//! fields go into the query string of a `GET` or `PUT`, and otherwise into a JSON body.
+//! `docs/reference/api.md` describes the routes for users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -62,15 +64,18 @@ use crate::{
     WriteRequest,
 };
 
-/// A request to an agent's API. The implementing type determines the route and the type of the response.
+/// A request to an agent's API. The implementing type determines the route and the type of the
+/// response.
 pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The type of the response: a JSON value, [`JsonLines`], an [`UpgradedStream`], or the [`Bytes`] of a file.
+    /// The type of the response: a JSON value, [`JsonLines`], an [`UpgradedStream`], or the
+    /// [`Bytes`] of a file.
     type Response;
     /// The HTTP method of the route.
     const METHOD: Method;
     /// Whether the fields are sent in the query string instead of a JSON body.
     const USES_QUERY: bool;
-    /// The path template of the route, in which `{name}` stands for the request's field of that name.
+    /// The path template of the route, in which `{name}` stands for the request's field of that
+    /// name.
     const PATH: &'static str;
     /// How long a caller on the agent's socket waits for the whole response. `None` means no limit.
     const TIMEOUT: Option<Duration>;
@@ -90,7 +95,8 @@ const UNLIMITED: Option<Duration> = None;
 /// How long an agent delays its response to the long poll [`WatchApps`] while nothing changes.
 pub const LONG_POLL_DURATION: Duration = Duration::from_secs(10);
 
-/// The timeout for [`WatchApps`]: [`LONG_POLL_DURATION`] plus the time that the agent may wait for a new coordinator.
+/// The timeout for [`WatchApps`]: [`LONG_POLL_DURATION`] plus the time that the agent may wait for
+/// a new coordinator.
 const WATCH: Option<Duration> = Some(Duration::from_secs(30));
 
 /// The method and the path template of a [`Request`].
@@ -276,7 +282,8 @@ pub struct StopAgent {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers;
 
-/// Evicts a member, so that the cluster no longer accepts its key. See [`crate::ApiClient::send_eviction`].
+/// Evicts a member, so that the cluster no longer accepts its key. See
+/// [`crate::ApiClient::send_eviction`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Evict {
     /// The member to evict: a name, an id, or a unique prefix of an id.
@@ -293,15 +300,16 @@ pub struct Evict {
 
 /// Makes the receiving member ask another full member to evict it.
 ///
-/// An agent that wrote its own eviction would exit even if no other member had received the write, and its key
-/// would stay valid.
+/// An agent that wrote its own eviction would exit even if no other member had received the write,
+/// and its key would stay valid.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EvictSelf {
     /// Whether to skip the check that the member has no data left.
     pub force: bool,
 }
 
-/// Sends an agent the proof of its own eviction, taken from its record in another member's document.
+/// Sends an agent the proof of its own eviction, taken from its record in another member's
+/// document.
 ///
 /// The response is true if the proof is valid. The agent then removes its tasks and exits.
 #[derive(Debug, Serialize, Deserialize)]
@@ -370,11 +378,13 @@ pub struct GetDocumentEntry {
     pub id: String,
 }
 
-/// Requests the SHA-256 of every manifest and pack of a project directory that the receiving member stores.
+/// Requests the SHA-256 of every manifest and pack of a project directory that the receiving member
+/// stores.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
 
-/// Requests the authors of the document's current values, together with the receiving member's history of changes.
+/// Requests the authors of the document's current values, together with the receiving member's
+/// history of changes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetAuthorship;
 
@@ -385,7 +395,8 @@ pub struct GetAppSecrets {
     pub app: String,
 }
 
-/// The response to [`GetAppSecrets`]. It does not implement `Debug`, so that the secrets cannot end up in a log.
+/// The response to [`GetAppSecrets`]. It does not implement `Debug`, so that the secrets cannot end
+/// up in a log.
 #[derive(Serialize, Deserialize)]
 pub struct StoredSecrets {
     /// The app's secret key for hashing. A deploy derives the id of each new secret value from this
@@ -402,12 +413,13 @@ pub struct GetMesh {
     pub node: Option<String>,
 }
 
-/// Requests the links and routes of the member that receives this request. Unlike [`GetMesh`], it is never
-/// forwarded.
+/// Requests the links and routes of the member that receives this request. Unlike [`GetMesh`], it
+/// is never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnMesh;
 
-/// Runs a command on the member that receives this request. The process is killed when the caller disconnects.
+/// Runs a command on the member that receives this request. The process is killed when the caller
+/// disconnects.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RunCommand {
     /// The command and its arguments. No shell is involved.
@@ -419,7 +431,8 @@ pub struct RunCommand {
     pub input: String,
 }
 
-/// One line of the response to [`RunCommand`]. It names no member, so that no member can speak for another.
+/// One line of the response to [`RunCommand`]. It names no member, so that no member can speak for
+/// another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum CommandEvent {
@@ -467,7 +480,8 @@ pub struct OpenTerminal {
 }
 
 impl OpenTerminal {
-    /// Creates a request for `terminal` on the member `node`, which is a name, an id, or a unique prefix of an id.
+    /// Creates a request for `terminal` on the member `node`, which is a name, an id, or a unique
+    /// prefix of an id.
     pub fn new(node: &str, terminal: TerminalRequest) -> Self {
         let TerminalRequest { rows, columns, term, argv } = terminal;
         Self { node: node.to_owned(), rows, columns, term, argv: Value::from(argv).to_string() }
@@ -484,7 +498,8 @@ impl OpenTerminal {
     }
 }
 
-/// Opens a terminal on the member that receives this request. Unlike [`OpenTerminal`], it is never forwarded.
+/// Opens a terminal on the member that receives this request. Unlike [`OpenTerminal`], it is never
+/// forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenOwnTerminal {
     rows: u16,
@@ -523,8 +538,8 @@ pub struct OpenPort {
     pub port: u16,
 }
 
-/// Opens a byte stream to a TCP port of the member that receives this request. Unlike [`OpenPort`], it is never
-/// forwarded.
+/// Opens a byte stream to a TCP port of the member that receives this request. Unlike [`OpenPort`],
+/// it is never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenOwnPort {
     /// The port, on the machine's loopback or mesh address.
@@ -538,7 +553,8 @@ pub struct OpenGateway {
     pub node: NodeId,
 }
 
-/// Opens a stream that relays mesh datagrams between the agent and a member that is unreachable over UDP.
+/// Opens a stream that relays mesh datagrams between the agent and a member that is unreachable
+/// over UDP.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRelay {
     /// The member whose datagrams are relayed.
@@ -549,8 +565,8 @@ pub struct OpenRelay {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListApps;
 
-/// A long poll for the status of apps. The agent responds as soon as the status differs from the version `after`,
-/// or after [`LONG_POLL_DURATION`]. See [`crate::ApiClient::watch_apps_until`].
+/// A long poll for the status of apps. The agent responds as soon as the status differs from the
+/// version `after`, or after [`LONG_POLL_DURATION`]. See [`crate::ApiClient::watch_apps_until`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct WatchApps {
     /// Limits the response to this app. Changes of other apps then cause no traffic.
@@ -562,8 +578,8 @@ pub struct WatchApps {
 /// The state of all apps, with a version that a long poll can wait on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct VersionedApps<T> {
-    /// A hash of `apps`. Unlike a counter, a hash stays valid on another member, after a restart of the agent, and
-    /// after a change of coordinator.
+    /// A hash of `apps`. Unlike a counter, a hash stays valid on another member, after a restart of
+    /// the agent, and after a change of coordinator.
     pub version: String,
     /// The state of the apps to which the version refers.
     pub apps: T,
@@ -598,20 +614,22 @@ pub struct RemoveVolume(pub VolumeRequest);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListImages;
 
-/// Requests the coordinator's reports on the apps. Any other member responds with [`AgentError::Unavailable`].
+/// Requests the coordinator's reports on the apps. Any other member responds with
+/// [`AgentError::Unavailable`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GetAppReports {
     /// Limits the response to this app.
     pub app: Option<String>,
-    /// The version that the caller already has. While the reports have this version, the response is delayed for up
-    /// to a second.
+    /// The version that the caller already has. While the reports have this version, the response
+    /// is delayed for up to a second.
     pub after: Option<String>,
     /// Whether the response omits the reports if they still have the version `after`.
     #[serde(default)]
     pub omits_known: bool,
 }
 
-/// Asks every member directly for its tasks. The state of an app omits the members that the coordinator cannot reach.
+/// Asks every member directly for its tasks. The state of an app omits the members that the
+/// coordinator cannot reach.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PollTasks;
 
@@ -627,12 +645,13 @@ pub struct PolledMember {
 /// A long poll for the receiving member's report on its tasks.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMemberReport {
-    /// The version that the caller already has. While the report has this version, the response is delayed for some
-    /// seconds.
+    /// The version that the caller already has. While the report has this version, the response is
+    /// delayed for some seconds.
     pub after: u64,
 }
 
-/// Sends the coordinator's orders to a member. The response is the member's report after it has taken the orders.
+/// Sends the coordinator's orders to a member. The response is the member's report after it has
+/// taken the orders.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PerformActions {
     /// The actions that the member should perform on its tasks.
@@ -650,13 +669,13 @@ pub struct GetLastLines {
     pub task: String,
 }
 
-/// A [`CommandRequest`] that considers only the tasks of the receiving member. The response is only the command
-/// line, so that the member cannot make the caller run it on another member.
+/// A [`CommandRequest`] that considers only the tasks of the receiving member. The response is only
+/// the command line, so that the member cannot make the caller run it on another member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnCommand(pub CommandRequest);
 
-/// A [`LogsRequest`] that considers only the tasks of the receiving member. In the response, a `null` separates the
-/// existing lines from those that were written after the request.
+/// A [`LogsRequest`] that considers only the tasks of the receiving member. In the response, a
+/// `null` separates the existing lines from those that were written after the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnLogs(pub LogsRequest);
 
@@ -670,7 +689,8 @@ pub struct SurveyMember(pub Survey);
 pub struct RenewPresence {
     /// A random id that identifies the caller's entry.
     pub entry_id: String,
-    /// The entry to add or renew. `None` removes the entry, or only reads the list if there is no entry.
+    /// The entry to add or renew. `None` removes the entry, or only reads the list if there is no
+    /// entry.
     pub presence: Option<Presence>,
 }
 
@@ -678,7 +698,7 @@ pub struct RenewPresence {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnVolumes;
 
-/// Deletes the files of a volume on the member that receives this request. Unlike [`RemoveVolume`], it does
-/// not record the deletion in the document, because a worker cannot write there.
+/// Deletes the files of a volume on the member that receives this request. Unlike [`RemoveVolume`],
+/// it does not record the deletion in the document, because a worker cannot write there.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveOwnVolume(pub VolumeRequest);

@@ -1,5 +1,5 @@
-//! The requests that pass a token around ring 0 of the members, for `raptor ring`. [`raptor_mesh::token_ring`]
-//! describes the protocol.
+//! The requests that pass a token around ring 0 of the members, for `raptor ring`.
+//! [`raptor_mesh::token_ring`] describes the protocol.
 
 use std::ops::RangeInclusive;
 
@@ -12,12 +12,12 @@ pub const LAP_INTERVAL_MS_DEFAULT: u64 = 1_000;
 /// The allowed intervals between two laps of the token, in milliseconds.
 pub const LAP_INTERVAL_MS_RANGE: RangeInclusive<u64> = 100..=3_600_000;
 
-/// Requests a stream of the token's laps around the ring (`GET /v1/ring`). The token only circulates while such a
-/// stream is open.
+/// Requests a stream of the token's laps around the ring (`GET /v1/ring`). The token only
+/// circulates while such a stream is open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchRing {
-    /// The milliseconds from the start of one lap to the start of the next. With several watchers, the shortest
-    /// interval applies.
+    /// The milliseconds from the start of one lap to the start of the next. With several watchers,
+    /// the shortest interval applies.
     pub every_ms: Option<u64>,
     /// The number of laps after which the stream closes. `None` means no limit.
     pub laps: Option<usize>,
@@ -27,8 +27,8 @@ pub struct WatchRing {
 /// lap. The response is delayed for at most a second.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NextLap {
-    /// The `seen` of this monitor's previous response. If this is `None`, only a lap that finishes after the
-    /// request is returned.
+    /// The `seen` of this monitor's previous response. If this is `None`, only a lap that finishes
+    /// after the request is returned.
     pub seen: Option<u64>,
     /// The requested interval between two laps, in milliseconds.
     pub every_ms: u64,
@@ -43,13 +43,13 @@ pub struct NextLapResponse {
     pub lap: Option<Lap>,
 }
 
-/// Offers the token to the next member of the ring. The response is a challenge that the sender needs for
-/// [`PassToken`].
+/// Offers the token to the next member of the ring. The response is a challenge that the sender
+/// needs for [`PassToken`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OfferToken;
 
-/// Passes the token to the member that has responded to [`OfferToken`]. A `conflict` error means that the token is
-/// a duplicate.
+/// Passes the token to the member that has responded to [`OfferToken`]. A `conflict` error means
+/// that the token is a duplicate.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PassToken {
     /// The signed token, as base64.

@@ -1,4 +1,5 @@
-//! The requests that snapshot, restore, move and back up volumes, and those that manage leases for failover.
+//! The requests that snapshot, restore, move and back up volumes, and those that manage leases for
+//! failover.
 //!
 //! An agent forwards a request that has a `node` field to that member.
 
@@ -45,8 +46,8 @@ pub struct TakeSnapshot {
     pub kind: SnapshotKind,
     /// The name to give the snapshot.
     pub name: String,
-    /// The volume that the operator has named. No size limit applies to it, and the request fails if the
-    /// snapshot cannot include it.
+    /// The volume that the operator has named. No size limit applies to it, and the request fails
+    /// if the snapshot cannot include it.
     #[serde(default)]
     pub required: Option<String>,
     /// The full member that stores the snapshot instead of the standbys.
@@ -55,7 +56,8 @@ pub struct TakeSnapshot {
 }
 
 impl TakeSnapshot {
-    /// Creates a request that requires no particular volume, and that stores the snapshot on the standbys.
+    /// Creates a request that requires no particular volume, and that stores the snapshot on the
+    /// standbys.
     pub fn new(node: NodeId, app: &str, kind: SnapshotKind, name: &str) -> Self {
         Self {
             node,
@@ -88,16 +90,17 @@ pub struct GetEngineId;
 /// Asks which data must move before some members are removed, and which data would be lost.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct PlanEvacuation {
-    /// The members to be removed, including already evicted members whose machines are to be destroyed.
+    /// The members to be removed, including already evicted members whose machines are to be
+    /// destroyed.
     pub leaving: BTreeMap<NodeId, Name>,
-    /// The leaving members whose machines will be destroyed, together with any members that run inside those
-    /// machines.
+    /// The leaving members whose machines will be destroyed, together with any members that run
+    /// inside those machines.
     pub destroyed: BTreeSet<NodeId>,
     /// The leaving members whose machines no longer exist, according to their compute driver.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished: BTreeSet<NodeId>,
-    /// The members in [`Self::destroyed`] whose disks the caller does not check for data. The plan reports
-    /// "unknown data" for such a member if it is unreachable.
+    /// The members in [`Self::destroyed`] whose disks the caller does not check for data. The plan
+    /// reports "unknown data" for such a member if it is unreachable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unchecked: BTreeSet<NodeId>,
     /// True if the members are removed right after this request. They are first sent
@@ -107,8 +110,8 @@ pub struct PlanEvacuation {
 }
 
 impl PlanEvacuation {
-    /// Builds the request for evicting one member. With `destroys_machine`, the member must be reachable, and the
-    /// plan includes the members that run inside its machine.
+    /// Builds the request for evicting one member. With `destroys_machine`, the member must be
+    /// reachable, and the plan includes the members that run inside its machine.
     pub fn of_member(node: NodeId, name: Name, destroys_machine: bool) -> Self {
         let mut request = Self { leaving: [(node, name)].into(), ..Self::default() };
         if destroys_machine {
@@ -168,8 +171,8 @@ pub struct RepositoryCheck {
     pub damaged: Vec<String>,
 }
 
-/// Restores volumes for a user, and then records the new owner of each volume that no app uses. The agent completes
-/// both steps even if the client disconnects.
+/// Restores volumes for a user, and then records the new owner of each volume that no app uses. The
+/// agent completes both steps even if the client disconnects.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RestoreVolumes {
     /// The volumes to restore, and the member on which to restore them.
@@ -178,19 +181,21 @@ pub struct RestoreVolumes {
     pub snapshot: Snapshot,
 }
 
-/// Unpacks snapshots into volumes on one member. The replaced files are first saved as a snapshot, and the tasks
-/// that use the volumes are restarted afterwards.
+/// Unpacks snapshots into volumes on one member. The replaced files are first saved as a snapshot,
+/// and the tasks that use the volumes are restarted afterwards.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSnapshots {
     /// The member on which to restore the volumes.
     pub node: NodeId,
     /// The app to which the volumes belong.
     pub app: String,
-    /// The volumes to restore. A project directory appears once for each snapshot that provides some of its paths.
+    /// The volumes to restore. A project directory appears once for each snapshot that provides
+    /// some of its paths.
     pub volumes: Vec<VolumeRestore>,
     /// How to treat volumes that already exist on the member.
     pub mode: RestoreMode,
-    /// The backup target from which to read the snapshots. `None` reads them from the members that store them.
+    /// The backup target from which to read the snapshots. `None` reads them from the members that
+    /// store them.
     #[serde(default)]
     pub from: Option<String>,
 }
@@ -203,8 +208,8 @@ pub enum RestoreMode {
     Replace,
     /// Creates new volumes, and fails if one of them exists.
     Create,
-    /// Restores volumes for their next owner. Fails if another recovery has made the member the owner in the
-    /// meantime.
+    /// Restores volumes for their next owner. Fails if another recovery has made the member the
+    /// owner in the meantime.
     BecomeOwner,
     /// Only unpacks the files in advance, so that the later [`Self::BecomeOwner`] request that
     /// completes a move has little to write. A request without volumes removes the unpacked files.
@@ -226,15 +231,16 @@ pub struct VolumeRestore {
     pub snapshot: String,
     /// The volume's name in the snapshot.
     pub source: String,
-    /// The volume's keys in the app's record. Only these paths of a project directory are replaced. Without keys,
-    /// the whole volume is replaced.
+    /// The volume's keys in the app's record. Only these paths of a project directory are replaced.
+    /// Without keys, the whole volume is replaced.
     #[serde(default)]
     pub keys: BTreeSet<String>,
     /// The paths of a project directory whose files the restore must not touch. The paths that the
     /// deployed app has on that member are kept in any case.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_paths: BTreeSet<String>,
-    /// In a recovery, the identity of the host on which the snapshot was taken. See [`Snapshot::computer`].
+    /// In a recovery, the identity of the host on which the snapshot was taken. See
+    /// [`Snapshot::computer`].
     #[serde(default)]
     pub computer: Option<String>,
 }
@@ -242,7 +248,8 @@ pub struct VolumeRestore {
 /// The result of restoring snapshots into volumes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VolumeRestoreResult {
-    /// The snapshots that have the replaced files. Only a move or a recovery can create more than one.
+    /// The snapshots that have the replaced files. Only a move or a recovery can create more than
+    /// one.
     pub saved_as: Vec<DataName>,
     /// Messages for the user about problems that did not stop the restore.
     pub warnings: Vec<String>,
@@ -251,21 +258,23 @@ pub struct VolumeRestoreResult {
     pub shared: BTreeSet<String>,
 }
 
-/// Recovers a volume from its latest snapshot on another member, together with the app's other volumes that had the
-/// same owner.
+/// Recovers a volume from its latest snapshot on another member, together with the app's other
+/// volumes that had the same owner.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecoverVolume {
     /// The name of the volume to recover.
     pub volume: String,
-    /// The member that becomes the owner. `None` chooses the member that has the snapshot, if that member is
-    /// suitable.
+    /// The member that becomes the owner. `None` chooses the member that has the snapshot, if that
+    /// member is suitable.
     pub target: Option<NodeId>,
     /// Whether to only return the plan, without changing anything.
     pub is_dry_run: bool,
-    /// The backup target from which to take the snapshots. `None` uses the snapshots on the members.
+    /// The backup target from which to take the snapshots. `None` uses the snapshots on the
+    /// members.
     #[serde(default)]
     pub from: Option<String>,
-    /// The user who requests the recovery, as `USER@HOST`, for the journal. `None` for an automatic failover.
+    /// The user who requests the recovery, as `USER@HOST`, for the journal. `None` for an automatic
+    /// failover.
     #[serde(default)]
     pub operator: Option<String>,
 }
@@ -293,17 +302,19 @@ pub struct RequestLease {
     pub action: LeaseAction,
 }
 
-/// Releases a lease before its app is removed, so that the app cannot fail over if a partition hides the removal.
+/// Releases a lease before its app is removed, so that the app cannot fail over if a partition
+/// hides the removal.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SuspendFailover {
     /// Identifies the app and the owner to which the lease applies.
     pub repository: RepositoryId,
-    /// The member that releases the lease. If it is the owner, it also requests no new lease for a minute.
+    /// The member that releases the lease. If it is the owner, it also requests no new lease for a
+    /// minute.
     pub node: NodeId,
 }
 
-/// The witness's request that the standby revoke an owner's lease, so that a failover can start. If the standby
-/// rejects it, the error explains why to the user.
+/// The witness's request that the standby revoke an owner's lease, so that a failover can start. If
+/// the standby rejects it, the error explains why to the user.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeLease {
     /// Identifies the app and the owner to which the lease applies.
@@ -314,7 +325,8 @@ pub struct RevokeLease {
     pub silence: Duration,
 }
 
-/// Uploads the latest snapshots, project directories and local images of all apps to a backup target.
+/// Uploads the latest snapshots, project directories and local images of all apps to a backup
+/// target.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackUpVolumes {
     /// The name of the backup target in `backup.targets`.
@@ -334,16 +346,16 @@ pub struct VolumeBackupResult {
     pub left: Option<String>,
 }
 
-/// Requests the snapshot repositories at a backup target. They include those of the clusters from which this
-/// cluster was restored.
+/// Requests the snapshot repositories at a backup target. They include those of the clusters from
+/// which this cluster was restored.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListBackedUpSnapshots {
     /// The name of the backup target in `backup.targets`.
     pub target: String,
 }
 
-/// Downloads from a backup target the project directories and local images that no member has. The response is a
-/// list of warnings.
+/// Downloads from a backup target the project directories and local images that no member has. The
+/// response is a list of warnings.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FetchAppFiles {
     /// The name of the backup target in `backup.targets`.
@@ -360,15 +372,16 @@ pub enum PlanMoves {
         app: String,
         /// The service whose data should move.
         service: String,
-        /// The member that should get the data. The caller must check that this member is not drained, because the
-        /// coordinator may not know yet that a drain has just been cancelled.
+        /// The member that should get the data. The caller must check that this member is not
+        /// drained, because the coordinator may not know yet that a drain has just been cancelled.
         target: NodeId,
     },
     /// Plans the moves that take all data off some members.
     Drain {
         /// The member to drain, and the members that run inside its machine.
         sources: BTreeSet<NodeId>,
-        /// Whether the caller will skip the moves. That affects the plan for the services without data.
+        /// Whether the caller will skip the moves. That affects the plan for the services without
+        /// data.
         leaves_data: bool,
     },
     /// Plans the moves that take all data off one member, and limits where the data may go.
@@ -380,14 +393,14 @@ pub enum PlanMoves {
     },
 }
 
-/// Performs a planned move of data. If the caller disconnects before the services have stopped, the move is
-/// cancelled.
+/// Performs a planned move of data. If the caller disconnects before the services have stopped, the
+/// move is cancelled.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MoveData(pub DataMove);
 
-/// Marks a member as drained, and performs the moves in order, even if the caller disconnects. No further move
-/// begins once the mark is removed. The response has the result of each move.
+/// Marks a member as drained, and performs the moves in order, even if the caller disconnects. No
+/// further move begins once the mark is removed. The response has the result of each move.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainMember {
     /// The write that marks the member as drained in the document.
@@ -410,8 +423,8 @@ pub struct VolumeMoveResult {
     pub restored: VolumeRestoreResult,
 }
 
-/// Opens a session on a snapshot repository of the receiving member. Nothing is deleted from the repository while a
-/// session is open.
+/// Opens a session on a snapshot repository of the receiving member. Nothing is deleted from the
+/// repository while a session is open.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRepository {
     /// The repository to open.
@@ -420,8 +433,8 @@ pub struct OpenRepository {
     pub may_create: bool,
 }
 
-/// An open session on a snapshot repository. It does not implement `Debug`, so that the password cannot end up in a
-/// log.
+/// An open session on a snapshot repository. It does not implement `Debug`, so that the password
+/// cannot end up in a log.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RepositorySession {
     /// The session's random id. The session expires after two minutes without a request.
@@ -430,16 +443,17 @@ pub struct RepositorySession {
     pub password: String,
     /// The latest undamaged snapshot in the repository.
     pub latest: Option<Snapshot>,
-    /// How many bytes an upload may add. `None` without [`OpenRepository::may_create`], or if the disk does not report
-    /// its size.
+    /// How many bytes an upload may add. `None` without [`OpenRepository::may_create`], or if the
+    /// disk does not report its size.
     pub space: Option<RepositorySpace>,
-    /// Maps the id that a snapshot had before the repository got a new key to the snapshot's current id.
+    /// Maps the id that a snapshot had before the repository got a new key to the snapshot's
+    /// current id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub new_ids: BTreeMap<String, String>,
 }
 
-/// Lists the files of one kind in a snapshot repository. The response has the id and the size in bytes of each
-/// file.
+/// Lists the files of one kind in a snapshot repository. The response has the id and the size in
+/// bytes of each file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListRepositoryFiles {
     /// The id of an open [`RepositorySession`].

@@ -1,8 +1,8 @@
 //! Frames of a terminal session, after the upgrade of `GET /v1/terminal/{node}`.
 //!
-//! A frame is a kind (one byte), the payload's length (two bytes, big endian), and the payload. The caller
-//! sends input, terminal sizes and the end of its input; the machine sends output and the exit status.
-//! Unknown kinds are skipped, so that newer versions can add some.
+//! A frame is a kind (one byte), the payload's length (two bytes, big endian), and the payload. The
+//! caller sends input, terminal sizes and the end of its input; the machine sends output and the
+//! exit status. Unknown kinds are skipped, so that newer versions can add some.
 
 /// The length of a frame's header, in bytes.
 const HEADER_LENGTH: usize = 3;
@@ -119,7 +119,8 @@ fn encode_data(kind: u8, data: &[u8], output: &mut Vec<u8>) {
     }
 }
 
-/// Appends one frame to `output`. The payload must not exceed [`PAYLOAD_LENGTH_MAX`], which `encode_data` ensures.
+/// Appends one frame to `output`. The payload must not exceed [`PAYLOAD_LENGTH_MAX`], which
+/// `encode_data` ensures.
 fn encode_frame(kind: u8, payload: &[u8], output: &mut Vec<u8>) {
     let length = u16::try_from(payload.len()).unwrap_or(u16::MAX);
     output.push(kind);
@@ -143,7 +144,8 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Decodes the next complete frame, skipping unknown kinds. Returns `None` if more bytes are needed.
+    /// Decodes the next complete frame, skipping unknown kinds. Returns `None` if more bytes are
+    /// needed.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! Encodes requests as HTTP, sends them over a Unix socket, and reads streamed responses.
 //!
-//! A streamed response, such as the events of `POST /v1/exec`, has one JSON value per line. [`JsonLines`] reads it.
+//! A streamed response, such as the events of `POST /v1/exec`, has one JSON value per line.
+//! [`JsonLines`] reads it.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -26,8 +27,8 @@ pub use reqwest::Body;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of idle connections to an agent. Each may be a session on an SSH connection, of which `sshd`
-/// allows ten.
+/// The maximum number of idle connections to an agent. Each may be a session on an SSH connection,
+/// of which `sshd` allows ten.
 const IDLE_CONNECTIONS_MAX: usize = 3;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -43,8 +44,8 @@ pub type RawResponse = hyper::Response<Body>;
 /// Carries requests to one agent: over its socket, over the mesh, or within its process.
 #[async_trait]
 pub trait Transport: Send + Sync {
-    /// Sends `request`, and returns the response even if it has an error status. [`crate::ApiClient`] interprets
-    /// the status.
+    /// Sends `request`, and returns the response even if it has an error status.
+    /// [`crate::ApiClient`] interprets the status.
     ///
     /// # Errors
     ///
@@ -71,8 +72,8 @@ impl RawRequest {
     ///
     /// # Errors
     ///
-    /// Fails with [`ClientError::TooLarge`] if the body exceeds [`BODY_SIZE_MAX`], or if `request` cannot be
-    /// serialised.
+    /// Fails with [`ClientError::TooLarge`] if the body exceeds [`BODY_SIZE_MAX`], or if `request`
+    /// cannot be serialised.
     pub fn new<R: Request>(request: &R) -> Result<Self, ClientError> {
         let fields = serde_json::to_value(request).map_err(|error| encoding_error(&error))?;
         Self::encode(R::METHOD, R::PATH, R::TIMEOUT, R::USES_QUERY, fields)
@@ -114,8 +115,8 @@ impl RawRequest {
             fields => body = fields.to_string(),
         }
 
-        // An agent may close the connection on an oversized body before the caller can read the error, so check the
-        // size here.
+        // An agent may close the connection on an oversized body before the caller can read the
+        // error, so check the size here.
         if body.len() > BODY_SIZE_MAX {
             return Err(ClientError::TooLarge { bytes: body.len() });
         }
@@ -139,7 +140,8 @@ impl RawRequest {
         self.method == R::METHOD && self.route == R::PATH
     }
 
-    /// Decodes this request as an `R`. Returns `None` if it is another request, or if it has no JSON body.
+    /// Decodes this request as an `R`. Returns `None` if it is another request, or if it has no
+    /// JSON body.
     pub fn parse<R: Request>(&self) -> Option<R> {
         if !self.is::<R>() {
             return None;
@@ -158,7 +160,8 @@ impl RawRequest {
         &self.path
     }
 
-    /// Returns how long a caller should wait for the response, or `None` if the request may take any time.
+    /// Returns how long a caller should wait for the response, or `None` if the request may take
+    /// any time.
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
     }
@@ -205,7 +208,8 @@ pub fn file_body(file: impl tokio::io::AsyncRead + Send + 'static) -> Body {
     Body::wrap_stream(tokio_util::io::ReaderStream::with_capacity(file, CHUNK_SIZE))
 }
 
-/// Returns a successful response with `response` as its JSON body, for a transport that serves a request itself.
+/// Returns a successful response with `response` as its JSON body, for a transport that serves a
+/// request itself.
 ///
 /// # Errors
 ///
@@ -220,7 +224,8 @@ pub(crate) struct SocketTransport {
     http: reqwest::Client,
     socket: PathBuf,
     tunnel_delay: Duration,
-    /// The resources that keep the socket reachable: its shortened path, and possibly an SSH tunnel.
+    /// The resources that keep the socket reachable: its shortened path, and possibly an SSH
+    /// tunnel.
     _held: (SocketPath, Box<dyn Any + Send + Sync>),
 }
 
@@ -270,8 +275,8 @@ impl Transport for SocketTransport {
     }
 }
 
-/// Returns a TLS configuration without root certificates. A Unix socket needs none, and loading the system's
-/// certificates takes time.
+/// Returns a TLS configuration without root certificates. A Unix socket needs none, and loading the
+/// system's certificates takes time.
 fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(rustls::ClientConfig::builder_with_provider(provider)
@@ -280,8 +285,8 @@ fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
         .with_no_client_auth())
 }
 
-/// The default maximum length of a line, in bytes. It leaves ample space for 64 KiB of output, which is 88 KiB in
-/// base64.
+/// The default maximum length of a line, in bytes. It leaves ample space for 64 KiB of output,
+/// which is 88 KiB in base64.
 const LINE_LENGTH_MAX: usize = 1024 * 1024;
 
 /// A buffer that splits a byte stream into lines.
@@ -324,7 +329,8 @@ pub struct JsonLines<T> {
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {
-    /// Creates a reader for the lines of `body`. `request` is the name by which errors refer to the request.
+    /// Creates a reader for the lines of `body`. `request` is the name by which errors refer to the
+    /// request.
     pub fn new(body: Body, request: &'static str) -> Self {
         Self {
             body,
@@ -336,9 +342,11 @@ impl<T: DeserializeOwned> JsonLines<T> {
         }
     }
 
-    /// Sets the maximum length of a line in bytes, and an idle timeout, for a stream that sends heartbeats.
+    /// Sets the maximum length of a line in bytes, and an idle timeout, for a stream that sends
+    /// heartbeats.
     ///
-    /// Every received byte resets the timeout, so a line may take longer than `silence_max` on a slow link.
+    /// Every received byte resets the timeout, so a line may take longer than `silence_max` on a
+    /// slow link.
     pub fn with_limits(self, line_length_max: usize, silence_max: Duration) -> Self {
         Self { line_length_max, silence_max: Some(silence_max), ..self }
     }
@@ -347,8 +355,8 @@ impl<T: DeserializeOwned> JsonLines<T> {
     ///
     /// # Errors
     ///
-    /// Fails if a line is invalid, incomplete or too long, if the connection breaks, or if the idle timeout
-    /// expires.
+    /// Fails if a line is invalid, incomplete or too long, if the connection breaks, or if the idle
+    /// timeout expires.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             if let Some(line) = self.lines.next_line() {

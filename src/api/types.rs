@@ -1,4 +1,5 @@
-//! The requests and responses about the agent itself, membership, tickets, the document, remote commands and pings.
+//! The requests and responses about the agent itself, membership, tickets, the document, remote
+//! commands and pings.
 
 use std::net::SocketAddr;
 
@@ -52,11 +53,12 @@ pub struct AgentStatus {
     /// Why the interface could not be created. `None` if it is up, or if the settings ask for none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface_error: Option<String>,
-    /// A description for users of how member names are resolved on this machine, or of why they are not.
+    /// A description for users of how member names are resolved on this machine, or of why they are
+    /// not.
     #[serde(default)]
     pub names: String,
-    /// The parts of the agent's sandbox that systemd cannot set up on this machine. Empty if the sandbox is
-    /// complete.
+    /// The parts of the agent's sandbox that systemd cannot set up on this machine. Empty if the
+    /// sandbox is complete.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub confinement: String,
     /// The numbers of all, alive and failed members, as this agent sees them.
@@ -90,7 +92,8 @@ pub struct ModuleHealth {
     pub module: String,
     /// The status text that the module itself has reported.
     pub summary: String,
-    /// The members on which the module reports that it works. These members serve the module's clients.
+    /// The members on which the module reports that it works. These members serve the module's
+    /// clients.
     pub members: Vec<Name>,
 }
 
@@ -106,8 +109,8 @@ impl AgentStatus {
         self.details = details;
     }
 
-    /// Returns whether so many members have failed that this member may be the one that is cut off from the
-    /// network.
+    /// Returns whether so many members have failed that this member may be the one that is cut off
+    /// from the network.
     pub fn may_be_cut_off(&self) -> bool {
         is_mass_failure(self.members.failed, self.members.all)
     }
@@ -332,11 +335,12 @@ pub struct SshInfo {
     pub port: Option<u16>,
     /// The user to log in as, if one is known.
     pub user: Option<String>,
-    /// The id of the machine request, if a driver created the machine. The machine's host key is stored under this
-    /// id.
+    /// The id of the machine request, if a driver created the machine. The machine's host key is
+    /// stored under this id.
     #[serde(default)]
     pub request_id: Option<RequestId>,
-    /// The machine's SSH host keys, each as `TYPE BASE64`. If any are known, no other key is accepted.
+    /// The machine's SSH host keys, each as `TYPE BASE64`. If any are known, no other key is
+    /// accepted.
     #[serde(default)]
     pub host_keys: Vec<String>,
     /// The addresses for a direct connection, best first.
@@ -373,8 +377,8 @@ pub struct EchoReply {
     pub node: Option<Name>,
     /// The mesh address of the member that replied.
     pub address: std::net::Ipv6Addr,
-    /// True if the destination replied, and false if a member on the route replied because the hop limit was
-    /// reached.
+    /// True if the destination replied, and false if a member on the route replied because the hop
+    /// limit was reached.
     pub is_end: bool,
     /// The number of links on the route to the member that replied.
     pub hops: u8,

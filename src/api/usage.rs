@@ -1,6 +1,7 @@
 //! The CPU, memory, disk and network usage of members and tasks, now and over the last 24 hours.
 //!
-//! An unknown value is `None`, never zero. `docs/guides/monitoring.md` says how each value is measured.
+//! An unknown value is `None`, never zero. `docs/guides/monitoring.md` says how each value is
+//! measured.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,8 @@ pub struct GetUsage {
     pub app: Option<String>,
 }
 
-/// Measures only the member that receives this request, and its tasks. Unlike [`GetUsage`], it is never forwarded.
+/// Measures only the member that receives this request, and its tasks. Unlike [`GetUsage`], it is
+/// never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnUsage;
 
@@ -43,8 +45,8 @@ pub struct GetUsageHistory {
     pub since_ms: Option<u64>,
 }
 
-/// Requests the usage history of the member that receives this request. Unlike [`GetUsageHistory`], it is never
-/// forwarded.
+/// Requests the usage history of the member that receives this request. Unlike [`GetUsageHistory`],
+/// it is never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnUsageHistory {
     /// Limits the services in the response to those of this app.
@@ -53,7 +55,8 @@ pub struct GetOwnUsageHistory {
     pub since_ms: Option<u64>,
 }
 
-/// The current CPU, memory, disk and network usage of a member or a task. An unknown value is `None`.
+/// The current CPU, memory, disk and network usage of a member or a task. An unknown value is
+/// `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Usage {
     /// The CPU usage. One busy core is 100 percent, as in `docker stats`.
@@ -113,7 +116,8 @@ pub struct ClusterUsage {
     pub members: Vec<MemberUsage>,
     /// The usage of the running tasks on the members that have responded.
     pub tasks: Vec<TaskUsage>,
-    /// The members that did not report their usage. They and their tasks are missing from the other lists.
+    /// The members that did not report their usage. They and their tasks are missing from the other
+    /// lists.
     pub unreachable: Vec<UnreachableMember>,
 }
 
@@ -152,8 +156,8 @@ pub struct UnreachableMember {
     pub error: String,
 }
 
-/// The response to [`GetUsageHistory`]. It has at most 1,440 values per column for the machine, and 288 for each of at
-/// most 64 services.
+/// The response to [`GetUsageHistory`]. It has at most 1,440 values per column for the machine, and
+/// 288 for each of at most 64 services.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageHistory {
     /// The usage history of the member's whole machine.
@@ -165,7 +169,8 @@ pub struct UsageHistory {
 }
 
 impl UsageHistory {
-    /// Returns whether the history has the documented resolutions and sizes. A worker could send any other.
+    /// Returns whether the history has the documented resolutions and sizes. A worker could send
+    /// any other.
     pub fn is_well_formed(&self) -> bool {
         let names: BTreeSet<_> =
             self.services.iter().map(|history| (&history.app, &history.service)).collect();
@@ -176,8 +181,8 @@ impl UsageHistory {
     }
 }
 
-/// The combined usage history of a service's tasks on one member. The history continues when those tasks are
-/// replaced.
+/// The combined usage history of a service's tasks on one member. The history continues when those
+/// tasks are replaced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceHistory {
     /// The name of the service's app.
@@ -193,8 +198,8 @@ pub struct ServiceHistory {
 
 /// A time series of resource usage, stored as columns of equal length.
 ///
-/// The value at index `i` is the average over the interval that begins at `start + i * step_s`, or `None` if it is
-/// unknown. The units are those of [`Usage`].
+/// The value at index `i` is the average over the interval that begins at `start + i * step_s`, or
+/// `None` if it is unknown. The units are those of [`Usage`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageSeries {
     /// When the first interval begins.
@@ -213,8 +218,8 @@ pub struct UsageSeries {
     pub network_received_bytes_per_s: Vec<Option<u64>>,
     /// The rate of outgoing network traffic in each interval.
     pub network_sent_bytes_per_s: Vec<Option<u64>>,
-    /// The free disk space in each interval. `None` in the series of a service, because only machines have this
-    /// column.
+    /// The free disk space in each interval. `None` in the series of a service, because only
+    /// machines have this column.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_free_bytes: Option<Vec<Option<u64>>>,
 }

@@ -1,5 +1,5 @@
-//! Computes the document changes that record which member owns a volume, and where that member's data came from.
-//! This module does no I/O.
+//! Computes the document changes that record which member owns a volume, and where that member's
+//! data came from. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,8 @@ use crate::app_fields::OwnershipFields;
 use crate::snapshots::{RestoreMode, RestoreVolumes};
 use crate::{deploy, fields};
 
-/// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
-/// key of [`raptor_model::DataOwnership::volumes`].
+/// Builds the changes of the volume histories of one app, which may have been removed. Every `key`
+/// is a key of [`raptor_model::DataOwnership::volumes`].
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryChangeBuilder<'a> {
     /// The app's name.
@@ -32,8 +32,8 @@ pub struct HistoryChangeBuilder<'a> {
 }
 
 impl HistoryChangeBuilder<'_> {
-    /// Returns the change that makes `owner` the owner of the volume `key`, starting with whatever files it has.
-    /// Returns `None` if it is already the owner.
+    /// Returns the change that makes `owner` the owner of the volume `key`, starting with whatever
+    /// files it has. Returns `None` if it is already the owner.
     pub fn set_owner(self, key: &str, owner: NodeId) -> Option<FieldChange> {
         if self.record.ownership.volumes.get(key) == Some(&owner) {
             return None;
@@ -55,8 +55,8 @@ impl HistoryChangeBuilder<'_> {
 
         if previous_owner == Some(owner) {
             if matches!(origin, DataOrigin::SameVolume { .. }) {
-                // A concurrent failover may already have used the next epoch. Skip that epoch, so that
-                // the operator's decision to continue without a lease wins the merge.
+                // A concurrent failover may already have used the next epoch. Skip that epoch, so
+                // that the operator's decision to continue without a lease wins the merge.
                 epoch = epoch.saturating_add(1);
             } else {
                 // Only the files are replaced. The owner keeps its lease.
@@ -75,8 +75,8 @@ impl HistoryChangeBuilder<'_> {
         self.record.volume_generation(key).map(Generation::id).unwrap_or_default()
     }
 
-    /// Returns the change that records the result of checking the files of an old `generation` for writes that the
-    /// current generation lacks.
+    /// Returns the change that records the result of checking the files of an old `generation` for
+    /// writes that the current generation lacks.
     pub fn set_fork_check(
         self,
         key: &str,
@@ -86,8 +86,8 @@ impl HistoryChangeBuilder<'_> {
         self.set(&["histories", key, "checks", &generation.id()], json!(check))
     }
 
-    /// Returns the change that records whether the volume `key` has been restored from a fork. Returns `None` if
-    /// `snapshot` is not a fork and no fork is recorded.
+    /// Returns the change that records whether the volume `key` has been restored from a fork.
+    /// Returns `None` if `snapshot` is not a fork and no fork is recorded.
     pub(crate) fn set_restored_fork(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
         let path = self.path(&["restored_forks", key]);
         if snapshot.kind == SnapshotKind::Fork {
@@ -104,7 +104,8 @@ impl HistoryChangeBuilder<'_> {
         Some(FieldChange::Unset { path })
     }
 
-    /// Returns the change that records which snapshots of a removed app the member `holder` still stores.
+    /// Returns the change that records which snapshots of a removed app the member `holder` still
+    /// stores.
     pub fn set_kept_snapshots(self, holder: NodeId, kept: &KeptSnapshots) -> FieldChange {
         let path = self.path(&["kept_snapshots", &holder.to_string()]);
         if *kept == KeptSnapshots::default() {
@@ -113,7 +114,8 @@ impl HistoryChangeBuilder<'_> {
         FieldChange::Set { path, value: json!(kept) }
     }
 
-    /// Returns the change that replaces the list of volumes that the app's removal has yet to delete.
+    /// Returns the change that replaces the list of volumes that the app's removal has yet to
+    /// delete.
     pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> FieldChange {
         self.set(&["pending_deletions"], json!(pending))
     }
@@ -138,7 +140,8 @@ impl HistoryChangeBuilder<'_> {
         self.set(&["app_removed_at"], json!(now))
     }
 
-    /// Returns the changes that end the history of the volume `key`, so that the volume has no owner.
+    /// Returns the changes that end the history of the volume `key`, so that the volume has no
+    /// owner.
     pub(crate) fn end_ownership(self, key: &str) -> Vec<FieldChange> {
         let Some(history) = self.record.ownership.data.histories.get(key) else {
             return Vec::new();
@@ -210,7 +213,8 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Fi
     changes
 }
 
-/// A volume that still has a history although no deployed app uses it, for example after `raptor service rm`.
+/// A volume that still has a history although no deployed app uses it, for example after
+/// `raptor service rm`.
 pub struct KeptVolume<'a> {
     /// The writer for the histories of the app that the volume belonged to.
     pub history: HistoryChangeBuilder<'a>,
@@ -243,8 +247,8 @@ impl<'a> KeptVolume<'a> {
         found
     }
 
-    /// Returns the change that makes `node` the volume's owner, so that the next deploy uses it there. Returns
-    /// `None` if `node` is already the owner.
+    /// Returns the change that makes `node` the volume's owner, so that the next deploy uses it
+    /// there. Returns `None` if `node` is already the owner.
     pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<FieldChange> {
         if self.owner == Some(node) {
             return None;
@@ -253,8 +257,8 @@ impl<'a> KeptVolume<'a> {
     }
 }
 
-/// Returns the changes that record a restore: which volumes now contain a fork, and which member has each restored
-/// volume that no app uses. `apps` includes the removed apps.
+/// Returns the changes that record a restore: which volumes now contain a fork, and which member
+/// has each restored volume that no app uses. `apps` includes the removed apps.
 pub fn restore_changes(
     apps: &AppRecords,
     machines: &MachineRecords,
@@ -314,7 +318,8 @@ pub struct DeletedVolume<'a> {
 }
 
 impl DeletedVolume<'_> {
-    /// Returns the changes that remove the deleted volume from the document. `apps` includes the removed apps.
+    /// Returns the changes that remove the deleted volume from the document. `apps` includes the
+    /// removed apps.
     pub fn document_changes(
         self,
         apps: &AppRecords,

@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AgentStatus, AppStatus};
 
-/// The longest time for which a watch stream sends nothing. The agent then sends an [`WatchUpdate::Heartbeat`].
+/// The longest time for which a watch stream sends nothing. The agent then sends an
+/// [`WatchUpdate::Heartbeat`].
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Subscribes to updates of the cluster's state (`GET /v1/watch`). Each selected topic is sent at once, and again
-/// whenever it changes.
+/// Subscribes to updates of the cluster's state (`GET /v1/watch`). Each selected topic is sent at
+/// once, and again whenever it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(clippy::struct_excessive_bools)] // A query has no lists.
@@ -25,19 +26,20 @@ pub struct WatchRequest {
     pub status: bool,
     /// Whether to follow the graph of the mesh's links.
     pub graph: bool,
-    /// The number of past journal events to send before new events. `None` does not follow events at all.
+    /// The number of past journal events to send before new events. `None` does not follow events
+    /// at all.
     pub events: Option<usize>,
     /// Whether to follow the list of users who are present.
     pub presence: bool,
-    /// The caller, as `USER@HOST`. If `activity` is also set, this user is listed as present while the stream is
-    /// open.
+    /// The caller, as `USER@HOST`. If `activity` is also set, this user is listed as present while
+    /// the stream is open.
     pub operator: Option<String>,
     /// What the user is doing, such as `chat`, `ui` or `ssh web-1`.
     pub activity: Option<String>,
 }
 
-/// One line of the response to a [`WatchRequest`]. Every update except `Events` replaces the previous update of its
-/// kind.
+/// One line of the response to a [`WatchRequest`]. Every update except `Events` replaces the
+/// previous update of its kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", content = "data", rename_all = "snake_case")]
 pub enum WatchUpdate {
@@ -51,12 +53,13 @@ pub enum WatchUpdate {
     Plan(FleetPlan),
     /// The current links of the mesh.
     Graph(MeshGraph),
-    /// The journal events that this stream has not sent yet, oldest first. The first such update is sent even if it
-    /// is empty.
+    /// The journal events that this stream has not sent yet, oldest first. The first such update is
+    /// sent even if it is empty.
     Events(Vec<Event>),
     /// The users who are currently present.
     Presence(Vec<Presence>),
-    /// A sign of life while nothing changes, so that a client can tell an idle cluster from a hung agent.
+    /// A sign of life while nothing changes, so that a client can tell an idle cluster from a hung
+    /// agent.
     Heartbeat,
 }
 

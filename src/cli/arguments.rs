@@ -8,8 +8,8 @@ use crate::cli::global_options::GlobalArguments;
 
 /// Turn Linux machines into a self-healing cluster that runs Docker Compose files
 ///
-/// Every full member has a complete copy of the cluster's configuration. One running member is enough to
-/// replace the others.
+/// Every full member has a complete copy of the cluster's configuration. One running member is
+/// enough to replace the others.
 #[derive(Debug, Parser)]
 #[command(
     name = "raptor",
@@ -32,8 +32,8 @@ pub struct Arguments {
     pub command: Command,
 }
 
-// The variants have no doc comments, because those would override the help texts on the argument types.
-// `help::GROUPS` defines the order in `--help`.
+// The variants have no doc comments, because those would override the help texts on the argument
+// types. `help::GROUPS` defines the order in `--help`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Spawn(commands::spawn::SpawnArguments),

@@ -1,7 +1,7 @@
 //! Makes threads work under old container engines that reject the `clone3` system call.
 //!
-//! The C library starts threads and processes with `clone3`, and only falls back to `clone` if that fails with
-//! `ENOSYS`. Engines before Docker 20.10.10 return `EPERM` instead (moby/moby#42680).
+//! The C library starts threads and processes with `clone3`, and only falls back to `clone` if that
+//! fails with `ENOSYS`. Engines before Docker 20.10.10 return `EPERM` instead (moby/moby#42680).
 
 use std::io;
 
@@ -9,8 +9,8 @@ use rustix::io::Errno;
 
 /// Ensures that this process can start threads. Call this before any other thread runs.
 ///
-/// If `clone3` fails with `EPERM`, installs a seccomp filter that makes it fail with `ENOSYS`. Child processes then
-/// cannot gain privileges, for example with `sudo`.
+/// If `clone3` fails with `EPERM`, installs a seccomp filter that makes it fail with `ENOSYS`.
+/// Child processes then cannot gain privileges, for example with `sudo`.
 pub fn enable() -> io::Result<()> {
     match start_test_thread() {
         Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => {

@@ -1,4 +1,5 @@
-//! Dispatches a parsed command to its handler, after setting up logging, the configuration and Ctrl-C handling.
+//! Dispatches a parsed command to its handler, after setting up logging, the configuration and
+//! Ctrl-C handling.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -161,7 +162,8 @@ fn entry(command: Command) -> DispatchEntry {
     }
 }
 
-/// Returns how `command` reminds the user of edits to `mutable_config.json` that have not been applied.
+/// Returns how `command` reminds the user of edits to `mutable_config.json` that have not been
+/// applied.
 fn reminder(command: &Command) -> PendingEditsPolicy {
     use config::ConfigCommand as Config;
     use secret::SecretCommand as Secret;
@@ -242,7 +244,8 @@ fn agent_entry(command: AgentCommand) -> DispatchEntry {
 #[allow(clippy::struct_excessive_bools)] // The flags are independent.
 struct DispatchEntry {
     handler: Handler,
-    /// Whether the handler deals with the first Ctrl-C itself, by rolling back or reporting what is half done.
+    /// Whether the handler deals with the first Ctrl-C itself, by rolling back or reporting what is
+    /// half done.
     handles_interrupt: bool,
     /// Whether the command is rejected while the configuration is invalid.
     checks_configuration: bool,
@@ -254,7 +257,8 @@ struct DispatchEntry {
 
 /// The function that runs a command, with the command's arguments already bound.
 enum Handler {
-    /// A handler that reads and writes no state, and so needs neither a home directory nor an async runtime.
+    /// A handler that reads and writes no state, and so needs neither a home directory nor an async
+    /// runtime.
     Stateless(Box<dyn FnOnce(Style) -> Result<ExitStatus, CommandError>>),
     Async(AsyncHandler),
 }
@@ -305,7 +309,8 @@ impl DispatchEntry {
         Self::with_handler(Handler::Stateless(Box::new(run)))
     }
 
-    /// Lets the command run while the configuration is invalid, because the command repairs it or does not use it.
+    /// Lets the command run while the configuration is invalid, because the command repairs it or
+    /// does not use it.
     fn unchecked(self) -> Self {
         Self { checks_configuration: false, ..self }
     }
@@ -324,7 +329,8 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
         global.connect.is_some(),
     )?;
 
-    // The agent's controllers and its API share one thread. The agent's event loop starts a second thread.
+    // The agent's controllers and its API share one thread. The agent's event loop starts a second
+    // thread.
     let mut builder = match &command {
         Command::Agent(command) if !matches!(command, AgentCommand::Start(_)) => {
             tokio::runtime::Builder::new_current_thread()
@@ -414,7 +420,8 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     result
 }
 
-/// Runs a command on the caller's async runtime. Unlike [`run`], it sets up no signal handling, terminal or logging.
+/// Runs a command on the caller's async runtime. Unlike [`run`], it sets up no signal handling,
+/// terminal or logging.
 pub async fn run_embedded(
     globals: &GlobalOptions,
     command: Command,
@@ -428,7 +435,8 @@ pub async fn run_embedded(
     }
 }
 
-/// Selects the cluster that belongs to the current CI job, unless the user chose a cluster or this host is a member.
+/// Selects the cluster that belongs to the current CI job, unless the user chose a cluster or this
+/// host is a member.
 fn use_ci_job_cluster(globals: &mut GlobalOptions) {
     if globals.cluster.is_none()
         && globals.connect.is_none()
@@ -444,8 +452,8 @@ fn use_ci_job_cluster(globals: &mut GlobalOptions) {
 
 /// Shows the reminder about pending edits, runs the handler, and prints its result.
 ///
-/// If `reports_interrupt` is set, a Ctrl-C that came too late to stop the work still results in the exit status
-/// for an interrupt, so that a calling script stops.
+/// If `reports_interrupt` is set, a Ctrl-C that came too late to stop the work still results in the
+/// exit status for an interrupt, so that a calling script stops.
 async fn perform(
     handler: AsyncHandler,
     globals: &GlobalOptions,
@@ -472,7 +480,8 @@ async fn perform(
 
 /// Waits for the Ctrl-C that should abort the command, and returns the error to exit with.
 ///
-/// If `cooperative` is set, the first Ctrl-C is passed to `sender` instead, so that the command can clean up.
+/// If `cooperative` is set, the first Ctrl-C is passed to `sender` instead, so that the command can
+/// clean up.
 async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CommandError {
     for can_clean_up in [cooperative, false] {
         if let Err(error) = tokio::signal::ctrl_c().await {
@@ -487,10 +496,11 @@ async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CommandE
     CommandError::interrupted()
 }
 
-/// Sends log messages to standard error, filtered by `RAPTOR_LOG` if that is set, and otherwise by `-v`.
+/// Sends log messages to standard error, filtered by `RAPTOR_LOG` if that is set, and otherwise by
+/// `-v`.
 ///
-/// A daemon is one level more verbose, because its log is its only output. quinn's endpoint is silenced: its
-/// only error says that its socket has closed, which is normal when the agent exits.
+/// A daemon is one level more verbose, because its log is its only output. quinn's endpoint is
+/// silenced: its only error says that its socket has closed, which is normal when the agent exits.
 fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
     let level = match globals.verbosity.saturating_add(u8::from(is_daemon)) {
         0 => "warn,quinn::endpoint=off",

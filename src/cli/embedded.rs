@@ -1,5 +1,5 @@
-//! Runs a command inside another process, without a terminal, signal handlers or sockets. The simulation in
-//! `tests/sim` drives its agents this way.
+//! Runs a command inside another process, without a terminal, signal handlers or sockets. The
+//! simulation in `tests/sim` drives its agents this way.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub struct EmbeddedEnvironment {
     pub input: String,
 }
 
-/// Parses the command line `words`, which begins with the binary's name, and returns a future that runs it. Dropping
-/// the future acts like `SIGKILL`.
+/// Parses the command line `words`, which begins with the binary's name, and returns a future that
+/// runs it. Dropping the future acts like `SIGKILL`.
 ///
 /// # Errors
 ///

@@ -65,7 +65,8 @@ impl GlobalOptions {
         Ok(Self { session, format, verbosity: global.verbose, quiet: global.quiet })
     }
 
-    /// Returns a copy with a different output style. The style also applies to messages from client operations.
+    /// Returns a copy with a different output style. The style also applies to messages from client
+    /// operations.
     pub fn with_style(&self, style: Style) -> Self {
         let ui = Arc::new(TerminalUi { style, verbosity: self.verbosity });
         Self {
@@ -90,8 +91,8 @@ pub struct GlobalArguments {
     #[arg(short, long, global = true, value_name = "NAME", env = "RAPTOR_CLUSTER")]
     pub cluster: Option<Name>,
 
-    /// Home directory, where raptor keeps its state [default: `$XDG_STATE_HOME/raptor`, or `/var/lib/raptor` for
-    /// root]
+    /// Home directory, where raptor keeps its state
+    /// [default: `$XDG_STATE_HOME/raptor`, or `/var/lib/raptor` for root]
     #[arg(long, global = true, value_name = "DIR", env = "RAPTOR_HOME")]
     pub home: Option<PathBuf>,
 

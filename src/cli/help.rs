@@ -1,6 +1,7 @@
 //! The layout of `--help`, and suggestions for unknown commands and options.
 //!
-//! A destructive command is never suggested as a correction, because users copy suggestions without reading them.
+//! A destructive command is never suggested as a correction, because users copy suggestions without
+//! reading them.
 
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -21,7 +22,8 @@ pub struct CommandGroup {
     pub commands: &'static str,
 }
 
-/// The sections of `raptor --help` and of the command reference. Every visible command is in exactly one group.
+/// The sections of `raptor --help` and of the command reference. Every visible command is in
+/// exactly one group.
 pub const GROUPS: [CommandGroup; 5] = [
     CommandGroup {
         heading: "Machines",
@@ -55,9 +57,11 @@ const COMPARISON: &str = "Which command do I need?
   prune          Remove all members that failed or left, and delete the machines raptor created.
   clean          Uninstall raptor from the machine you are on. The other members keep running.";
 
-/// Applies raptor's help layout to `root`: colours, grouped commands, and global options only at the top level.
+/// Applies raptor's help layout to `root`: colours, grouped commands, and global options only at
+/// the top level.
 ///
-/// Man pages and completion scripts are generated without this layout, so that they include every option.
+/// Man pages and completion scripts are generated without this layout, so that they include every
+/// option.
 pub fn apply_help_layout(root: Command) -> Command {
     let style = AnsiColor::Green.on_default().bold();
     let literal = AnsiColor::Cyan.on_default().bold();
@@ -67,14 +71,16 @@ pub fn apply_help_layout(root: Command) -> Command {
          {{options}}{{after-help}}",
         command_list(&root)
     );
-    // clap copies a global option only into commands that lack it, so these hidden copies take its place.
+    // clap copies a global option only into commands that lack it, so these hidden copies take its
+    // place.
     let globals = root.get_arguments().filter(|argument| argument.is_global_set());
     let hidden: Vec<Arg> = globals.map(|argument| argument.clone().hide(true)).collect();
     let root = root.help_template(template);
     root.mut_subcommands(|command| mention_global_options(append_comparison(command.args(&hidden))))
 }
 
-/// Appends a pointer to the global options to the long help of `command` and of all its subcommands.
+/// Appends a pointer to the global options to the long help of `command` and of all its
+/// subcommands.
 fn mention_global_options(command: Command) -> Command {
     let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     let text = format!("{examples}\n\nRun `raptor --help` to see the global options.");
@@ -105,7 +111,8 @@ fn command_list(root: &Command) -> String {
     text
 }
 
-/// Renders a command's name and summary, wrapped to [`WIDTH`]. clap does not wrap the text of a template.
+/// Renders a command's name and summary, wrapped to [`WIDTH`]. clap does not wrap the text of a
+/// template.
 fn command_entry(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let mut text = String::new();
@@ -167,7 +174,8 @@ const SYNONYMS: [(&str, &str); 43] = [
     ("volumes", "volume"),
 ];
 
-/// Command names from other tools that have no direct equivalent, each with an explanation to show instead.
+/// Command names from other tools that have no direct equivalent, each with an explanation to show
+/// instead.
 const TIPS: [(&str, &str); 17] = [
     ("build", "`raptor deploy` builds the images of a Compose file, and sends them to the members"),
     (
@@ -301,9 +309,11 @@ const DESTRUCTIVE_COMMANDS: [&str; 7] =
 /// The minimum Jaro-Winkler similarity between a typo and the command that is suggested for it.
 const SIMILARITY_MIN: f64 = 0.8;
 
-/// Replaces clap's suggestions in `error` with raptor's own tips. `words` is the command line that failed to parse.
+/// Replaces clap's suggestions in `error` with raptor's own tips. `words` is the command line that
+/// failed to parse.
 pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, words: &[OsString]) {
-    // `TIPS` only applies to the top-level command: if that is unknown, or if an unknown option follows it.
+    // `TIPS` only applies to the top-level command: if that is unknown, or if an unknown option
+    // follows it.
     let first = words.iter().skip(1).position(|word| {
         command.find_subcommand(word).is_some() || TIPS.iter().any(|(known, _)| word == known)
     });
@@ -347,7 +357,8 @@ pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, wo
         _ => Vec::new(),
     };
 
-    // Only top-level commands have synonyms. In `raptor config ls`, a command precedes the unknown word.
+    // Only top-level commands have synonyms. In `raptor config ls`, a command precedes the unknown
+    // word.
     let before = words.iter().skip(1).take_while(|earlier| **earlier != *word);
     let is_subcommand = before.into_iter().any(|word| command.find_subcommand(word).is_some());
     let suggestion =
@@ -377,7 +388,8 @@ fn general_tip(error: &clap::Error, command: &Command, words: &[OsString]) -> Op
         return Some("use `--cluster NAME`, or `raptor context use NAME`".to_owned());
     }
 
-    // `docker compose -f FILE up` has options before the command, but raptor's commands have their own options.
+    // `docker compose -f FILE up` has options before the command, but raptor's commands have their
+    // own options.
     let position = words.iter().position(|word| command.find_subcommand(word).is_some())?;
     if !words[..position].iter().any(|word| word == option.as_str()) {
         return None;
@@ -386,12 +398,14 @@ fn general_tip(error: &clap::Error, command: &Command, words: &[OsString]) -> Op
     Some(format!("write the options of a command after its name: `raptor {name} {option} ...`"))
 }
 
-/// Returns whether `words` may call a command that runs another program, whose options can follow `--`.
+/// Returns whether `words` may call a command that runs another program, whose options can follow
+/// `--`.
 fn takes_command_line(words: &[OsString]) -> bool {
     words.iter().any(|word| word == "exec" || word == "run" || word == "ssh")
 }
 
-/// Removes clap's advice to write `--` before an unknown option, which would turn that option into a name or a path.
+/// Removes clap's advice to write `--` before an unknown option, which would turn that option into
+/// a name or a path.
 fn remove_escape_tip(error: &mut clap::Error) {
     let Some(ContextValue::StyledStrs(mut tips)) = error.remove(ContextKind::Suggested) else {
         return;
@@ -408,7 +422,8 @@ fn replace_tips(error: &mut clap::Error, tip: &str) {
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.to_owned().into()]));
 }
 
-/// Returns a tip for a command line that would be valid for `docker`, if clap's error does not point at the cause.
+/// Returns a tip for a command line that would be valid for `docker`, if clap's error does not
+/// point at the cause.
 fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<String> {
     let has = |wanted: &str| words.iter().any(|word| word == wanted);
     let lacks = |subcommand: &str| error.kind() == ErrorKind::InvalidSubcommand && has(subcommand);
@@ -568,7 +583,8 @@ mod tests {
         }
     }
 
-    /// Splits an example into arguments. Stops at the description, or at a shell operator such as `|`.
+    /// Splits an example into arguments. Stops at the description, or at a shell operator such as
+    /// `|`.
     fn words_of(example: &str) -> Vec<String> {
         let mut words = Vec::new();
         let mut word = String::new();

@@ -1,5 +1,5 @@
-//! The return value of every command, and the code that honours `--dry-run`, prints the result and chooses the exit
-//! status.
+//! The return value of every command, and the code that honours `--dry-run`, prints the result and
+//! chooses the exit status.
 
 use futures_util::future::LocalBoxFuture;
 use raptor_client::change::{PlannedChange, Prepared};
@@ -14,13 +14,14 @@ pub type CommandResult<'a> = Result<Outcome<'a>, CommandError>;
 pub enum Outcome<'a> {
     /// The command has finished, and its report must be printed.
     Done(Box<dyn AnyReport>),
-    /// The command wants to change something. A dry run polls only `plan`, and a real run polls only `perform`, so a
-    /// command that returns this variant cannot forget `--dry-run`.
+    /// The command wants to change something. A dry run polls only `plan`, and a real run polls
+    /// only `perform`, so a command that returns this variant cannot forget `--dry-run`.
     Change {
         plan: LocalBoxFuture<'a, CommandResult<'a>>,
         perform: LocalBoxFuture<'a, CommandResult<'a>>,
     },
-    /// The command has finished and has no report, because it has streamed its output or has no output.
+    /// The command has finished and has no report, because it has streamed its output or has no
+    /// output.
     Ended(ExitStatus),
 }
 
@@ -57,7 +58,8 @@ impl<'a> Outcome<'a> {
         Self::change_with_lazy_plan(async { Ok(plan.into()) }, perform)
     }
 
-    /// Like [`Self::change`], but computes the plan lazily. Use this if only the plan needs certain requests.
+    /// Like [`Self::change`], but computes the plan lazily. Use this if only the plan needs certain
+    /// requests.
     pub fn change_with_lazy_plan(
         plan: impl Future<Output = CommandResult<'a>> + 'a,
         perform: impl Future<Output = CommandResult<'a>> + 'a,

@@ -1,4 +1,5 @@
-//! Prints results to standard output and messages to standard error, with unsafe characters escaped.
+//! Prints results to standard output and messages to standard error, with unsafe characters
+//! escaped.
 
 pub(crate) mod apps;
 pub(crate) mod capture;
@@ -56,10 +57,12 @@ pub struct Style {
 ///
 /// The JSON keys are a stable interface for scripts.
 pub trait Report: Serialize {
-    /// Whether the JSON keys are printed in alphabetical order, instead of the order in which they are declared.
+    /// Whether the JSON keys are printed in alphabetical order, instead of the order in which they
+    /// are declared.
     const SORTS_KEYS: bool = false;
 
-    /// Whether the report is printed with `-o json`. This is `false` if the command has already streamed its JSON.
+    /// Whether the report is printed with `-o json`. This is `false` if the command has already
+    /// streamed its JSON.
     const HAS_JSON: bool = true;
 
     /// Adds the human-readable form of the report to `text`.
@@ -113,7 +116,8 @@ impl Report for WriteRequest {
     }
 }
 
-/// The rendered output of a report: an ordered list of pieces for standard output and standard error.
+/// The rendered output of a report: an ordered list of pieces for standard output and standard
+/// error.
 #[derive(Debug)]
 pub struct ReportText {
     style: Style,
@@ -141,7 +145,8 @@ impl ReportText {
         self.parts.push(TextPart::Stdout(text.into()));
     }
 
-    /// Like [`Self::push`], but colours a label such as `problem:`, or a mark such as `+`, at the start of each line.
+    /// Like [`Self::push`], but colours a label such as `problem:`, or a mark such as `+`, at the
+    /// start of each line.
     pub fn push_labelled(&mut self, text: &str) {
         self.push(Colour::of_stdout().paint_labels(text));
     }
@@ -163,7 +168,8 @@ impl ReportText {
         }
     }
 
-    /// Makes printing stop here and fail with `error`. Use this for a failure that the JSON form reports as data.
+    /// Makes printing stop here and fail with `error`. Use this for a failure that the JSON form
+    /// reports as data.
     pub fn fail(&mut self, error: CommandError) {
         self.parts.push(TextPart::Failure(error));
     }
@@ -199,7 +205,8 @@ fn serialisation_error(error: &serde_json::Error) -> CommandError {
     CommandError::bug(format!("the result cannot be written as JSON: {error}"))
 }
 
-/// Prints the result of a command, and returns its exit status, even if standard output is a closed pipe.
+/// Prints the result of a command, and returns its exit status, even if standard output is a closed
+/// pipe.
 pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, CommandError> {
     let (text, status) = report.render(style);
     ignore_closed_pipe(text.print())?;
@@ -227,7 +234,8 @@ pub fn print_stderr_line(text: &str) {
     );
 }
 
-/// Ignores a closed-pipe error in `printed`. Use this where the exit status matters more than the output.
+/// Ignores a closed-pipe error in `printed`. Use this where the exit status matters more than the
+/// output.
 pub fn ignore_closed_pipe(printed: Result<(), CommandError>) -> Result<(), CommandError> {
     printed.or_else(|error| if error.kind() == ErrorKind::ClosedPipe { Ok(()) } else { Err(error) })
 }
@@ -237,7 +245,8 @@ pub fn print(text: &str) -> Result<(), CommandError> {
     print_raw(&escape(text, &Colour::of_stdout().escape_sequences()))
 }
 
-/// Writes to standard output without escaping. Use this only for raptor's own terminal control, or for a piped secret.
+/// Writes to standard output without escaping. Use this only for raptor's own terminal control, or
+/// for a piped secret.
 pub fn print_raw(text: &str) -> Result<(), CommandError> {
     if capture::write_if_embedded(|output| output.stdout.push_str(text)) {
         return Ok(());
@@ -248,9 +257,11 @@ pub fn print_raw(text: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Replaces control characters and other unsafe characters with escapes such as `\u001b`. JSON keeps its meaning.
+/// Replaces control characters and other unsafe characters with escapes such as `\u001b`. JSON
+/// keeps its meaning.
 ///
-/// Everything that raptor prints is escaped like this, because any text may quote an untrusted member.
+/// Everything that raptor prints is escaped like this, because any text may quote an untrusted
+/// member.
 pub fn escape_unsafe_characters(text: &str) -> String {
     escape(text, &[])
 }
@@ -272,8 +283,8 @@ fn escape(text: &str, allowed: &[String]) -> String {
     cleaned
 }
 
-/// A writer for logs and prompts that passes its text through [`escape_unsafe_characters`] to standard error. Each write must contain
-/// whole UTF-8 characters.
+/// A writer for logs and prompts that passes its text through [`escape_unsafe_characters`] to
+/// standard error. Each write must contain whole UTF-8 characters.
 pub struct EscapingStderr;
 
 impl Write for EscapingStderr {

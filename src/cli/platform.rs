@@ -8,7 +8,8 @@ use crate::cli::commands::agent::{AgentCommand, HelperProcessCommand};
 
 /// Fails if `command` needs an agent on this host and `platform` cannot run an agent.
 ///
-/// `has_connect` says whether the user passed `--connect`, which directs some commands to another agent.
+/// `has_connect` says whether the user passed `--connect`, which directs some commands to another
+/// agent.
 pub fn check_command_supported(
     platform: Platform,
     command: &Command,

@@ -1,4 +1,5 @@
-//! Controls the user's terminal: hidden input, raw mode, and sessions on other machines through an agent or `ssh`.
+//! Controls the user's terminal: hidden input, raw mode, and sessions on other machines through an
+//! agent or `ssh`.
 
 pub(crate) mod line_editor;
 pub(crate) mod sudo;
@@ -35,7 +36,8 @@ const BACKSPACE: u8 = 0x08;
 const CTRL_U: u8 = 0x15;
 const DELETE: u8 = 0x7f;
 
-/// Prompts for a non-empty secret without echoing it. Without a terminal, reads one line from standard input.
+/// Prompts for a non-empty secret without echoing it. Without a terminal, reads one line from
+/// standard input.
 pub fn ask_secret_line(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     if !std::io::stdin().is_terminal() {
         return read(&mut std::io::stdin().lock());
@@ -57,8 +59,8 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     secret
 }
 
-/// Reads a secret text. On a terminal, prompts for one hidden line. Otherwise reads all of standard input, up to
-/// `size_max` bytes, and removes the final line break.
+/// Reads a secret text. On a terminal, prompts for one hidden line. Otherwise reads all of standard
+/// input, up to `size_max` bytes, and removes the final line break.
 pub fn ask_secret_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
     if let Some(input) = capture::input() {
         return read_text(&mut input.as_bytes(), size_max);
@@ -90,7 +92,8 @@ fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>
 
 /// Reads key presses up to the end of the line, and applies backspace and Ctrl-U.
 ///
-/// Ctrl-C arrives as a key instead of a signal, so that the terminal is restored before the process exits.
+/// Ctrl-C arrives as a key instead of a signal, so that the terminal is restored before the process
+/// exits.
 fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CommandError> {
     // The buffer is never reallocated, so no copy of the secret is left behind in memory.
     let mut typed = Zeroizing::new(Vec::with_capacity(TYPED_LENGTH_MAX));
@@ -127,14 +130,16 @@ fn require_non_empty(secret: Zeroizing<String>) -> Result<Zeroizing<String>, Com
     Ok(secret)
 }
 
-/// A guard that changes the mode of the terminal on standard input, and restores the mode when it is dropped.
+/// A guard that changes the mode of the terminal on standard input, and restores the mode when it
+/// is dropped.
 #[derive(Debug)]
 pub struct TerminalModeGuard {
     before: Termios,
 }
 
 impl TerminalModeGuard {
-    /// Switches to raw mode, which passes every key through unchanged, for a session on another machine.
+    /// Switches to raw mode, which passes every key through unchanged, for a session on another
+    /// machine.
     pub fn raw() -> io::Result<Self> {
         Self::change(Termios::make_raw)
     }
@@ -166,9 +171,11 @@ pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
-/// Runs `argv` on `node` through its agent, attached to this process's standard streams, and returns its exit status.
+/// Runs `argv` on `node` through its agent, attached to this process's standard streams, and
+/// returns its exit status.
 ///
-/// If `interactive` is `false`, the request asks for 0 rows, which gives the command pipes instead of a terminal.
+/// If `interactive` is `false`, the request asks for 0 rows, which gives the command pipes instead
+/// of a terminal.
 pub async fn run_attached_on_member(
     client: &ApiClient,
     node: &str,
@@ -214,8 +221,8 @@ fn window_size_changes(interactive: bool) -> impl Stream<Item = WindowSize> {
     })
 }
 
-/// Waits for `SIGTERM`, `SIGHUP` or `SIGINT`, and returns the error to exit with. Catching these signals lets the
-/// caller restore the terminal first.
+/// Waits for `SIGTERM`, `SIGHUP` or `SIGINT`, and returns the error to exit with. Catching these
+/// signals lets the caller restore the terminal first.
 pub async fn termination_signal() -> CommandError {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [Ok(mut terminate), Ok(mut hang_up), Ok(mut interrupt)] = kinds.map(signal) else {
@@ -229,7 +236,8 @@ pub async fn termination_signal() -> CommandError {
     CommandError::interrupted()
 }
 
-/// The exit status of `ssh` when `ssh` itself fails. A remote command can exit with the same status.
+/// The exit status of `ssh` when `ssh` itself fails. A remote command can exit with the same
+/// status.
 const SSH_FAILED: i32 = 255;
 
 /// The timeout for the extra SSH connection that only checks the host key.
@@ -244,7 +252,8 @@ pub enum SshResult {
     Refused,
 }
 
-/// A temporary file that `ssh` empties after it has logged in. It distinguishes a failed login from a failed command.
+/// A temporary file that `ssh` empties after it has logged in. It distinguishes a failed login from
+/// a failed command.
 struct LoginMarker(SecretFile);
 
 impl LoginMarker {
@@ -252,8 +261,8 @@ impl LoginMarker {
         SecretFile::new("not yet").map(Self)
     }
 
-    /// Returns the options that make `ssh` empty the file. `ssh` runs `LocalCommand` after the login and before the
-    /// remote command (see `ssh_config(5)`).
+    /// Returns the options that make `ssh` empty the file. `ssh` runs `LocalCommand` after the
+    /// login and before the remote command (see `ssh_config(5)`).
     fn options(&self) -> [String; 4] {
         let file = self.0.path().display().to_string();
         let command = format!("LocalCommand=cp /dev/null {}", quote(&file));
@@ -266,7 +275,8 @@ impl LoginMarker {
     }
 }
 
-/// Runs the `ssh` command line `words`, with `options` inserted before its arguments, and forwards signals to it.
+/// Runs the `ssh` command line `words`, with `options` inserted before its arguments, and forwards
+/// signals to it.
 pub async fn run_ssh(words: &[String], options: &[String]) -> io::Result<SshResult> {
     let (program, rest) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mark = LoginMarker::new()?;
@@ -302,8 +312,8 @@ pub async fn run_ssh(words: &[String], options: &[String]) -> io::Result<SshResu
     Ok(SshResult::Ended(ended.unwrap_or(ExitStatus::INTERRUPTED)))
 }
 
-/// Returns whether `ssh` rejects the machine's host key. Takes the same arguments as [`run_ssh`], but runs nothing on
-/// the machine.
+/// Returns whether `ssh` rejects the machine's host key. Takes the same arguments as [`run_ssh`],
+/// but runs nothing on the machine.
 pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
     let Some((program, rest)) = words.split_first() else { return false };
     let asked = Command::new(program)

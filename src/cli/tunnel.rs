@@ -1,7 +1,8 @@
-//! Tunnels local TCP connections to members, with each connection carried as a stream through the agents.
+//! Tunnels local TCP connections to members, with each connection carried as a stream through the
+//! agents.
 //!
-//! This module also implements the TCP part of SOCKS5 (RFC 1928), with username and password authentication
-//! (RFC 1929).
+//! This module also implements the TCP part of SOCKS5 (RFC 1928), with username and password
+//! authentication (RFC 1929).
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -26,14 +27,16 @@ use crate::cli::output::print_stderr_line;
 /// The maximum number of concurrent connections to one port. Further connections wait.
 const CONNECTIONS_MAX: usize = 512;
 
-/// The pause after `accept` fails. The usual cause is too many open files, and some may be closed in the meantime.
+/// The pause after `accept` fails. The usual cause is too many open files, and some may be closed
+/// in the meantime.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A TCP port on this host whose connections are forwarded to the cluster.
 #[derive(Debug)]
 pub struct LocalListener {
     listener: TcpListener,
-    /// The address that the listener is bound to, including the port that the system chose for port 0.
+    /// The address that the listener is bound to, including the port that the system chose for
+    /// port 0.
     pub local: SocketAddr,
 }
 
@@ -100,7 +103,8 @@ pub async fn copy_both_ways(local: TcpStream, remote: impl AsyncRead + AsyncWrit
     let _ = copy_bidirectional(local, remote).await;
 }
 
-/// Prints `error`, and makes the connection close with a TCP reset, so that the client sees a failure.
+/// Prints `error`, and makes the connection close with a TCP reset, so that the client sees a
+/// failure.
 pub fn reset_connection(local: &TcpStream, error: &ClientError) {
     let _ = local.set_zero_linger();
     print_stderr_line(&format_distinct_causes(error));
@@ -254,7 +258,8 @@ pub enum SocksError {
     NoLogin,
     #[error("a client's name or password is wrong")]
     WrongLogin,
-    /// The client requested something other than a TCP connection. The proxy has already sent it an error reply.
+    /// The client requested something other than a TCP connection. The proxy has already sent it an
+    /// error reply.
     #[error("the SOCKS client asked for something other than a TCP connection (CONNECT)")]
     Unsupported,
     /// The client disconnected, or the connection broke.
@@ -270,8 +275,8 @@ pub struct SocksLogin {
 
 /// Performs the SOCKS5 handshake, and returns the host and port that the client wants to reach.
 ///
-/// If `login` is given, the client must authenticate with it. After an error, the client has been told the reason if
-/// possible, and the caller must close the connection.
+/// If `login` is given, the client must authenticate with it. After an error, the client has been
+/// told the reason if possible, and the caller must close the connection.
 pub async fn socks_handshake<S>(
     stream: &mut S,
     login: Option<&SocksLogin>,
@@ -295,7 +300,8 @@ where
     read_request(stream).await
 }
 
-/// Reads the client's username and password (RFC 1929), and tells the client whether they match `login`.
+/// Reads the client's username and password (RFC 1929), and tells the client whether they match
+/// `login`.
 async fn authenticate<S>(stream: &mut S, login: &SocksLogin) -> Result<(), SocksError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -362,7 +368,8 @@ where
     Err(SocksError::Unsupported)
 }
 
-/// Sends the reply to a SOCKS5 request. After [`SocksReply::Done`], the stream carries the connection's data.
+/// Sends the reply to a SOCKS5 request. After [`SocksReply::Done`], the stream carries the
+/// connection's data.
 pub async fn send_socks_reply(
     stream: &mut (impl AsyncWrite + Unpin),
     reply: SocksReply,
@@ -434,7 +441,8 @@ mod tests {
         assert_eq!(read("a:b:c"), Err(SpecError::LocalForm));
     }
 
-    /// Runs the handshake with a client that sends `bytes` and closes. Returns the result and the proxy's response.
+    /// Runs the handshake with a client that sends `bytes` and closes. Returns the result and the
+    /// proxy's response.
     fn exchange(
         bytes: &[u8],
         login: Option<&SocksLogin>,

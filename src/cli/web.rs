@@ -1,8 +1,8 @@
-//! The HTTP server of `raptor ui`. It serves the files in `page/` to a browser on this host, and is the web UI's only
-//! connection to the cluster.
+//! The HTTP server of `raptor ui`. It serves the files in `page/` to a browser on this host, and is
+//! the web UI's only connection to the cluster.
 //!
-//! `listener` accepts connections, `guard` authorises each request, and `routes` responds to it. Responses come from
-//! the cluster state that `relay` watches, or from `actions`.
+//! `listener` accepts connections, `guard` authorises each request, and `routes` responds to it.
+//! Responses come from the cluster state that `relay` watches, or from `actions`.
 
 mod actions;
 mod board;
@@ -55,7 +55,8 @@ impl Server {
         })
     }
 
-    /// Creates a one-time login link. The secret is in the URL's fragment, which a browser never sends in a request.
+    /// Creates a one-time login link. The secret is in the URL's fragment, which a browser never
+    /// sends in a request.
     pub fn create_login_link(&self) -> Result<String, CommandError> {
         let secret = new_secret()?;
         let link = format!("http://127.0.0.1:{}/#{secret}", self.guard.port);
@@ -63,7 +64,8 @@ impl Server {
         Ok(link)
     }
 
-    /// Serves the web UI and watches the cluster. Dropping the future closes the port and all connections.
+    /// Serves the web UI and watches the cluster. Dropping the future closes the port and all
+    /// connections.
     pub async fn run(self: &Arc<Self>, listener: TcpListener) -> Infallible {
         tokio::select! {
             never = listener::serve(listener, Arc::clone(self)) => never,

@@ -1,7 +1,7 @@
 //! Operations on apps, and the lookups that `deploy`, `run`, `service` and `drain` share.
 //!
-//! On the command line, a service is named `APP/SERVICE`, or by either part alone if that is unambiguous. A service
-//! of the app in the current directory takes precedence over all others.
+//! On the command line, a service is named `APP/SERVICE`, or by either part alone if that is
+//! unambiguous. A service of the app in the current directory takes precedence over all others.
 
 mod app_secrets;
 pub mod change;
@@ -36,8 +36,9 @@ use serde_json::Value;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 
-/// Fails if an app whose name passes `is_selected` was written by a newer version of raptor. This version would
-/// mistake the secrets and volumes of the revisions that it cannot read for unused ones.
+/// Fails if an app whose name passes `is_selected` was written by a newer version of raptor. This
+/// version would mistake the secrets and volumes of the revisions that it cannot read for unused
+/// ones.
 pub(crate) fn reject_newer_app_records(
     document: &Value,
     is_selected: impl Fn(&str) -> bool,
@@ -56,8 +57,8 @@ pub(crate) fn reject_newer_app_records(
     }
 }
 
-/// Returns all apps with their services and tasks. Published ports show the address at which this host reaches
-/// them.
+/// Returns all apps with their services and tasks. Published ports show the address at which this
+/// host reaches them.
 ///
 /// # Errors
 ///
@@ -83,7 +84,8 @@ pub fn check_app_exists(apps: &[AppStatus], name: &str) -> Result<(), CommandErr
     Err(CommandError::unknown_name("app", name, known, "run `raptor services` to list the apps"))
 }
 
-/// Checks that the tasks of `app` are known, so that a command does not mistake unknown tasks for missing tasks.
+/// Checks that the tasks of `app` are known, so that a command does not mistake unknown tasks for
+/// missing tasks.
 ///
 /// # Errors
 ///
@@ -101,10 +103,12 @@ pub fn check_tasks_known(app: &AppStatus) -> Result<(), CommandError> {
 /// The selector for the app in the current directory. It is not a valid app name.
 pub const CURRENT_APP: &str = ".";
 
-/// A command-line argument that names an app or one of its services: `APP`, `SERVICE` or `APP/SERVICE`.
+/// A command-line argument that names an app or one of its services: `APP`, `SERVICE` or
+/// `APP/SERVICE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSelector {
-    /// The part before the slash, or the whole argument. Without a slash, it may name an app or a service.
+    /// The part before the slash, or the whole argument. Without a slash, it may name an app or a
+    /// service.
     first: String,
     /// The part after the slash, if there is one.
     service: Option<String>,
@@ -126,8 +130,8 @@ impl FromStr for ServiceSelector {
 }
 
 impl ServiceSelector {
-    /// Returns the name of the service that this selector would name in `app`, without checking that it exists.
-    /// Returns `None` if the selector names a service of another app.
+    /// Returns the name of the service that this selector would name in `app`, without checking
+    /// that it exists. Returns `None` if the selector names a service of another app.
     pub fn service_of(&self, app: &str) -> Option<String> {
         match &self.service {
             Some(service) => (self.first == app).then(|| service.clone()),
@@ -135,12 +139,13 @@ impl ServiceSelector {
         }
     }
 
-    /// Looks up the selected app in `apps`. The service is `None` if the selector names a whole app.
+    /// Looks up the selected app in `apps`. The service is `None` if the selector names a whole
+    /// app.
     ///
     /// # Errors
     ///
-    /// Fails if nothing matches, if several apps have a service of that name, or if the selector is `.` and the
-    /// current directory has no deployed app.
+    /// Fails if nothing matches, if several apps have a service of that name, or if the selector is
+    /// `.` and the current directory has no deployed app.
     pub fn find<'a>(
         &self,
         apps: &'a [AppStatus],
@@ -194,7 +199,8 @@ impl ServiceSelector {
         }
     }
 
-    /// Returns the error for a selector that matches nothing, with a suggestion if it looks like a typo.
+    /// Returns the error for a selector that matches nothing, with a suggestion if it looks like a
+    /// typo.
     fn unknown_name_error(&self, apps: &[AppStatus]) -> CommandError {
         // Swarm calls a service `shop_web`, and Compose calls its container `shop-web-1`.
         let stem = self.first.trim_end_matches("-1");

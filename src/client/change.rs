@@ -20,7 +20,8 @@ impl<'a, P, T> PlannedChange<'a, P, T> {
     }
 }
 
-/// The outcome of planning: either a change to perform, or the final result if there is nothing to do.
+/// The outcome of planning: either a change to perform, or the final result if there is nothing to
+/// do.
 #[must_use]
 pub enum Prepared<'a, P, T> {
     /// Nothing needs to change. Contains the result of the operation.

@@ -34,8 +34,8 @@ const POOL_HOSTS: &str = "/compute_types/pool/hosts";
 
 /// Returns the merged and validated configuration that a command may act on.
 ///
-/// `document` is the whole replicated document, or `None` if no cluster was reached. Its untrusted settings
-/// are left out. Use [`trust::confirmed`] to ask the user to trust them.
+/// `document` is the whole replicated document, or `None` if no cluster was reached. Its untrusted
+/// settings are left out. Use [`trust::confirmed`] to ask the user to trust them.
 ///
 /// # Errors
 ///
@@ -79,7 +79,8 @@ pub fn load_with_untrusted(
     Ok(loaded)
 }
 
-/// Returns the merged configuration as JSON, including defaults and values that raptor itself does not use.
+/// Returns the merged configuration as JSON, including defaults and values that raptor itself does
+/// not use.
 ///
 /// # Errors
 ///
@@ -105,7 +106,8 @@ fn to_json(loaded: &LoadedConfig) -> Result<Value, CommandError> {
     Ok(effective)
 }
 
-/// Returns a single layer of the configuration as it was written, or an empty object if the layer is absent.
+/// Returns a single layer of the configuration as it was written, or an empty object if the layer
+/// is absent.
 ///
 /// # Errors
 ///
@@ -126,7 +128,8 @@ pub(crate) fn read_user_file(session: &Session) -> Result<String, CommandError> 
     Ok(file.and_then(|layer| layer.text).unwrap_or_default())
 }
 
-/// Checks whether the document `after` may replace the document `before`, which has the problems `known`.
+/// Checks whether the document `after` may replace the document `before`, which has the problems
+/// `known`.
 ///
 /// Only new problems are errors, so that a broken document can be repaired step by step.
 pub(crate) fn check_document_change(
@@ -186,7 +189,8 @@ pub(crate) fn check_document_change(
     Err(error)
 }
 
-/// Returns the problems that validation finds in the configuration, with `document` as the cluster's layer.
+/// Returns the problems that validation finds in the configuration, with `document` as the
+/// cluster's layer.
 ///
 /// # Errors
 ///
@@ -198,8 +202,8 @@ pub(crate) fn validation_problems(
     Ok(load_with_untrusted(session, Some(document))?.warnings)
 }
 
-/// Returns the configuration in `document` without its invalid values, so that any cluster accepts it,
-/// together with the problems that were found.
+/// Returns the configuration in `document` without its invalid values, so that any cluster accepts
+/// it, together with the problems that were found.
 pub(crate) fn layer_without_invalid_values(
     session: &Session,
     document: &Value,
@@ -241,7 +245,8 @@ pub fn schema() -> Value {
     schema::schema()
 }
 
-/// Opens the driver of a compute type, to list or start its machines. Opening does not contact the provider.
+/// Opens the driver of a compute type, to list or start its machines. Opening does not contact the
+/// provider.
 pub(crate) fn open_driver(
     session: &Session,
     config: &Config,

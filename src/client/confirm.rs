@@ -54,8 +54,8 @@ pub(crate) async fn confirm_unless_no(
     session.ui.confirm(question, DefaultChoice::Yes).await
 }
 
-/// Returns a callback with which the executor can ask for confirmation while it works. Returns `None` if
-/// there is no terminal.
+/// Returns a callback with which the executor can ask for confirmation while it works. Returns
+/// `None` if there is no terminal.
 pub(crate) fn confirmation_callback(session: &Session) -> Option<ConfirmCallback> {
     if !session.ui.is_interactive() {
         return None;

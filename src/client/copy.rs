@@ -1,6 +1,7 @@
 //! Copies files between this host, members and tasks.
 //!
-//! A sender runs at the source and a receiver at the target. This module passes the tar archive from one to the other.
+//! A sender runs at the source and a receiver at the target. This module passes the tar archive
+//! from one to the other.
 
 use std::io::{self, Cursor};
 use std::path::Path;
@@ -29,7 +30,8 @@ use crate::session::Session;
 
 const BUFFER_SIZE: usize = 64 * 1024;
 
-/// The arguments of a copy. As with scp, each source and the target is a local path, `NODE:PATH` or `APP/SERVICE:PATH`.
+/// The arguments of a copy. As with scp, each source and the target is a local path, `NODE:PATH` or
+/// `APP/SERVICE:PATH`.
 #[derive(Debug, Clone)]
 pub struct CopyRequest {
     /// The files or directories to copy.
@@ -65,7 +67,8 @@ pub struct CopyRow {
     pub error: Option<String>,
 }
 
-/// The plan or the result of a copy. It has one row for each source, in the order of [`CopyRequest::sources`].
+/// The plan or the result of a copy. It has one row for each source, in the order of
+/// [`CopyRequest::sources`].
 #[derive(Debug, Clone, Serialize)]
 pub struct CopyReport {
     /// One row for each source.
@@ -84,8 +87,9 @@ impl CopyReport {
 ///
 /// # Errors
 ///
-/// Fails if all paths are local, or if a member or task does not exist. The change fails if the only source cannot be
-/// copied. With several sources, the change records each failure in its row and continues.
+/// Fails if all paths are local, or if a member or task does not exist. The change fails if the
+/// only source cannot be copied. With several sources, the change records each failure in its row
+/// and continues.
 pub async fn plan_copies(
     session: &Session,
     request: CopyRequest,
@@ -144,15 +148,16 @@ fn audit(sources: &[CopyLocation], target: &CopyLocation) -> AuditedCommand {
     AuditedCommand { kind: EventKind::Exec, place: places.join(","), program: "cp".to_owned() }
 }
 
-/// Splits `text` into the member or service and the path there. Returns `None` for a path on this host.
+/// Splits `text` into the member or service and the path there. Returns `None` for a path on this
+/// host.
 fn split_remote(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(place, _)| {
         !place.is_empty() && !place.starts_with(['.', '/', '~']) && place.matches('/').count() < 2
     })
 }
 
-/// Returns the name that a copy of `path` gets in a target directory. `.` means that only the content of
-/// `path` is copied.
+/// Returns the name that a copy of `path` gets in a target directory. `.` means that only the
+/// content of `path` is copied.
 fn name_in_target(path: &str) -> &str {
     let means_contents = path == "~/" || path.trim_end_matches('/').ends_with("/.");
     if means_contents {
@@ -173,8 +178,8 @@ struct CopyLocation {
     program: Vec<String>,
     /// The Docker container that `path` is in, if the task is a container.
     container: Option<String>,
-    /// raptor's home directory on the host, which records where tasks may have planted symbolic links. `None` for
-    /// a path in a task.
+    /// raptor's home directory on the host, which records where tasks may have planted symbolic
+    /// links. `None` for a path in a task.
     home: Option<String>,
 }
 
@@ -208,7 +213,8 @@ impl CopyLocation {
         Ok(Self { place: member, path, node, program, container: None, home })
     }
 
-    /// Resolves `place`, which is `APP/SERVICE` or `APP/SERVICE.SLOT`, to a task. Prefers a task that is ready.
+    /// Resolves `place`, which is `APP/SERVICE` or `APP/SERVICE.SLOT`, to a task. Prefers a task
+    /// that is ready.
     async fn in_task(
         session: &Session,
         client: &ApiClient,
@@ -314,7 +320,8 @@ impl CopyLocation {
         self.task_command("receive", &arguments)
     }
 
-    /// Runs a sender or receiver on this side. If it fails, its standard error becomes the error message.
+    /// Runs a sender or receiver on this side. If it fails, its standard error becomes the error
+    /// message.
     async fn run(
         &self,
         client: &ApiClient,
@@ -381,8 +388,8 @@ async fn run_locally(
     Ok(child.wait().await?.code().unwrap_or(1))
 }
 
-/// Forwards the tar archive, and calls `report` with the bytes so far and the total. The total is only known
-/// if the archive contains a single file.
+/// Forwards the tar archive, and calls `report` with the bytes so far and the total. The total is
+/// only known if the archive contains a single file.
 async fn relay(
     mut from: DuplexStream,
     mut to: DuplexStream,
@@ -426,8 +433,8 @@ async fn copy_one(
         target.run(client, unpack, arriving, Cursor::new(response.as_mut_slice())),
     );
 
-    // The side that fails first makes the other side fail with a closed pipe. Report the first failure, because
-    // a closed pipe would count as success.
+    // The side that fails first makes the other side fail with a closed pipe. Report the first
+    // failure, because a closed pipe would count as success.
     let mut errors = [sent.err(), received.err()].into_iter().flatten().peekable();
     let is_complete = errors.peek().is_none();
     let cause = errors.find(|error| error.kind() != ErrorKind::ClosedPipe);

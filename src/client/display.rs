@@ -31,7 +31,8 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Returns whether `character` could control a terminal or reorder its text. Newlines and tabs are safe.
+/// Returns whether `character` could control a terminal or reorder its text. Newlines and tabs are
+/// safe.
 pub fn is_unsafe_to_print(character: char) -> bool {
     // The ranges are the line separators and the bidirectional controls (Unicode Standard Annex 9).
     (character.is_control() && !matches!(character, '\n' | '\t'))

@@ -1,5 +1,5 @@
-//! Collects the evidence for `raptor doctor`. [`diagnosis`] evaluates it, and [`bundle`] packs it into a
-//! support bundle.
+//! Collects the evidence for `raptor doctor`. [`diagnosis`] evaluates it, and [`bundle`] packs it
+//! into a support bundle.
 
 pub mod bundle;
 pub mod diagnosis;
@@ -30,11 +30,12 @@ use crate::status::ClusterStatus;
 /// The maximum number of machines that are examined at the same time.
 pub const CONCURRENT_MACHINES_MAX: usize = 32;
 
-/// The timeout for a script on a machine. It exceeds the sum of the timeouts inside the survey script.
+/// The timeout for a script on a machine. It exceeds the sum of the timeouts inside the survey
+/// script.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The number of machines whose ports are checked at the same time. Each port needs a file descriptor, and
-/// macOS allows only 256.
+/// The number of machines whose ports are checked at the same time. Each port needs a file
+/// descriptor, and macOS allows only 256.
 const CONCURRENT_PORT_CHECKS: usize = 3;
 
 const APPS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,16 +52,17 @@ const SURVEY_SCRIPT: &str = include_str!("doctor/survey.sh");
 const LOGS: [(&str, &str); 2] =
     [("agent.log", "agent_log 5000"), ("modules.log", include_str!("doctor/module_logs.sh"))];
 
-/// The key in the document's `backups` section that records the last `raptor backup`. The other keys are the
-/// names of backup targets.
+/// The key in the document's `backups` section that records the last `raptor backup`. The other
+/// keys are the names of backup targets.
 pub(crate) const MANUAL_BACKUP_KEY: &str = "by hand";
 
 pub use raptor_api::fields::RECOVERY_SAVED_SECTION;
 
-/// Collects the evidence from all machines. With `with_logs`, also collects their logs for a bundle.
+/// Collects the evidence from all machines. With `with_logs`, also collects their logs for a
+/// bundle.
 ///
-/// All machines are examined even if `node` selects one, because clocks, keys and links are judged by
-/// comparison.
+/// All machines are examined even if `node` selects one, because clocks, keys and links are judged
+/// by comparison.
 ///
 /// # Errors
 ///
@@ -113,7 +115,8 @@ pub async fn collect_evidence(
     })
 }
 
-/// Checks whether this host can reach each machine's published ports, and stores the result in the machine.
+/// Checks whether this host can reach each machine's published ports, and stores the result in the
+/// machine.
 async fn check_ports(targets: &Targets, machines: &mut [MachineEvidence]) {
     // Other checks report an agent that does not respond.
     let Some(client) = targets.client() else { return };

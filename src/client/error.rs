@@ -1,5 +1,5 @@
-//! Turns the errors of all layers into one type, with a kind, a hint and an exit status. Scripts can rely on
-//! the exit statuses.
+//! Turns the errors of all layers into one type, with a kind, a hint and an exit status. Scripts
+//! can rely on the exit statuses.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -49,8 +49,8 @@ impl ErrorKind {
     }
 }
 
-/// The error of any operation in this crate: a message for the user, with optional details, a hint and an
-/// exit status.
+/// The error of any operation in this crate: a message for the user, with optional details, a hint
+/// and an exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandError {
     kind: ErrorKind,
@@ -77,8 +77,8 @@ impl CommandError {
         Self::new(ErrorKind::User, message.into(), ExitStatus::FAILED)
     }
 
-    /// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the `known` names, or
-    /// is `hint` if none is similar.
+    /// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the
+    /// `known` names, or is `hint` if none is similar.
     pub fn unknown_name<'a>(
         what: &str,
         name: &str,
@@ -124,7 +124,8 @@ impl CommandError {
         if kind == ErrorKind::Bug { Self::bug(converted.message) } else { converted }
     }
 
-    /// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common causes.
+    /// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common
+    /// causes.
     pub fn file_operation(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
@@ -146,7 +147,8 @@ impl CommandError {
         self
     }
 
-    /// Replaces the path of the temporary copy `draft` in the message with the path of the `original` file.
+    /// Replaces the path of the temporary copy `draft` in the message with the path of the
+    /// `original` file.
     pub(crate) fn with_original_path(
         mut self,
         original: &std::path::Path,
@@ -162,8 +164,8 @@ impl CommandError {
         self
     }
 
-    /// Like [`Self::with_hint`], for a hint whose commands need the `--home` and `-c` options of this invocation.
-    /// The commands in `hint` must not have these options themselves.
+    /// Like [`Self::with_hint`], for a hint whose commands need the `--home` and `-c` options of
+    /// this invocation. The commands in `hint` must not have these options themselves.
     pub fn with_local_hint(self, hint: impl Into<String>) -> Self {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
@@ -219,8 +221,8 @@ impl CommandError {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }
 
-    /// Formats the error for standard error, as text or as one line of JSON. Returns an empty string for a closed
-    /// pipe.
+    /// Formats the error for standard error, as text or as one line of JSON. Returns an empty
+    /// string for a closed pipe.
     pub fn render(&self, as_json: bool) -> String {
         if self.kind == ErrorKind::ClosedPipe {
             return String::new();
@@ -309,7 +311,8 @@ impl From<ClientError> for CommandError {
     }
 }
 
-/// Converts an error from the executor, which creates and destroys machines, and keeps its output and hint.
+/// Converts an error from the executor, which creates and destroys machines, and keeps its output
+/// and hint.
 impl From<anyhow::Error> for CommandError {
     fn from(error: anyhow::Error) -> Self {
         let converted = Self::user(executor::error_text(&error));
@@ -386,8 +389,8 @@ impl From<ExitStatus> for ExitCode {
     }
 }
 
-/// Fails unless `name` is one of the `known` names, and suggests a similar name. `noun` says what is named,
-/// such as "compute type".
+/// Fails unless `name` is one of the `known` names, and suggests a similar name. `noun` says what
+/// is named, such as "compute type".
 pub(crate) fn check_known<'k>(
     noun: &str,
     name: &str,

@@ -1,5 +1,5 @@
-//! Transfers the files that root creates in another user's directory to that user. Otherwise, running raptor
-//! with `sudo` once would lock users out of their own cluster.
+//! Transfers the files that root creates in another user's directory to that user. Otherwise,
+//! running raptor with `sudo` once would lock users out of their own cluster.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -20,16 +20,18 @@ const MAX_FILES: usize = 100_000;
 /// The non-root user who owns raptor's home directory while raptor runs as root.
 #[derive(Debug)]
 pub struct HomeOwner {
-    /// The open parent directory of `name`. It stays open, so that nobody can replace it in the meantime.
+    /// The open parent directory of `name`. It stays open, so that nobody can replace it in the
+    /// meantime.
     directory: OwnedFd,
-    /// The name of the home directory, or of the topmost directory on its path that does not exist yet.
+    /// The name of the home directory, or of the topmost directory on its path that does not exist
+    /// yet.
     name: OsString,
     owner: (Uid, Gid),
 }
 
 impl HomeOwner {
-    /// Returns the owner of `home`, or of the directory in which it will be created. Returns `None` if this
-    /// process is not root, or if root owns that directory.
+    /// Returns the owner of `home`, or of the directory in which it will be created. Returns `None`
+    /// if this process is not root, or if root owns that directory.
     pub fn of(home: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
@@ -54,10 +56,11 @@ impl HomeOwner {
         self.chown_recursively(&self.directory, &self.name, MAX_DEPTH, &mut 0);
     }
 
-    /// Changes the owner of root's files at and below `name` in `directory`. `seen` counts the visited files.
+    /// Changes the owner of root's files at and below `name` in `directory`. `seen` counts the
+    /// visited files.
     ///
-    /// The user may move files in the meantime, so this follows no symbolic links, and only checks and changes
-    /// files that are open.
+    /// The user may move files in the meantime, so this follows no symbolic links, and only checks
+    /// and changes files that are open.
     fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, seen: &mut usize) {
         *seen += 1;
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -86,8 +89,8 @@ impl HomeOwner {
     }
 }
 
-/// Returns a hint with a `chown` command if `path` is in one of this user's directories but belongs to
-/// another user. Returns `None` if the ownership is not the problem.
+/// Returns a hint with a `chown` command if `path` is in one of this user's directories but belongs
+/// to another user. Returns `None` if the ownership is not the problem.
 pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     let user = rustix::process::geteuid();
     let is_own =
@@ -103,8 +106,8 @@ pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     Some(format!("run `sudo chown -R {user}:{group} {target}` to make yourself the owner again"))
 }
 
-/// Returns whether a file belongs to root and is safe to hand over. A file with several hard links may be any
-/// file of the system, so it is left alone.
+/// Returns whether a file belongs to root and is safe to hand over. A file with several hard links
+/// may be any file of the system, so it is left alone.
 fn should_change_owner(stat: &Stat, is_directory: bool) -> bool {
     stat.st_uid == 0 && (is_directory || stat.st_nlink == 1)
 }

@@ -22,7 +22,8 @@ pub struct InputFile {
 }
 
 impl InputFile {
-    /// Refers to the file at `path`. If `path` is `-`, first copies standard input to a private temporary file.
+    /// Refers to the file at `path`. If `path` is `-`, first copies standard input to a private
+    /// temporary file.
     ///
     /// # Errors
     ///
@@ -56,7 +57,8 @@ pub(crate) fn is_standard_input(path: &Path) -> bool {
     path == Path::new(STANDARD_INPUT)
 }
 
-/// Creates a temporary directory in `parent` that only this user can access. Dropping the result removes it.
+/// Creates a temporary directory in `parent` that only this user can access. Dropping the result
+/// removes it.
 ///
 /// # Errors
 ///

@@ -2,7 +2,8 @@
 
 use tokio::sync::watch;
 
-/// A cancellation signal that stays raised once it is raised. Clones are cheap and share the signal.
+/// A cancellation signal that stays raised once it is raised. Clones are cheap and share the
+/// signal.
 #[derive(Debug, Clone)]
 pub struct Interrupt(watch::Receiver<bool>);
 
@@ -24,8 +25,8 @@ impl InterruptSender {
 }
 
 impl Interrupt {
-    /// Converts the signal into a channel for lower layers. The channel's value becomes `true` when the signal is
-    /// raised.
+    /// Converts the signal into a channel for lower layers. The channel's value becomes `true` when
+    /// the signal is raised.
     pub(crate) fn into_watch(self) -> watch::Receiver<bool> {
         self.0
     }

@@ -1,8 +1,8 @@
 //! Records in the journal what a user says and does, and reads those events.
 //!
-//! The client records actions, because only it knows the user, and can tell the user's commands from raptor's
-//! own. A command never fails because its event cannot be written: a full disk must not lock out the
-//! operators who could repair it.
+//! The client records actions, because only it knows the user, and can tell the user's commands
+//! from raptor's own. A command never fails because its event cannot be written: a full disk must
+//! not lock out the operators who could repair it.
 
 pub mod chat;
 pub mod feed;
@@ -22,8 +22,8 @@ use crate::display::printable;
 use crate::error::{CommandError, ErrorKind, ExitStatus};
 use crate::session::Session;
 
-/// The maximum size in bytes of a note, or of an event's name and payload together. The rest of an event is
-/// reserved for its id and the operator's name.
+/// The maximum size in bytes of a note, or of an event's name and payload together. The rest of an
+/// event is reserved for its id and the operator's name.
 pub const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX - 96 - MAX_OPERATOR_BYTES;
 
 const MAX_OPERATOR_BYTES: usize = 100;
@@ -88,8 +88,8 @@ pub fn new_note(text: &str) -> Result<NewEvent, CommandError> {
     new_event(EventKind::Note, "", text)
 }
 
-/// Writes `event` to the journal, and retries through another member if the connection is lost. The event's
-/// id prevents duplicates.
+/// Writes `event` to the journal, and retries through another member if the connection is lost. The
+/// event's id prevents duplicates.
 ///
 /// # Errors
 ///
@@ -118,8 +118,8 @@ pub struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// Creates an entry whose `text` continues a sentence that starts with the user's name, such as "evicted
-    /// web-3". Long values are truncated.
+    /// Creates an entry whose `text` continues a sentence that starts with the user's name, such as
+    /// "evicted web-3". Long values are truncated.
     pub fn new(kind: EventKind, subject: &str, text: &str) -> Self {
         Self {
             kind,
@@ -129,8 +129,8 @@ impl AuditEvent {
         }
     }
 
-    /// Creates the entry for a change of the configuration. `note` describes the change, as in `raptor config
-    /// log`.
+    /// Creates the entry for a change of the configuration. `note` describes the change, as in
+    /// `raptor config log`.
     pub(crate) fn config_change(note: &str) -> Self {
         Self::new(EventKind::Config, "", &format!("changed the configuration: {note}"))
     }
@@ -171,8 +171,8 @@ pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEven
     }
 }
 
-/// Writes `request` to the document, and records `event` in the journal. Each secret that the request sets or
-/// removes gets an event too.
+/// Writes `request` to the document, and records `event` in the journal. Each secret that the
+/// request sets or removes gets an event too.
 pub(crate) async fn write_document_audited(
     session: &Session,
     client: &ApiClient,
@@ -185,7 +185,8 @@ pub(crate) async fn write_document_audited(
     Ok(())
 }
 
-/// Returns the journal entry for a change that sets or removes a whole secret, or `None` for other changes.
+/// Returns the journal entry for a change that sets or removes a whole secret, or `None` for other
+/// changes.
 fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
     let (path, verb) = match change {
         FieldChange::Set { path, .. } => (path, "set"),
@@ -199,7 +200,8 @@ fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
     Some(AuditEvent::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
 }
 
-/// A command or shell that the user runs on members, and whose start and outcome are recorded in the journal.
+/// A command or shell that the user runs on members, and whose start and outcome are recorded in
+/// the journal.
 pub struct AuditedCommand {
     /// The kind of the events: [`EventKind::Exec`] or [`EventKind::Ssh`].
     pub kind: EventKind,
@@ -235,7 +237,8 @@ impl AuditedCommand {
         self.run_with_outcome(session, client, work).await
     }
 
-    /// Like [`Self::run`], for `work` that also returns the description of its failure for the journal.
+    /// Like [`Self::run`], for `work` that also returns the description of its failure for the
+    /// journal.
     ///
     /// # Errors
     ///
@@ -285,8 +288,8 @@ impl AuditedCommand {
 
 /// Returns the name of the executable at the start of a command line, for the journal.
 ///
-/// The arguments are left out, because they may be secret. So is a first word that is not a plain name, such
-/// as `TOKEN=...`.
+/// The arguments are left out, because they may be secret. So is a first word that is not a plain
+/// name, such as `TOKEN=...`.
 pub fn program_name(line: &str) -> String {
     let is_operator = |character: char| ";|&<>()`\n".contains(character);
     let line = line.trim();

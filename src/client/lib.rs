@@ -1,18 +1,19 @@
 //! Operates a raptor cluster from any host: finds an agent, plans changes, and performs them.
 //!
-//! The command line and the web UI are built on this crate. It parses no arguments and never touches a
-//! terminal.
+//! The command line and the web UI are built on this crate. It parses no arguments and never
+//! touches a terminal.
 //!
 //! # How an operation works
 //!
-//! 1. The caller creates a [`Session`](session::Session), which has the home directory, the selected
-//!    cluster and options such as `--dry-run`. Messages, progress and prompts go through the session's
-//!    [`Ui`](ui::Ui), which the caller implements.
+//! 1. The caller creates a [`Session`](session::Session), which has the home directory, the
+//!    selected cluster and options such as `--dry-run`. Messages, progress and prompts go through
+//!    the session's [`Ui`](ui::Ui), which the caller implements.
 //! 2. [`connect::agent::open`] finds an agent of that cluster, on this host or over SSH.
 //! 3. An operation that only reads returns data for the caller to render. An operation that changes
-//!    something usually returns a [`PlannedChange`](change::PlannedChange): a plan to show, and a future
-//!    that performs it. A dry run drops the future.
-//! 4. A failure is a [`CommandError`](error::CommandError), with a message, a hint and an exit status.
+//!    something usually returns a [`PlannedChange`](change::PlannedChange): a plan to show, and a
+//!    future that performs it. A dry run drops the future.
+//! 4. A failure is a [`CommandError`](error::CommandError), with a message, a hint and an exit
+//!    status.
 //!
 //! # Where to find things
 //!

@@ -1,5 +1,5 @@
-//! Operations on machines. This file has what they share: the executor of their plans, and the report for each
-//! machine.
+//! Operations on machines. This file has what they share: the executor of their plans, and the
+//! report for each machine.
 
 pub(crate) mod addition;
 pub mod clean;
@@ -52,8 +52,8 @@ use crate::session::Session;
 /// A planned change of machines, which produces a result for each machine when it is performed.
 pub type MachineChange<'a> = PlannedChange<'a, Plan, RunReport>;
 
-/// Wraps `plan` in a change that calls `perform` with the same plan that `--dry-run` prints. An empty plan is not
-/// performed.
+/// Wraps `plan` in a change that calls `perform` with the same plan that `--dry-run` prints. An
+/// empty plan is not performed.
 pub fn change_from_plan<'a>(
     session: &'a Session,
     plan: Plan,
@@ -157,8 +157,8 @@ pub struct MachineResult {
     pub error: Option<String>,
     /// Advice on how to fix the failure, if there is any.
     pub hint: Option<String>,
-    /// Further lines for the user. After a failure, these are the exit status, the last lines of output and what
-    /// was rolled back. After a success, they are notes.
+    /// Further lines for the user. After a failure, these are the exit status, the last lines of
+    /// output and what was rolled back. After a success, they are notes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub details: Vec<String>,
     /// Whether the user interrupted the work on this machine.
@@ -209,10 +209,12 @@ impl From<MachineOutcome> for MachineResult {
 pub struct RunReport {
     /// The result for each machine.
     pub outcomes: Vec<MachineResult>,
-    /// The members after the command, or the error from listing them. `None` if the members should not be shown.
+    /// The members after the command, or the error from listing them. `None` if the members should
+    /// not be shown.
     #[serde(skip)]
     pub members: Option<Result<Vec<Member>, CommandError>>,
-    /// Whether this command founded the cluster. Only then may the output suggest how to destroy it.
+    /// Whether this command founded the cluster. Only then may the output suggest how to destroy
+    /// it.
     #[serde(skip)]
     pub is_new_cluster: bool,
     /// A note to print after the list of members.
@@ -232,8 +234,8 @@ impl RunReport {
         exit_status(&self.outcomes)
     }
 
-    /// Adds the current members to the report, after machines have joined. If the executor has already `seen` them,
-    /// no further login is needed.
+    /// Adds the current members to the report, after machines have joined. If the executor has
+    /// already `seen` them, no further login is needed.
     pub async fn with_members(mut self, session: &Session, seen: Option<Vec<Member>>) -> Self {
         // A run that failed completely has nothing to show.
         let has_failed =

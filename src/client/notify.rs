@@ -128,7 +128,8 @@ impl Targets {
         Ok(rows)
     }
 
-    /// Plans to add the target `name`, or to replace it. Without a `format`, the URL's host selects one.
+    /// Plans to add the target `name`, or to replace it. Without a `format`, the URL's host selects
+    /// one.
     ///
     /// # Errors
     ///
@@ -182,7 +183,8 @@ impl Targets {
         Ok(self.plan(session, note, vec![store_url, set_target]))
     }
 
-    /// Plans to remove the target `name`, together with the secret that `raptor notify add` has stored for it.
+    /// Plans to remove the target `name`, together with the secret that `raptor notify add` has
+    /// stored for it.
     ///
     /// # Errors
     ///
@@ -226,7 +228,8 @@ impl Targets {
         let mut until = now.after(duration);
         let mut note = format!("mute notifications until {}", until.format_hour_and_minute(now));
         if duration.is_zero() {
-            // The time stays in the configuration, so that what happened during the mute is not sent afterwards.
+            // The time stays in the configuration, so that what happened during the mute is not
+            // sent afterwards.
             until = self.config.muted_until.unwrap_or_default().min(now);
             "unmute notifications".clone_into(&mut note);
         }

@@ -40,8 +40,8 @@ pub async fn run_without_terminal(
     relay_session(node, stream, input, output, errors, stream::empty()).await
 }
 
-/// Relays input, output and window sizes over the `stream` of a terminal session on `node`, until the remote
-/// process exits. Returns its exit status.
+/// Relays input, output and window sizes over the `stream` of a terminal session on `node`, until
+/// the remote process exits. Returns its exit status.
 ///
 /// # Errors
 ///
@@ -103,7 +103,8 @@ async fn receive(
     }
 }
 
-/// Sends the input and the window sizes. This never returns: if the stream breaks, [`receive`] reports that.
+/// Sends the input and the window sizes. This never returns: if the stream breaks, [`receive`]
+/// reports that.
 async fn send(
     mut writer: impl AsyncWrite + Unpin,
     mut input: impl AsyncRead + Unpin,

@@ -1,5 +1,5 @@
-//! Encrypts secrets for the members that may read them, decrypts them with the keys in the home directory,
-//! and finds the apps and settings that need them.
+//! Encrypts secrets for the members that may read them, decrypts them with the keys in the home
+//! directory, and finds the apps and settings that need them.
 
 pub mod recovery;
 pub mod values;
@@ -29,8 +29,8 @@ use crate::error::{CommandError, ErrorKind};
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-/// Encrypts the value that `text` returns, and returns the change that stores it as the only value of the
-/// secret `name`.
+/// Encrypts the value that `text` returns, and returns the change that stores it as the only value
+/// of the secret `name`.
 pub(crate) async fn encrypted_change(
     session: &Session,
     connection: &Connection,
@@ -50,8 +50,8 @@ pub(crate) fn store_record_change(name: &Name, record: &SecretRecord) -> FieldCh
     fields::secret(name.as_str()).set(record)
 }
 
-/// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if some
-/// member or recovery key could decrypt the value.
+/// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if
+/// some member or recovery key could decrypt the value.
 pub(crate) async fn with_encrypted_value(
     session: &Session,
     connection: &Connection,
@@ -113,7 +113,8 @@ pub(crate) fn public_recovery_keys(document: &Value) -> Result<Vec<AgeRecipient>
     })
 }
 
-/// Returns a warning for each recovery key of the cluster that differs from the key in the home directory.
+/// Returns a warning for each recovery key of the cluster that differs from the key in the home
+/// directory.
 ///
 /// Returns no warnings if there is no key to compare with, as in the home directory of a member.
 pub fn foreign_key_warnings(session: &Session, status: &AgentStatus) -> Vec<Problem> {
@@ -125,8 +126,8 @@ pub fn foreign_key_warnings(session: &Session, status: &AgentStatus) -> Vec<Prob
     foreign.map(|key| foreign_key_warning(key)).collect()
 }
 
-/// Returns the warning that the cluster has the public recovery key `key`, whose private key is not on this
-/// host.
+/// Returns the warning that the cluster has the public recovery key `key`, whose private key is not
+/// on this host.
 pub fn foreign_key_warning(key: &str) -> Problem {
     let message = format!(
         "this computer lacks the recovery key {key}, which decrypts all secrets and backups"
@@ -170,8 +171,8 @@ fn app_needs_secret(record: &AppRecord, name: &Name) -> bool {
     record.current_specs().any(|spec| spec.secrets().contains(name.as_str()))
 }
 
-/// Adds the paths of the settings in `value` that refer to the secret `name` to `found`. `path` is the path
-/// of `value`.
+/// Adds the paths of the settings in `value` that refer to the secret `name` to `found`. `path` is
+/// the path of `value`.
 fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {
     let Value::Object(fields) = value else {
         for (index, item) in value.as_array().into_iter().flatten().enumerate() {
@@ -194,8 +195,8 @@ fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec
 ///
 /// # Errors
 ///
-/// If no key in the home directory can decrypt the secret, returns the error that `unreadable` builds from
-/// the reason.
+/// If no key in the home directory can decrypt the secret, returns the error that `unreadable`
+/// builds from the reason.
 pub(crate) async fn decrypt_and_audit(
     session: &Session,
     connection: &Connection,
@@ -222,8 +223,8 @@ pub(crate) async fn record_read(
     journal::record(session, &connection.client, vec![event.with_error(error)]).await;
 }
 
-/// Returns a function that decrypts the secrets of `document` with the member key and the recovery key in the
-/// home directory.
+/// Returns a function that decrypts the secrets of `document` with the member key and the recovery
+/// key in the home directory.
 ///
 /// # Errors
 ///
@@ -246,8 +247,8 @@ pub(crate) fn decryptor(
     Ok(vault.secret_lookup())
 }
 
-/// Returns whether a deploy has created the secret, to store the values of a service or the key of an app's
-/// files.
+/// Returns whether a deploy has created the secret, to store the values of a service or the key of
+/// an app's files.
 pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
     deploy::deployed_app_records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
@@ -255,13 +256,13 @@ pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
     })
 }
 
-/// Creates a new recovery key in the home directory, encrypts the secrets for it, and returns its public key.
-/// The old key file is kept.
+/// Creates a new recovery key in the home directory, encrypts the secrets for it, and returns its
+/// public key. The old key file is kept.
 ///
 /// # Errors
 ///
-/// Fails if the key cannot be stored, if a secret cannot be encrypted for it, or if the agent rejects the
-/// write.
+/// Fails if the key cannot be stored, if a secret cannot be encrypted for it, or if the agent
+/// rejects the write.
 pub(crate) async fn replace_recovery_key(
     session: &Session,
     connection: &Connection,
@@ -296,7 +297,8 @@ pub(crate) async fn replace_recovery_key(
     Ok(public)
 }
 
-/// Returns all keys in `home` that may decrypt secrets, including recovery keys that have been replaced.
+/// Returns all keys in `home` that may decrypt secrets, including recovery keys that have been
+/// replaced.
 pub(crate) fn load_decryption_keys(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
     let member = identity_file::load(&home.identity_file());
     let member = member.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;

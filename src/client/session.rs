@@ -15,8 +15,8 @@ use serde_json::Value;
 use crate::connect::endpoint::Endpoint;
 use crate::ui::{MessageKind, SilentUi, Ui};
 
-/// The context of an operation: which cluster it acts on, with whose files, and how it talks to the user.
-/// Clones are cheap.
+/// The context of an operation: which cluster it acts on, with whose files, and how it talks to the
+/// user. Clones are cheap.
 #[derive(Clone)]
 pub struct Session {
     /// The directory with the user's keys and known clusters.
@@ -29,11 +29,13 @@ pub struct Session {
     pub config_file: Option<PathBuf>,
     /// Whether the user has agreed to all confirmations in advance.
     pub yes: bool,
-    /// Whether the caller only wants plans. Planning then has no side effects, but the caller must not perform a plan.
+    /// Whether the caller only wants plans. Planning then has no side effects, but the caller must
+    /// not perform a plan.
     pub dry_run: bool,
     /// How to get the password if `sudo` on a remote machine asks for one.
     pub sudo: SudoAuth,
-    /// The document from a backup, which stands in for that of the cluster while a restore creates the cluster.
+    /// The document from a backup, which stands in for that of the cluster while a restore creates
+    /// the cluster.
     pub assumed_document: Option<Arc<Value>>,
     /// The user interface that shows messages and progress, and asks for confirmation.
     pub ui: Arc<dyn Ui>,
@@ -54,7 +56,8 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    /// Returns a session for the current cluster of `home`, which shows nothing and cannot ask questions.
+    /// Returns a session for the current cluster of `home`, which shows nothing and cannot ask
+    /// questions.
     pub fn new(home: impl Into<PathBuf>) -> Self {
         Self {
             home: home.into(),
@@ -71,7 +74,8 @@ impl Session {
         }
     }
 
-    /// Returns a copy of this session that never prompts for a sudo password, for logins that are optional.
+    /// Returns a copy of this session that never prompts for a sudo password, for logins that are
+    /// optional.
     #[must_use]
     pub(crate) fn without_sudo_prompt(&self) -> Self {
         Self { sudo: self.sudo.without_prompt(), ..self.clone() }
@@ -82,8 +86,8 @@ impl Session {
         Self { ui: self.ui.quiet(), ..self.clone() }
     }
 
-    /// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
-    /// command.
+    /// Returns `raptor` followed by the options that select this session's cluster, as the start of
+    /// a suggested command.
     pub fn command_prefix(&self) -> String {
         let usual_home = path_from_env("RAPTOR_HOME").or_else(default_home_of_current_user);
 
@@ -110,7 +114,8 @@ impl Session {
         Home::new(&self.home).known_hosts_file()
     }
 
-    /// Returns the path of the user's configuration file: that of `--config`, or else `mutable_config.json`.
+    /// Returns the path of the user's configuration file: that of `--config`, or else
+    /// `mutable_config.json`.
     pub fn mutable_config_path(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }
@@ -148,8 +153,8 @@ pub(crate) fn path_from_env(key: &str) -> Option<PathBuf> {
     std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Returns raptor's default home directory for the current user, or `None` if the environment does not
-/// determine one.
+/// Returns raptor's default home directory for the current user, or `None` if the environment does
+/// not determine one.
 pub fn default_home_of_current_user() -> Option<PathBuf> {
     default_home(rustix::process::geteuid().is_root(), path_from_env)
 }

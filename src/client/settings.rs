@@ -1,4 +1,5 @@
-//! Reads and changes the cluster's configuration for the user. [`crate::configuration`] loads it for operations.
+//! Reads and changes the cluster's configuration for the user. [`crate::configuration`] loads it
+//! for operations.
 
 pub mod artefacts;
 pub mod edit;

@@ -28,15 +28,15 @@ use crate::journal::{AuditedCommand, notes, program_name};
 use crate::secrets;
 use crate::session::Session;
 
-/// How long to wait for an SSH server at a member's address, before raptor connects through the other
-/// members.
+/// How long to wait for an SSH server at a member's address, before raptor connects through the
+/// other members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// How long to wait for an SSH server when connecting through the other members.
 const RELAYED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The `ssh` options that turn off all forwarding. A member chooses its own name and address, so it could
-/// select any `Host` section of the user's `ssh_config`.
+/// The `ssh` options that turn off all forwarding. A member chooses its own name and address, so it
+/// could select any `Host` section of the user's `ssh_config`.
 const NO_FORWARDING: [&str; 4] =
     ["ForwardAgent=no", "ForwardX11=no", "ClearAllForwardings=yes", "PermitLocalCommand=no"];
 
@@ -54,7 +54,8 @@ pub struct LoginRequest {
     pub has_terminal: bool,
 }
 
-/// The result of a dry run: the `ssh` command, or the command that the member's agent would run instead.
+/// The result of a dry run: the `ssh` command, or the command that the member's agent would run
+/// instead.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum SshPlan {
@@ -84,11 +85,13 @@ pub struct SshCommand {
     _key_file: Option<SecretFile>,
 }
 
-/// A prepared login to one member. It provides the `ssh` command, and the agent's command as a fallback.
+/// A prepared login to one member. It provides the `ssh` command, and the agent's command as a
+/// fallback.
 pub struct MemberLogin {
     connection: Connection,
     info: SshInfo,
-    /// An address at which the member's sshd responds. `None` if the route leads through other members.
+    /// An address at which the member's sshd responds. `None` if the route leads through other
+    /// members.
     direct: Option<IpAddr>,
     /// The member's name or id, as the user wrote it.
     node: String,
@@ -102,7 +105,8 @@ impl MemberLogin {
     ///
     /// # Errors
     ///
-    /// Fails if the member does not exist, or if neither the other members nor this host can reach it.
+    /// Fails if the member does not exist, or if neither the other members nor this host can reach
+    /// it.
     pub async fn find(session: &Session, request: LoginRequest) -> Result<Self, CommandError> {
         let connection = agent::open(session).await?;
         let (user, node) = match request.target.as_deref().map(split_user) {
@@ -121,7 +125,8 @@ impl MemberLogin {
             Some(port) => first_reachable(&info.hosts, port).await,
             None => None,
         };
-        // The member's sshd may outlive its agent, but connecting through the members would only time out.
+        // The member's sshd may outlive its agent, but connecting through the members would only
+        // time out.
         if direct.is_none()
             && connection.member(&node).await.is_ok_and(|member| member.status == Status::Failed)
         {
@@ -137,7 +142,8 @@ impl MemberLogin {
         Ok(Self { connection, info, direct, node, user, request })
     }
 
-    /// Returns the client of the connected agent, which need not be the agent of the member to log in to.
+    /// Returns the client of the connected agent, which need not be the agent of the member to log
+    /// in to.
     pub fn client(&self) -> &ApiClient {
         &self.connection.client
     }
@@ -165,7 +171,8 @@ impl MemberLogin {
     ///
     /// # Errors
     ///
-    /// Fails if the host keys cannot be stored, or if the agent cannot open a session for the requested user.
+    /// Fails if the host keys cannot be stored, or if the agent cannot open a session for the
+    /// requested user.
     pub async fn plan(&self, session: &Session) -> Result<SshPlan, CommandError> {
         if let Some(command) = self.checked_command(session).await? {
             return Ok(SshPlan::Ssh { command });
@@ -213,7 +220,8 @@ impl MemberLogin {
         Ok(Some(SshCommand { words, options, _key_file: key_file }))
     }
 
-    /// Returns the command that the member's agent runs if `ssh` cannot log in. It is empty for a login shell.
+    /// Returns the command that the member's agent runs if `ssh` cannot log in. It is empty for a
+    /// login shell.
     ///
     /// # Errors
     ///
@@ -223,7 +231,8 @@ impl MemberLogin {
         Ok(shell_command(&self.request.argv))
     }
 
-    /// Returns the `ssh` command if an sshd responds. A member also reports the port of a stopped or blocked sshd.
+    /// Returns the `ssh` command if an sshd responds. A member also reports the port of a stopped
+    /// or blocked sshd.
     async fn checked_command(
         &self,
         session: &Session,
@@ -249,8 +258,8 @@ impl MemberLogin {
     }
 }
 
-/// Writes the cluster's own SSH key to a temporary file. Returns `None` if raptor did not create the machine,
-/// or if this host cannot decrypt the key.
+/// Writes the cluster's own SSH key to a temporary file. Returns `None` if raptor did not create
+/// the machine, or if this host cannot decrypt the key.
 async fn cluster_key(
     session: &Session,
     connection: &Connection,
@@ -272,7 +281,8 @@ async fn first_alive(session: &Session, connection: &Connection) -> Result<Strin
     Ok(first.to_string())
 }
 
-/// Returns the command with which the remote agent runs `argv` as `ssh` would. It is empty for a login shell.
+/// Returns the command with which the remote agent runs `argv` as `ssh` would. It is empty for a
+/// login shell.
 fn shell_command(argv: &[String]) -> Vec<String> {
     if argv.is_empty() {
         return Vec::new();
@@ -280,10 +290,11 @@ fn shell_command(argv: &[String]) -> Vec<String> {
     vec!["sh".to_owned(), "-c".to_owned(), argv.join(" ")]
 }
 
-/// Builds the `ssh` command line. Without a `direct` address, the connection goes through the other members.
+/// Builds the `ssh` command line. Without a `direct` address, the connection goes through the other
+/// members.
 ///
-/// The host key is stored under the member's id, so that it is found for every endpoint, even if other
-/// machines use the same address.
+/// The host key is stored under the member's id, so that it is found for every endpoint, even if
+/// other machines use the same address.
 fn ssh_command_line(
     session: &Session,
     info: &SshInfo,
@@ -314,7 +325,8 @@ fn ssh_command_line(
         words.extend(["-o", "RemoteCommand=none", "-o", terminal].map(str::to_owned));
     }
 
-    // This key opens the machines that were created from this host. It is offered besides the user's own keys.
+    // This key opens the machines that were created from this host. It is offered besides the
+    // user's own keys.
     let key_file = spawned_key_file(&Home::new(&session.home));
     if info.request_id.is_some() && key_file.exists() {
         let path = quote_option_path(&key_file.display().to_string());
@@ -339,8 +351,8 @@ fn ssh_command_line(
     Ok(words)
 }
 
-/// Returns the name under which the machine's host key is stored: the id of its machine request, or else of
-/// the member.
+/// Returns the name under which the machine's host key is stored: the id of its machine request, or
+/// else of the member.
 fn host_key_alias(info: &SshInfo) -> String {
     info.request_id.map_or_else(|| info.node.to_string(), |request_id| request_id.to_string())
 }
@@ -368,8 +380,8 @@ fn quote_option_path(path: &str) -> String {
     if quote(&escaped) == escaped { escaped } else { format!("\"{escaped}\"") }
 }
 
-/// Returns the first of `hosts` at which an SSH server responds. Skips loopback and link-local addresses,
-/// because another machine would respond there.
+/// Returns the first of `hosts` at which an SSH server responds. Skips loopback and link-local
+/// addresses, because another machine would respond there.
 async fn first_reachable(hosts: &[IpAddr], port: u16) -> Option<IpAddr> {
     let is_local = |host: &IpAddr| match host {
         IpAddr::V4(host) => host.is_loopback() || host.is_unspecified() || host.is_link_local(),
@@ -410,8 +422,8 @@ async fn is_ssh_server(mut stream: impl AsyncRead + Unpin) -> bool {
     stream.read_exact(&mut banner).await.is_ok() && banner == *BANNER
 }
 
-/// Quotes a word for an option of `ssh`. Doubles `%`, because `ssh` expands tokens in `ProxyCommand`
-/// (`ssh_config(5)`, TOKENS).
+/// Quotes a word for an option of `ssh`. Doubles `%`, because `ssh` expands tokens in
+/// `ProxyCommand` (`ssh_config(5)`, TOKENS).
 fn quote_for_ssh_option(word: &str) -> String {
     quote(&word.replace('%', "%%"))
 }

@@ -22,7 +22,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Combines the agent's own problems with those of `fleet` and `apps`, which are `None` if they are unknown.
+    /// Combines the agent's own problems with those of `fleet` and `apps`, which are `None` if they
+    /// are unknown.
     pub fn new(
         mut agent: AgentStatus,
         fleet: Option<FleetPlan>,
@@ -35,7 +36,8 @@ impl ClusterStatus {
 
     /// Requests the fleet plan and the apps, and adds their problems to the status of `agent`.
     ///
-    /// A failed request is not an error, because the status is needed most when something is broken.
+    /// A failed request is not an error, because the status is needed most when something is
+    /// broken.
     pub async fn read(client: &ApiClient, agent: AgentStatus) -> Self {
         let (fleet, apps) = tokio::join!(
             timeout(RESPONSE_TIMEOUT, client.call(&GetFleetPlan)),

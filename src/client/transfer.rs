@@ -21,7 +21,8 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(120);
 pub struct Transfer(Arc<AtomicU64>);
 
 impl Transfer {
-    /// Returns a callback that adds the length of each chunk to the count, for use with `InspectReader`.
+    /// Returns a callback that adds the length of each chunk to the count, for use with
+    /// `InspectReader`.
     pub(crate) fn counting_callback(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
         let count = Arc::clone(&self.0);
         move |bytes: &[u8]| {
@@ -29,8 +30,8 @@ impl Transfer {
         }
     }
 
-    /// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the expected number of
-    /// bytes, if known.
+    /// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the
+    /// expected number of bytes, if known.
     pub async fn run_reporting_progress<F: Future>(
         &self,
         progress: &dyn Progress,
@@ -47,8 +48,8 @@ impl Transfer {
         }
     }
 
-    /// Like [`Self::run_reporting_progress`], for a command that shows no other progress. Opens a progress display unless `work`
-    /// finishes quickly.
+    /// Like [`Self::run_reporting_progress`], for a command that shows no other progress. Opens a
+    /// progress display unless `work` finishes quickly.
     pub(crate) async fn run_with_own_display<F: Future>(
         &self,
         session: &Session,

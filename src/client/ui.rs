@@ -9,8 +9,8 @@ use raptor_model::{NoProgress, Progress};
 
 use crate::error::CommandError;
 
-/// Shows messages and progress, and asks questions. Any text may quote a member, so an implementation must escape
-/// control characters.
+/// Shows messages and progress, and asks questions. Any text may quote a member, so an
+/// implementation must escape control characters.
 #[async_trait]
 pub trait Ui: Send + Sync {
     /// Returns whether the user would see a message of this kind.
@@ -19,7 +19,8 @@ pub trait Ui: Send + Sync {
     /// Shows one line, unless [`Self::shows`] is false for its kind.
     fn message(&self, kind: MessageKind, text: &str);
 
-    /// Returns whether to show the list of members after machines have joined. Fetching it may need an SSH login.
+    /// Returns whether to show the list of members after machines have joined. Fetching it may need
+    /// an SSH login.
     fn wants_overview(&self) -> bool {
         false
     }
@@ -43,14 +44,16 @@ pub trait Ui: Send + Sync {
     /// Returns whether a user can respond to [`Self::confirm`].
     fn can_confirm(&self) -> bool;
 
-    /// Like [`Self::can_confirm`], but the user must also see the messages, which could be redirected to a file.
+    /// Like [`Self::can_confirm`], but the user must also see the messages, which could be
+    /// redirected to a file.
     fn is_interactive(&self) -> bool;
 
     /// Asks a question whose response is yes or no.
     ///
     /// # Errors
     ///
-    /// Returns [`CommandError::declined`] for a no, and [`CommandError::interrupted`] if the user cancels.
+    /// Returns [`CommandError::declined`] for a no, and [`CommandError::interrupted`] if the user
+    /// cancels.
     async fn confirm(&self, question: &str, default: DefaultChoice) -> Result<(), CommandError>;
 }
 

@@ -36,11 +36,12 @@ use crate::upgrade::target::{BinarySearch, BinarySource, TargetBinaries};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the command waits for progress while a member downloads, in addition to the upgrade's own
-/// timeout.
+/// How long the command waits for progress while a member downloads, in addition to the upgrade's
+/// own timeout.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// How long the command waits for progress at other times, in addition to the upgrade's own timeout.
+/// How long the command waits for progress at other times, in addition to the upgrade's own
+/// timeout.
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The hint for a command that exits before the upgrade has finished.
@@ -50,12 +51,13 @@ const CONTINUES_HINT: &str = "the upgrade continues in the background; run `rapt
 /// The options of `raptor upgrade`.
 #[derive(Debug, Clone)]
 pub struct UpgradeOptions {
-    /// The version of a signed release, or one binary or archive for each architecture. If empty, an interrupted
-    /// upgrade is resumed, or the members get this binary's version.
+    /// The version of a signed release, or one binary or archive for each architecture. If empty,
+    /// an interrupted upgrade is resumed, or the members get this binary's version.
     pub to: Vec<String>,
     /// How many members upgrade at the same time. The default is a quarter of them, and at most 10.
     pub batch: Option<NonZeroUsize>,
-    /// How long a new agent gets to become healthy before its member rolls back, from 10 seconds to an hour.
+    /// How long a new agent gets to become healthy before its member rolls back, from 10 seconds to
+    /// an hour.
     pub timeout: Duration,
 }
 
@@ -108,7 +110,8 @@ impl UpgradePlan {
         )
     }
 
-    /// Describes the plan for the user: a title, followed by the binaries, the batches and the members left out.
+    /// Describes the plan for the user: a title, followed by the binaries, the batches and the
+    /// members left out.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![self.title()];
         for (architecture, file) in &self.binaries {
@@ -145,7 +148,8 @@ pub struct MemberResult {
     pub build: String,
     /// One of `upgraded`, `unchanged`, `failed`, `skipped`, `away` and `pending`.
     pub result: &'static str,
-    /// The reason why the member is `unchanged`, `failed` or `skipped`, and `None` for the other results.
+    /// The reason why the member is `unchanged`, `failed` or `skipped`, and `None` for the other
+    /// results.
     pub reason: Option<String>,
 }
 
@@ -174,7 +178,8 @@ impl UpgradeResult {
     }
 }
 
-/// Finds the binaries and plans the batches. Performing the change follows the members until all have finished.
+/// Finds the binaries and plans the batches. Performing the change follows the members until all
+/// have finished.
 ///
 /// # Errors
 ///
@@ -250,8 +255,8 @@ async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError>
     })
 }
 
-/// Returns the changes that remove the upgrades in `document`. If two upgrades start at the same time, the
-/// later one counts.
+/// Returns the changes that remove the upgrades in `document`. If two upgrades start at the same
+/// time, the later one counts.
 fn remove_earlier(document: &Value) -> Vec<FieldChange> {
     let upgrades = fields::upgrades();
     upgrades.keys(document).iter().map(|id| upgrades.entry(id).unset()).collect()
@@ -366,8 +371,8 @@ async fn upload(client: &ApiClient, target: TargetBinaries) -> Result<(), Comman
     Ok(())
 }
 
-/// Shows the members' progress until all are done or one has failed. Reconnects when the connected member
-/// restarts.
+/// Shows the members' progress until all are done or one has failed. Reconnects when the connected
+/// member restarts.
 async fn follow(
     session: &Session,
     mut connection: Connection,

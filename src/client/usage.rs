@@ -31,8 +31,9 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Resolves `target` to a scope. A member's name takes precedence over an app's name, which takes precedence
-    /// over a member's id or address. Without a `target`, the scope is the whole cluster.
+    /// Resolves `target` to a scope. A member's name takes precedence over an app's name, which
+    /// takes precedence over a member's id or address. Without a `target`, the scope is the whole
+    /// cluster.
     ///
     /// # Errors
     ///
@@ -75,7 +76,8 @@ impl Scope {
     }
 }
 
-/// Measures the current usage, which takes about a second. Unreachable members are part of the result.
+/// Measures the current usage, which takes about a second. Unreachable members are part of the
+/// result.
 ///
 /// # Errors
 ///
@@ -93,7 +95,8 @@ pub async fn measure(connection: &Connection, scope: &Scope) -> Result<ClusterUs
 pub struct ClusterHistory {
     /// The history of each reachable member's machine.
     pub members: Vec<MemberHistory>,
-    /// The history of the services. A service that ran on several members has one entry for each member.
+    /// The history of the services. A service that ran on several members has one entry for each
+    /// member.
     pub services: Vec<PlacedServiceHistory>,
     /// The members whose history could not be fetched.
     pub unreachable: Vec<UnreachableMember>,

@@ -1,4 +1,5 @@
-//! Operations on volumes. This file has what they share, mainly the records of which machines have data.
+//! Operations on volumes. This file has what they share, mainly the records of which machines have
+//! data.
 
 pub mod history;
 pub mod lifecycle;
@@ -42,8 +43,8 @@ use crate::session::Session;
 use crate::volumes::history::LISTED_NAMES_MAX;
 use crate::volumes::offsite::replicated_volume_groups;
 
-/// Returns the volumes that only `app` uses, which `docker compose down --volumes` would delete. Volumes on
-/// unreachable members come last.
+/// Returns the volumes that only `app` uses, which `docker compose down --volumes` would delete.
+/// Volumes on unreachable members come last.
 pub(crate) fn volumes_exclusive_to_app(
     document: &Value,
     app: &str,
@@ -72,9 +73,9 @@ pub(crate) fn volumes_exclusive_to_app(
     own
 }
 
-/// Returns the change that records which `volumes` the removal of `app` is going to delete, or `None` for an
-/// unknown app. Every removal writes this change, so that a removal without `--volumes` cancels an earlier
-/// deletion.
+/// Returns the change that records which `volumes` the removal of `app` is going to delete, or
+/// `None` for an unknown app. Every removal writes this change, so that a removal without
+/// `--volumes` cancels an earlier deletion.
 pub(crate) fn pending_deletions_change(
     apps: &AppRecords,
     app: &str,
@@ -98,8 +99,8 @@ pub(crate) fn pending_deletions_change(
     Some(HistoryChangeBuilder { app, record }.set_pending_deletions(&pending))
 }
 
-/// Returns the volumes of `app` that an interrupted `service rm --volumes` has left behind. `apps` must include the
-/// removed apps.
+/// Returns the volumes of `app` that an interrupted `service rm --volumes` has left behind. `apps`
+/// must include the removed apps.
 pub(crate) fn undeleted_volumes(
     apps: &AppRecords,
     app: &str,
@@ -126,8 +127,8 @@ pub(crate) fn undeleted_volumes(
     volumes
 }
 
-/// Returns sentences for the user about the directories and unnamed volumes of `app` that even `service rm
-/// --volumes` keeps.
+/// Returns sentences for the user about the directories and unnamed volumes of `app` that even
+/// `service rm --volumes` keeps.
 pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
     let Some(record) = deployed_app_records(document).remove(app) else { return Vec::new() };
 
@@ -162,8 +163,8 @@ volume.target, volume.service
     sentences
 }
 
-/// Returns the changes that mark the machines which keep data of `app` after its removal, so that no rule destroys
-/// them.
+/// Returns the changes that mark the machines which keep data of `app` after its removal, so that
+/// no rule destroys them.
 pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldChange> {
     let apps = deployed_app_records(document);
     let Some(record) = apps.get(app) else { return Vec::new() };
@@ -173,14 +174,14 @@ pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldCh
         .collect()
 }
 
-/// Returns the change that records that `app` has left the data `name` on the machine of `node`. Returns `None` for
-/// a member without a machine record, because no rule removes such a member.
+/// Returns the change that records that `app` has left the data `name` on the machine of `node`.
+/// Returns `None` for a member without a machine record, because no rule removes such a member.
 fn record_left_data(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
     leftover_data_change(&machines(document), node, name, app)
 }
 
-/// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's name, and the
-/// change that removes the record of that path.
+/// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's
+/// name, and the change that removes the record of that path.
 fn forget_path(
     machines: &MachineRecords,
     path: &str,
@@ -234,8 +235,9 @@ pub(crate) async fn remove_volume(
     forget_missing_volume(session, client, name, changes).await
 }
 
-/// Returns the changes that remove the records of the volume `name` from each member for which `is_absent` is true.
-/// `is_absent` gets the member's name, or `None` for a member that has left the cluster.
+/// Returns the changes that remove the records of the volume `name` from each member for which
+/// `is_absent` is true. `is_absent` gets the member's name, or `None` for a member that has left
+/// the cluster.
 fn forget_absent(
     document: &Value,
     members: &[Member],
@@ -277,7 +279,8 @@ async fn forget_missing_volume(
     .await?)
 }
 
-/// Extends the confirmation prompt `text` with the `data` that a removal of machines would lose, if there is any.
+/// Extends the confirmation prompt `text` with the `data` that a removal of machines would lose, if
+/// there is any.
 pub(crate) fn add_data_loss_to_prompt(text: String, data: &[String]) -> String {
     if data.is_empty() {
         return text;
@@ -317,7 +320,8 @@ pub struct VolumePlan {
     pub volume: String,
 }
 
-/// Returns the groups of replicated volumes that contain `volume`. Fails if the volume is not replicated.
+/// Returns the groups of replicated volumes that contain `volume`. Fails if the volume is not
+/// replicated.
 fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = replicated_volume_groups(document);
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
@@ -353,8 +357,8 @@ fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
     name.to_owned()
 }
 
-/// Awaits a request to the agent, and fails if the user interrupts first. `what` tells the user what the command is
-/// waiting for.
+/// Awaits a request to the agent, and fails if the user interrupts first. `what` tells the user
+/// what the command is waiting for.
 async fn until_interrupted<T>(
     what: &str,
     work: impl Future<Output = Result<T, raptor_api::ClientError>>,

@@ -1,8 +1,9 @@
-//! Renders the merged Compose files as `docker compose config` does: with variables substituted, and without
-//! the services of inactive profiles. Docker Compose reads the output to the same values as the input.
+//! Renders the merged Compose files as `docker compose config` does: with variables substituted,
+//! and without the services of inactive profiles. Docker Compose reads the output to the same
+//! values as the input.
 //!
-//! Unlike in Compose's output, paths stay relative to the project directory, because raptor treats an absolute
-//! path as a path on the member.
+//! Unlike in Compose's output, paths stay relative to the project directory, because raptor treats
+//! an absolute path as a path on the member.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::load::{parent, relative_to, resolve_lexically};
 use crate::read::Reader;
 use crate::yaml::{Location, Node, Value};
 
-/// The keys of lists that may contain duplicates. In other lists, a later item replaces an earlier duplicate.
+/// The keys of lists that may contain duplicates. In other lists, a later item replaces an earlier
+/// duplicate.
 const LISTS_WITH_DUPLICATES: [&str; 6] =
     ["command", "entrypoint", "post_start", "pre_start", "pre_stop", "test"];
 
@@ -49,7 +51,8 @@ pub(super) fn render(reader: &Reader<'_>) -> Json {
     root
 }
 
-/// Replaces `env_file` and `label_file` by their resolved values, and removes dependencies on inactive services.
+/// Replaces `env_file` and `label_file` by their resolved values, and removes dependencies on
+/// inactive services.
 fn inline_resolved_values(service: &mut Json, spec: &ServiceSpec) {
     let Json::Object(service) = service else { return };
     for (key, file, pairs) in
@@ -80,7 +83,8 @@ fn escape(text: &str) -> String {
 }
 
 impl JsonConverter<'_> {
-    /// Converts `node` to JSON. `keys` is the path from the root to the node; list items share their list's path.
+    /// Converts `node` to JSON. `keys` is the path from the root to the node; list items share
+    /// their list's path.
     fn value(&self, node: &Node, keys: &[&str]) -> Json {
         match &node.value {
             Value::Null => Json::Null,
@@ -120,7 +124,8 @@ impl JsonConverter<'_> {
         }
     }
 
-    /// Returns `text`, rewritten relative to the project directory if the key at `keys` holds a path.
+    /// Returns `text`, rewritten relative to the project directory if the key at `keys` holds a
+    /// path.
     fn text(&self, text: &str, location: Location, keys: &[&str]) -> String {
         let is_relative = !text.starts_with(['/', '~']) && !text.contains(':');
         match (keys, text.split_once(':')) {
@@ -141,8 +146,8 @@ impl JsonConverter<'_> {
         }
     }
 
-    /// Makes a path relative to the project directory. Files from `include` and `extends` have other base
-    /// directories.
+    /// Makes a path relative to the project directory. Files from `include` and `extends` have
+    /// other base directories.
     fn path(&self, written: &str, location: Location) -> String {
         let path = resolve_lexically(self.diagnostics.base_directory_at(location), written);
         let mut directory = self.directory;
@@ -159,7 +164,8 @@ impl JsonConverter<'_> {
     }
 }
 
-/// Returns the key by which a list item is deduplicated, or `None` if the list at `keys` allows duplicates.
+/// Returns the key by which a list item is deduplicated, or `None` if the list at `keys` allows
+/// duplicates.
 fn deduplication_key(item: &Json, keys: &[&str]) -> Option<String> {
     let is_extension = keys.iter().any(|key| key.starts_with("x-"));
     let text = item.as_str();

@@ -1,4 +1,5 @@
-//! Reads `deploy`, `restart` and `scale`: a service's replicas, placement, restart policy and update policy.
+//! Reads `deploy`, `restart` and `scale`: a service's replicas, placement, restart policy and
+//! update policy.
 
 use raptor_model::service::{
     Constraint, ConstraintSubject, FailureAction, Placement, Replicas, RestartCondition,
@@ -141,8 +142,8 @@ fn read_machines(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagno
     }
 }
 
-/// Parses `workers` or `ingress_workers` in `x-raptor`: `true` for all workers, or a selector such as `zone=edge`.
-/// Returns `None` for `false` or an invalid selector.
+/// Parses `workers` or `ingress_workers` in `x-raptor`: `true` for all workers, or a selector such
+/// as `zone=edge`. Returns `None` for `false` or an invalid selector.
 pub(super) fn read_worker_selector(node: &Node, diagnostics: &mut Diagnostics) -> Option<Selector> {
     match diagnostics.parse_text(node)?.as_str() {
         "true" => Some(Selector::default()),
@@ -187,7 +188,8 @@ fn read_placement(node: &Node, placement: &mut Placement, diagnostics: &mut Diag
     }
 }
 
-/// Parses a placement constraint such as `node.labels.zone == home`. Returns `None` if it is ignored or invalid.
+/// Parses a placement constraint such as `node.labels.zone == home`. Returns `None` if it is
+/// ignored or invalid.
 fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> {
     let text = diagnostics.parse_text(node)?;
     let (subject, negated, value) = match (text.split_once("=="), text.split_once("!=")) {
@@ -279,7 +281,8 @@ fn read_resources(node: &Node, spec: &mut ServiceSpec, diagnostics: &mut Diagnos
     }
 }
 
-/// Sets an engine flag, replacing the value from a legacy key such as `mem_limit`. Does nothing for `None`.
+/// Sets an engine flag, replacing the value from a legacy key such as `mem_limit`. Does nothing for
+/// `None`.
 fn set_flag(spec: &mut ServiceSpec, flag: &str, value: Option<String>) {
     let Some(value) = value else { return };
     spec.engine_options.retain(|option| !option.starts_with(flag));

@@ -150,7 +150,8 @@ const FILES: &[UnsupportedKeyGroup] = &[
     },
 ];
 
-/// Adds warnings about unsupported keys in the active services, their networks, and all secrets and configs.
+/// Adds warnings about unsupported keys in the active services, their networks, and all secrets and
+/// configs.
 pub(super) fn warn_of_unsupported_keys(reader: &mut Reader<'_>) {
     let root = reader.root;
     let app = &reader.reading.app;
@@ -169,7 +170,8 @@ pub(super) fn warn_of_unsupported_keys(reader: &mut Reader<'_>) {
     check(FILES, &|key| root.get(key), diagnostics);
 }
 
-/// Warns about each of `differences` that is present. `get` looks up the first segment of a key's path.
+/// Warns about each of `differences` that is present. `get` looks up the first segment of a key's
+/// path.
 fn check<'n>(
     differences: &[UnsupportedKeyGroup],
     get: &dyn Fn(&str) -> Option<&'n Node>,

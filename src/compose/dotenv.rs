@@ -12,8 +12,8 @@ pub(super) struct DotenvError {
     pub reason: String,
 }
 
-/// Parses the `KEY=VALUE` lines of an environment file. In substitutions, a variable that `outer` returns takes
-/// precedence over one that the file defines.
+/// Parses the `KEY=VALUE` lines of an environment file. In substitutions, a variable that `outer`
+/// returns takes precedence over one that the file defines.
 pub(super) fn parse(
     text: &str,
     outer: &dyn Fn(&str) -> Option<String>,
@@ -116,7 +116,8 @@ impl DotenvCursor<'_> {
         Ok((key, has_value))
     }
 
-    /// Consumes a value. Returns the value, and whether it needs variable substitution (it is not single-quoted).
+    /// Consumes a value. Returns the value, and whether it needs variable substitution (it is not
+    /// single-quoted).
     fn value(&mut self) -> Result<(String, bool), DotenvError> {
         let quote = match self.rest.as_bytes().first() {
             Some(b'"') => '"',
@@ -151,7 +152,8 @@ impl DotenvCursor<'_> {
     }
 }
 
-/// Expands escape sequences such as `\n`. `\$` becomes `$$`, so that substitution leaves a literal `$`.
+/// Expands escape sequences such as `\n`. `\$` becomes `$$`, so that substitution leaves a literal
+/// `$`.
 fn unescape(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut rest = text;

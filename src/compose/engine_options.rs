@@ -32,7 +32,8 @@ enum FlagSyntax {
     Gpus,
 }
 
-/// Each Compose key with its `docker run` flag and that flag's syntax. Flags are emitted in this order.
+/// Each Compose key with its `docker run` flag and that flag's syntax. Flags are emitted in this
+/// order.
 const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("annotations", "annotation", FlagSyntax::Pairs),
     ("cap_add", "cap-add", FlagSyntax::Each),
@@ -125,7 +126,8 @@ pub(super) fn read_docker_run_flags(service: &Map, diagnostics: &mut Diagnostics
     flags
 }
 
-/// Replaces the path of a seccomp profile in `flags` by the file's contents, because members do not have the file.
+/// Replaces the path of a seccomp profile in `flags` by the file's contents, because members do not
+/// have the file.
 pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut [String]) {
     let Some(node) = service.get("security_opt") else { return };
     for item in node.items() {
@@ -252,7 +254,8 @@ fn read_devices(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     devices
 }
 
-/// Returns the values for `--gpus`, from `gpus: all` or from a list like `deploy.resources.reservations.devices`.
+/// Returns the values for `--gpus`, from `gpus: all` or from a list like
+/// `deploy.resources.reservations.devices`.
 pub(super) fn read_gpu_flag_values(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     if node.text().is_some() {
         return diagnostics.parse_text(node).into_iter().collect();

@@ -1,5 +1,5 @@
-//! Lists the keys that a Compose file may contain, parses single values (strings, durations, sizes, commands),
-//! and collects the warnings and errors about them.
+//! Lists the keys that a Compose file may contain, parses single values (strings, durations, sizes,
+//! commands), and collects the warnings and errors about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -50,8 +50,8 @@ pub(super) struct SourceFile {
 
 /// The loaded files, and the warnings and errors found in them so far.
 ///
-/// The methods that parse a [`Node`] record an error and return `None` or an empty value if the node is invalid.
-/// Reading then continues, so that the user sees all errors at once.
+/// The methods that parse a [`Node`] record an error and return `None` or an empty value if the
+/// node is invalid. Reading then continues, so that the user sees all errors at once.
 #[derive(Debug, Default)]
 pub(super) struct Diagnostics {
     pub sources: Vec<SourceFile>,
@@ -136,7 +136,8 @@ impl Diagnostics {
         }
     }
 
-    /// Parses an enumeration: returns the value that `words` pairs with the node's text, or records an error.
+    /// Parses an enumeration: returns the value that `words` pairs with the node's text, or records
+    /// an error.
     pub(super) fn parse_enum<T: Copy>(&mut self, node: &Node, words: &[(&str, T)]) -> Option<T> {
         let text = node.text().unwrap_or_default();
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
@@ -173,7 +174,8 @@ impl Diagnostics {
         }
     }
 
-    /// Parses a list of strings. A single string counts as a list of one item, and null as an empty list.
+    /// Parses a list of strings. A single string counts as a list of one item, and null as an empty
+    /// list.
     pub(super) fn parse_string_list(&mut self, node: &Node) -> Vec<String> {
         match &node.value {
             Value::List(items) => items.iter().filter_map(|item| self.parse_text(item)).collect(),
@@ -229,7 +231,8 @@ impl Diagnostics {
         pairs.map(|(key, pair)| (key, pair.value.unwrap_or_default())).collect()
     }
 
-    /// Parses a command: a list of arguments, or a string that is split into words. Returns `None` for null.
+    /// Parses a command: a list of arguments, or a string that is split into words. Returns `None`
+    /// for null.
     pub(super) fn parse_command(&mut self, node: &Node) -> Option<Vec<String>> {
         match &node.value {
             Value::Null => None,
@@ -309,7 +312,8 @@ pub(super) fn parse_bytes(text: &str) -> Option<u64> {
     round_to_u64(number * 1024f64.powi(power))
 }
 
-/// Rounds to the nearest integer. Returns `None` if `number` is negative or too large to be exact in an `f64`.
+/// Rounds to the nearest integer. Returns `None` if `number` is negative or too large to be exact
+/// in an `f64`.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
 fn round_to_u64(number: f64) -> Option<u64> {
     (0.0..9e15).contains(&number).then(|| number.round() as u64)
@@ -317,8 +321,8 @@ fn round_to_u64(number: f64) -> Option<u64> {
 
 /// Splits a command line into words as Docker Compose does, honouring quotes and backslashes.
 ///
-/// An unquoted shell operator (`;`, `&`, `|`, `<` or `>`) terminates the command. Returns the words, and the
-/// ignored remainder from that operator on, which is empty if there is no operator.
+/// An unquoted shell operator (`;`, `&`, `|`, `<` or `>`) terminates the command. Returns the
+/// words, and the ignored remainder from that operator on, which is empty if there is no operator.
 pub fn split_words(text: &str) -> (Vec<String>, &str) {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -378,7 +382,8 @@ pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
     "configs", "include", "models", "name", "networks", "secrets", "services", "version", "volumes",
 ];
 
-/// The valid keys of a service, in addition to those that `engine_options` passes through to Docker.
+/// The valid keys of a service, in addition to those that `engine_options` passes through to
+/// Docker.
 pub(super) const SERVICE_KEYS: &[&str] = &[
     "attach",
     "blkio_config",
@@ -429,7 +434,8 @@ pub(super) const SERVICE_KEYS: &[&str] = &[
 pub(super) const COPY_POLICY_KEYS: &[&str] = &["copies", "every", "pause", "failover"];
 
 impl Diagnostics {
-    /// Records an error for each key of `map` that is not in `known`. Extension keys (`x-...`) are always allowed.
+    /// Records an error for each key of `map` that is not in `known`. Extension keys (`x-...`) are
+    /// always allowed.
     pub(super) fn check_keys(&mut self, map: &Map, known: &[&str]) {
         for (key, node) in map {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
@@ -451,7 +457,8 @@ impl Diagnostics {
 
     /// Warns of each key of `map` that differs by one character from one of raptor's `extensions`.
     ///
-    /// Other extension keys are ignored silently, because they belong to other tools or hold YAML anchors.
+    /// Other extension keys are ignored silently, because they belong to other tools or hold YAML
+    /// anchors.
     pub(super) fn warn_of_misspelt_extensions(&mut self, map: &Map, extensions: &[&str]) {
         for (key, node) in map {
             if !key.starts_with("x-") {

@@ -80,15 +80,16 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     Some(build)
 }
 
-/// Records an error if a symlink leads `path` out of the project directory. Docker follows symlinks in the paths
-/// on its command line, though not those inside a build context.
+/// Records an error if a symlink leads `path` out of the project directory. Docker follows symlinks
+/// in the paths on its command line, though not those inside a build context.
 fn check_links(reader: &mut Reader<'_>, path: &str, location: Location) {
     if let Err(reason) = reader.files.check_links(&reader.request.directory, path) {
         reader.diagnostics.reject(location, format!("{path}: {reason}"), "");
     }
 }
 
-/// Returns the absolute, symlink-checked path of a build input. A URL or `service:` reference is left unchanged.
+/// Returns the absolute, symlink-checked path of a build input. A URL or `service:` reference is
+/// left unchanged.
 fn resolve_input(reader: &mut Reader<'_>, written: &str, location: Location) -> String {
     if written.contains("://") || written.starts_with("git@") || written.starts_with("service:") {
         return written.to_owned();
@@ -98,8 +99,8 @@ fn resolve_input(reader: &mut Reader<'_>, written: &str, location: Location) -> 
     path
 }
 
-/// Returns a `--secret` flag for each build secret. The flags name a file or a variable, so that no secret value
-/// appears on the command line.
+/// Returns a `--secret` flag for each build secret. The flags name a file or a variable, so that no
+/// secret value appears on the command line.
 fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
     let mut flags = Vec::new();
     let declared = reader.root.get("secrets");

@@ -1,5 +1,5 @@
-//! Substitutes variables in strings: `$A`, `${A}`, `${A:-default}`, `${A-default}`, `${A:?message}`,
-//! `${A?message}`, `${A:+other}`, `${A+other}` and `$$`.
+//! Substitutes variables in strings: `$A`, `${A}`, `${A:-default}`, `${A-default}`,
+//! `${A:?message}`, `${A?message}`, `${A:+other}`, `${A+other}` and `$$`.
 
 const DEPTH_MAX: usize = 16;
 
@@ -11,8 +11,8 @@ pub(super) enum TemplateError {
     Required { variable: String, message: String },
 }
 
-/// Substitutes all variables in `text`. An unset variable becomes an empty string, and its name is added to
-/// `unset`.
+/// Substitutes all variables in `text`. An unset variable becomes an empty string, and its name is
+/// added to `unset`.
 pub(super) fn interpolate(
     text: &str,
     lookup: &dyn Fn(&str) -> Option<String>,

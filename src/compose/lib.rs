@@ -1,20 +1,20 @@
 //! Turns Docker Compose files into an [`AppSpec`].
 //!
-//! [`read()`] is the entry point. It takes a [`ReadRequest`] and returns a [`ParsedProject`], which holds the app together
-//! with all warnings and errors, so that the user can fix everything in one go. The crate performs no I/O: the
-//! caller provides the files through [`ProjectFiles`].
+//! [`read()`] is the entry point. It takes a [`ReadRequest`] and returns a [`ParsedProject`], which
+//! holds the app together with all warnings and errors, so that the user can fix everything in one
+//! go. The crate performs no I/O: the caller provides the files through [`ProjectFiles`].
 //!
-//! Values are interpreted exactly as Docker Compose does, including its surprises (an unquoted `0440` is 288),
-//! because existing files depend on them.
+//! Values are interpreted exactly as Docker Compose does, including its surprises (an unquoted
+//! `0440` is 288), because existing files depend on them.
 //!
 //! # Tour
 //!
-//! 1. `load` finds the files and merges them into one tree, resolving `include` and `extends`. It uses `yaml` to
-//!    parse them, and `dotenv` and `interpolate` for variables.
-//! 2. `read` walks the tree, and checks the rules that involve several services. `resources` reads the top-level
-//!    volumes, networks, configs and secrets.
-//! 3. `service` reads one service, with help from `deploy`, `ports`, `mounts`, `project_paths`, `image_build` and
-//!    `engine_options`. `fields` parses single values and collects the findings.
+//! 1. `load` finds the files and merges them into one tree, resolving `include` and `extends`. It
+//!    uses `yaml` to parse them, and `dotenv` and `interpolate` for variables.
+//! 2. `read` walks the tree, and checks the rules that involve several services. `resources` reads
+//!    the top-level volumes, networks, configs and secrets.
+//! 3. `service` reads one service, with help from `deploy`, `ports`, `mounts`, `project_paths`,
+//!    `image_build` and `engine_options`. `fields` parses single values and collects the findings.
 //! 4. `differences` warns about keys that raptor ignores, and `config` renders the merged file.
 
 mod config;
@@ -49,20 +49,23 @@ pub use read::{find_app_name, read};
 /// The Compose project to read, with the user's command-line options and environment.
 #[derive(Debug, Clone, Default)]
 pub struct ReadRequest {
-    /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`, or else
-    /// searches the directory and its ancestors for `compose.yaml` and its override file.
+    /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`,
+    /// or else searches the directory and its ancestors for `compose.yaml` and its override file.
     pub files: Vec<String>,
     /// The absolute path of the directory against which relative paths are resolved.
     pub directory: String,
-    /// The app's name. `None` means `COMPOSE_PROJECT_NAME`, else the files' `name:`, else the directory's name.
+    /// The app's name. `None` means `COMPOSE_PROJECT_NAME`, else the files' `name:`, else the
+    /// directory's name.
     pub app: Option<String>,
-    /// The environment files to load. If empty, raptor uses `COMPOSE_ENV_FILES`, or else an optional `.env`.
+    /// The environment files to load. If empty, raptor uses `COMPOSE_ENV_FILES`, or else an
+    /// optional `.env`.
     pub env_files: Vec<String>,
     /// The user's environment variables, which take precedence over those from environment files.
     pub variables: BTreeMap<String, String>,
     /// The Compose profiles to activate, in addition to those in `COMPOSE_PROFILES`.
     pub profiles: BTreeSet<String>,
-    /// The services that the user named on the command line. Naming a service activates its profiles.
+    /// The services that the user named on the command line. Naming a service activates its
+    /// profiles.
     pub services: Vec<String>,
 }
 
@@ -101,7 +104,8 @@ pub trait ProjectFiles {
 
     /// Returns the contents and permissions of a secret's file, or `None` if there is no such file.
     ///
-    /// The default implementation reads text and reports no owner. A real file system also allows binary contents.
+    /// The default implementation reads text and reports no owner. A real file system also allows
+    /// binary contents.
     ///
     /// # Errors
     ///
@@ -120,12 +124,14 @@ pub trait ProjectFiles {
     }
 }
 
-/// The result of reading a Compose project: the app, the work to do before deploying it, and all findings.
+/// The result of reading a Compose project: the app, the work to do before deploying it, and all
+/// findings.
 #[derive(Debug, Default)]
 pub struct ParsedProject {
     /// The app that the files describe. It is incomplete unless `errors` is empty.
     pub app: AppSpec,
-    /// The names of the app's services that are included only because one of their profiles is active.
+    /// The names of the app's services that are included only because one of their profiles is
+    /// active.
     pub behind_profile: BTreeSet<String>,
     /// The absolute path of the project directory.
     pub directory: String,
@@ -135,7 +141,8 @@ pub struct ParsedProject {
     pub builds: BTreeMap<String, Build>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
-    /// Warnings about settings that raptor ignores or treats differently. They do not prevent the deploy.
+    /// Warnings about settings that raptor ignores or treats differently. They do not prevent the
+    /// deploy.
     pub warnings: Vec<Finding>,
     /// All errors that prevent the deploy, sorted by file and line.
     pub errors: Vec<Finding>,
@@ -160,10 +167,12 @@ impl From<String> for SecretFile {
     }
 }
 
-/// A secret to store in the cluster, whose value comes from the user's files or environment variables.
+/// A secret to store in the cluster, whose value comes from the user's files or environment
+/// variables.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NewSecret {
-    /// The name under which the cluster stores the secret, derived from the app's name and the secret's key.
+    /// The name under which the cluster stores the secret, derived from the app's name and the
+    /// secret's key.
     pub name: String,
     /// The unencrypted value. Binary contents for a task are encoded in base64.
     pub value: Zeroizing<String>,

@@ -1,5 +1,5 @@
-//! Loads Compose files into one tree: substitutes variables, resolves `include` and `extends`, and merges later
-//! files over earlier ones by Compose's rules.
+//! Loads Compose files into one tree: substitutes variables, resolves `include` and `extends`, and
+//! merges later files over earlier ones by Compose's rules.
 //!
 //! This module also finds the files that belong to a project, and the project directory.
 
@@ -66,7 +66,8 @@ impl<'r> Loader<'r> {
             budget: 10 * NODES_MAX,
         };
 
-        // Findings about the whole app use `Place::default()`, so the first Compose file must be source 0.
+        // Findings about the whole app use `Place::default()`, so the first Compose file must be
+        // source 0.
         let usual = resolve_lexically(&request.directory, DEFAULT_FILE_NAMES[0]);
         let first = request.files.first().unwrap_or(&usual);
         let location = loader.register_source(first, &request.directory, &Rc::default());
@@ -77,13 +78,15 @@ impl<'r> Loader<'r> {
         loader
     }
 
-    /// Returns the user's environment variables, merged over those from the project's environment files.
+    /// Returns the user's environment variables, merged over those from the project's environment
+    /// files.
     pub(super) fn load_variables(&mut self) -> Variables {
         let request = self.request;
         self.read_variables(&env_files_of(request), &request.directory, &request.variables)
     }
 
-    /// Loads the given environment files and returns their variables, overridden by those in `outer`.
+    /// Loads the given environment files and returns their variables, overridden by those in
+    /// `outer`.
     fn read_variables(
         &mut self,
         env_files: &[EnvFile],
@@ -121,13 +124,13 @@ impl<'r> Loader<'r> {
         found
     }
 
-    /// Returns the last top-level `name:` in the Compose files. It is read before the rest of the files, because
-    /// they may refer to it as `${COMPOSE_PROJECT_NAME}`.
+    /// Returns the last top-level `name:` in the Compose files. It is read before the rest of the
+    /// files, because they may refer to it as `${COMPOSE_PROJECT_NAME}`.
     pub(super) fn read_project_name(&mut self, variables: &Variables) -> Option<String> {
         let names = self.request.files.iter().filter_map(|path| {
             let text = self.files.read(path).ok()??;
-            // If the file is invalid, parse only this line: a syntax error elsewhere must not change the app's
-            // name.
+            // If the file is invalid, parse only this line: a syntax error elsewhere must not
+            // change the app's name.
             let line = text.lines().find(|line| line.starts_with("name:")).unwrap_or_default();
             let documents = yaml::parse(&text, 0).or_else(|_| yaml::parse(line, 0)).ok()?;
             let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
@@ -136,7 +139,8 @@ impl<'r> Loader<'r> {
         names.last()
     }
 
-    /// Loads all Compose files and merges them into one tree. Returns `None` if any file cannot be loaded.
+    /// Loads all Compose files and merges them into one tree. Returns `None` if any file cannot be
+    /// loaded.
     pub(super) fn load(&mut self, variables: &Rc<Variables>) -> Option<Node> {
         let files = &self.request.files;
         let directory = &self.request.directory;
@@ -167,7 +171,8 @@ impl<'r> Loader<'r> {
         Some(whole)
     }
 
-    /// Registers a file for use in findings, and returns the location that stands for the whole file.
+    /// Registers a file for use in findings, and returns the location that stands for the whole
+    /// file.
     fn register_source(
         &mut self,
         path: &str,
@@ -184,8 +189,8 @@ impl<'r> Loader<'r> {
         Location { source: self.diagnostics.sources.len() - 1, line: 0 }
     }
 
-    /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after recording an
-    /// error.
+    /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after
+    /// recording an error.
     fn documents(&mut self, path: &str, project: &LoadContext) -> Option<Vec<Node>> {
         let location = self.register_source(path, &project.directory, &project.variables);
         if location.source > FILES_MAX {
@@ -273,7 +278,8 @@ impl<'r> Loader<'r> {
         }
     }
 
-    /// Merges the files that `document` lists under `include` into it. The document's own values take precedence.
+    /// Merges the files that `document` lists under `include` into it. The document's own values
+    /// take precedence.
     fn include(&mut self, mut document: Node, path: &str, project: &LoadContext) -> Option<Node> {
         let Value::Map(map) = &mut document.value else { return Some(document) };
         let Some(include) = map.remove("include") else { return Some(document) };
@@ -365,8 +371,8 @@ impl<'r> Loader<'r> {
         Some(document)
     }
 
-    /// Returns the service `name` merged over the service that it extends. `chain` holds the file path and name of
-    /// each service visited so far, to detect cycles.
+    /// Returns the service `name` merged over the service that it extends. `chain` holds the file
+    /// path and name of each service visited so far, to detect cycles.
     fn extend(
         &mut self,
         name: &str,
@@ -438,8 +444,8 @@ impl<'r> Loader<'r> {
         None
     }
 
-    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an error and
-    /// returns `None` if the budget is exceeded.
+    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an
+    /// error and returns `None` if the budget is exceeded.
     fn charge_budget(&mut self, location: Location, nodes: usize) -> Option<()> {
         let Some(left) = self.budget.checked_sub(nodes) else {
             self.diagnostics.reject(location, "the app has more than 1,000,000 values", "");
@@ -471,11 +477,14 @@ enum MergeRule {
     /// Maps are merged, lists are concatenated, and a later scalar replaces an earlier one.
     Merge,
     Replace,
-    /// Both values become lists of `KEY=VALUE` and are concatenated. The last value of a key wins when it is read.
+    /// Both values become lists of `KEY=VALUE` and are concatenated. The last value of a key wins
+    /// when it is read.
     Pairs,
-    /// Both values become maps from a name to its settings, even if written as a list of names, and are merged.
+    /// Both values become maps from a name to its settings, even if written as a list of names, and
+    /// are merged.
     Names,
-    /// The short form `build: DIRECTORY` is expanded to `build: {context: DIRECTORY}` before merging.
+    /// The short form `build: DIRECTORY` is expanded to `build: {context: DIRECTORY}` before
+    /// merging.
     Build,
     /// Logging options are merged unless the two files name different logging drivers.
     Logging,
@@ -502,7 +511,8 @@ fn rule(path: &[&str]) -> MergeRule {
     }
 }
 
-/// Merges `later` over `earlier`. `path` is the sequence of keys that leads to both nodes, and selects the rule.
+/// Merges `later` over `earlier`. `path` is the sequence of keys that leads to both nodes, and
+/// selects the rule.
 pub(super) fn merge(earlier: Node, later: Node, path: &[&str]) -> Result<Node, MergeError> {
     let (earlier, later) = match rule(path) {
         MergeRule::Replace => return Ok(later),
@@ -609,8 +619,9 @@ const OVERRIDE_NAMES: [&str; 4] = [
 
 /// Returns a copy of `request` whose `files` are the absolute paths of the project's Compose files.
 ///
-/// If the request names no files, they come from `COMPOSE_FILE`, or else from a search for the default names in
-/// its directory and that directory's ancestors. The first file's directory then becomes the project directory.
+/// If the request names no files, they come from `COMPOSE_FILE`, or else from a search for the
+/// default names in its directory and that directory's ancestors. The first file's directory then
+/// becomes the project directory.
 pub(super) fn locate_compose_files(request: &ReadRequest, files: &dyn ProjectFiles) -> ReadRequest {
     let mut request = request.clone();
     let start = request.directory.clone();
@@ -642,14 +653,16 @@ pub(super) fn locate_compose_files(request: &ReadRequest, files: &dyn ProjectFil
     let directory = request.files.first().map_or(start.as_str(), |first| parent(first));
     if directory != start {
         let project_directory = directory.to_owned();
-        // The `.env` in the user's working directory takes precedence over the one in the project directory.
+        // The `.env` in the user's working directory takes precedence over the one in the project
+        // directory.
         request.directory = project_directory;
         request.variables = variables;
     }
     request
 }
 
-/// Returns the environment files of a request: those it names, else `COMPOSE_ENV_FILES`, else an optional `.env`.
+/// Returns the environment files of a request: those it names, else `COMPOSE_ENV_FILES`, else an
+/// optional `.env`.
 fn env_files_of(request: &ReadRequest) -> Vec<EnvFile> {
     let listed = request.variables.get("COMPOSE_ENV_FILES").map_or("", String::as_str);
     let listed = listed.split(',').filter(|name| !name.is_empty()).map(str::to_owned);
@@ -667,8 +680,9 @@ fn env_files_of(request: &ReadRequest) -> Vec<EnvFile> {
         .collect()
 }
 
-/// Searches `start` and its ancestors for a Compose file with a default name. Returns its path, followed by that
-/// of the override file beside it, if any. The result is empty if no file is found.
+/// Searches `start` and its ancestors for a Compose file with a default name. Returns its path,
+/// followed by that of the override file beside it, if any. The result is empty if no file is
+/// found.
 fn find_default_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
     let mut directory = start;
     loop {
@@ -691,7 +705,8 @@ pub(super) fn parent(path: &str) -> &str {
         .map_or("/", |(directory, _)| if directory.is_empty() { "/" } else { directory })
 }
 
-/// Returns `path` relative to the given directory, or `None` if it is not strictly inside that directory.
+/// Returns `path` relative to the given directory, or `None` if it is not strictly inside that
+/// directory.
 pub(super) fn relative_to<'p>(directory: &str, path: &'p str) -> Option<&'p str> {
     path.strip_prefix(directory.trim_end_matches('/'))?.strip_prefix('/')
 }

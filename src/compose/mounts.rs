@@ -14,15 +14,17 @@ use crate::{project_paths, resources};
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// raptor's home directory on a member whose agent runs as root.
 const HOME: &str = "/var/lib/raptor";
-/// Docker's data directory, which exposes the environment variables and mounted data of all containers.
+/// Docker's data directory, which exposes the environment variables and mounted data of all
+/// containers.
 const DOCKER_DATA_DIRECTORY: &str = "/var/lib/docker";
-/// The advice for a service that mounts the Docker socket. raptor's containers lack Compose's labels, because
-/// `docker compose down` would otherwise remove them.
+/// The advice for a service that mounts the Docker socket. raptor's containers lack Compose's
+/// labels, because `docker compose down` would otherwise remove them.
 const SOCKET_ADVICE: &str = "raptor's containers lack their `container_name` and the labels \
                              `com.docker.compose.*`: find them by the labels `raptor.app` and \
                              `raptor.service`";
 
-/// A parsed entry of `volumes`, in the short or long syntax, whose source has not been resolved yet.
+/// A parsed entry of `volumes`, in the short or long syntax, whose source has not been resolved
+/// yet.
 #[derive(Default)]
 struct ParsedMount {
     kind: MountKind,
@@ -67,8 +69,8 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     resources::read_secrets(reader, map, spec);
 }
 
-/// Normalises a mount's target: to an absolute path for a container, and for a process to a path that is
-/// relative to its working directory.
+/// Normalises a mount's target: to an absolute path for a container, and for a process to a path
+/// that is relative to its working directory.
 pub(super) fn normalise_target(spec: &ServiceSpec, written: &str) -> String {
     if spec.runtime == Runtime::Process {
         written.trim_start_matches("./").trim_end_matches('/').to_owned()
@@ -192,8 +194,9 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
     Some(written)
 }
 
-/// Returns the mount options for `create_host_path` and `recursive` in a `bind` section. As in Compose, a missing
-/// source is created even in the long syntax, unless `create_host_path` is false.
+/// Returns the mount options for `create_host_path` and `recursive` in a `bind` section. As in
+/// Compose, a missing source is created even in the long syntax, unless `create_host_path` is
+/// false.
 fn bind_options(bind: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut options = Vec::new();
     if bind.get("create_host_path").and_then(|node| diagnostics.parse_bool(node)) == Some(false) {
@@ -231,8 +234,8 @@ fn tmpfs(text: &str) -> Mount {
     Mount { target: target.to_owned(), source, read_only: false, options: others }
 }
 
-/// Resolves a parsed mount's source to a tmpfs, a volume, a path on the member, or a path in the project
-/// directory.
+/// Resolves a parsed mount's source to a tmpfs, a volume, a path on the member, or a path in the
+/// project directory.
 fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) -> Mount {
     let source = match written.kind {
         MountKind::Tmpfs => {
@@ -296,11 +299,13 @@ fn bind(reader: &mut Reader<'_>, written: &ParsedMount, location: Location) -> M
     MountSource::HostPath { path }
 }
 
-/// The text that is appended to the name of a setting to warn that it gives a service root access to its member.
+/// The text that is appended to the name of a setting to warn that it gives a service root access
+/// to its member.
 pub(super) const ROOT_ACCESS_WARNING: &str =
     "lets the service become root on its member, and thereby control all members";
 
-/// Warns if mounting the host path `path` gives the service root access, or hides raptor's home directory.
+/// Warns if mounting the host path `path` gives the service root access, or hides raptor's home
+/// directory.
 fn warn_of_root_access(
     path: &str,
     written: &ParsedMount,
@@ -331,26 +336,29 @@ fn warn_of_root_access(
     diagnostics.warn(location, reason, "`:ro` does not prevent that");
 }
 
-/// Reads a process's `files: [server.py, ./public:www]`: project files to copy into its working directory.
+/// Reads a process's `files: [server.py, ./public:www]`: project files to copy into its working
+/// directory.
 pub(super) fn read_process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> {
     let mut mounts = Vec::new();
     for item in node.items() {
         let Some(text) = reader.diagnostics.parse_text(item) else { continue };
         let (source, target) = text.split_once(':').unwrap_or((&text, &text));
         let path = resolve_lexically(reader.diagnostics.base_directory_at(item.location), source);
-        // Normalise the target, so that a path outside the project directory stays inside the working directory.
+        // Normalise the target, so that a path outside the project directory stays inside the
+        // working directory.
         let target = resolve_lexically("/", if target.starts_with('/') { "" } else { target });
         let target = target.trim_start_matches('/').to_owned();
         project_paths::require_exists(reader, &path, source, item.location);
-        // The mount is marked neither as written nor as read-only, so it stays a copy even if other mounts
-        // write there.
+        // The mount is marked neither as written nor as read-only, so it stays a copy even if other
+        // mounts write there.
         let source = project_paths::relative_mount_source(reader, &path, false);
         mounts.push(Mount { target, source, read_only: false, options: Vec::new() });
     }
     mounts
 }
 
-/// Copies into each service the mounts of the services in its `volumes_from`. Its own mounts take precedence.
+/// Copies into each service the mounts of the services in its `volumes_from`. Its own mounts take
+/// precedence.
 pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
     let known = reader.reading.app.services.clone();
     for (name, service) in &mut reader.reading.app.services {
@@ -372,7 +380,8 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
                 );
                 continue;
             };
-            // Always warn, because only the member that pulls the image knows whether it has a `VOLUME`.
+            // Always warn, because only the member that pulls the image knows whether it has a
+            // `VOLUME`.
             let reason = format!(
                 "`volumes_from` does not share the unnamed volumes of {other}, nor a VOLUME of its image"
             );

@@ -72,7 +72,8 @@ pub(super) fn read(node: &Node, diagnostics: &mut Diagnostics) -> Vec<PublishedP
     merge_dual_stack(ports, &known)
 }
 
-/// Merges ports published on both `0.0.0.0` and `[::]` into one dual-stack port. `known` is `ports` as a set.
+/// Merges ports published on both `0.0.0.0` and `[::]` into one dual-stack port. `known` is `ports`
+/// as a set.
 fn merge_dual_stack(
     ports: Vec<PublishedPort>,
     known: &BTreeSet<PublishedPort>,
@@ -89,7 +90,8 @@ fn merge_dual_stack(
     ports.into_iter().filter_map(join).collect()
 }
 
-/// Reads where a port may be reached, from the keys `mode`, `x-machines` and `x-scope` of its long syntax.
+/// Reads where a port may be reached, from the keys `mode`, `x-machines` and `x-scope` of its long
+/// syntax.
 pub(super) fn read_exposure(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
     let scopes = [
         ("loopback", Scope::Loopback),
@@ -111,7 +113,8 @@ pub(super) fn read_exposure(map: &Map, diagnostics: &mut Diagnostics) -> PortLim
                     diagnostics.reject(node.location, "`x-machines` does not name any member", "");
                 }
             }
-            // Other tools have their own `x-` keys, but ignoring a misspelt limit would leave the port open.
+            // Other tools have their own `x-` keys, but ignoring a misspelt limit would leave the
+            // port open.
             other => {
                 let own = other
                     .strip_prefix("x-")
@@ -132,7 +135,8 @@ fn warn_of_port_choice(location: Location, port: &PublishedPort, diagnostics: &m
     diagnostics.warn(location, reason, "All replicas share one published port");
 }
 
-/// Parses the short syntax `[ADDRESS:][PUBLISHED[-LAST]:]PORT[-LAST][/PROTOCOL]` into one entry per target port.
+/// Parses the short syntax `[ADDRESS:][PUBLISHED[-LAST]:]PORT[-LAST][/PROTOCOL]` into one entry per
+/// target port.
 fn parse_short_syntax(text: &str) -> Result<Vec<ParsedPort>, &'static str> {
     let (rest, protocol) = match text.rsplit_once('/') {
         Some((rest, protocol)) => (rest, parse_protocol(protocol)?),
@@ -181,7 +185,8 @@ fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
     }
 }
 
-/// Parses an IP address; brackets around an IPv6 address are optional. Returns `None` for an empty string.
+/// Parses an IP address; brackets around an IPv6 address are optional. Returns `None` for an empty
+/// string.
 fn parse_address(text: &str) -> Result<Option<IpAddr>, &'static str> {
     let plain = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if plain.is_empty() {
@@ -204,7 +209,8 @@ fn range(text: &str) -> Result<(u16, u16), &'static str> {
     if last < first { Err("the range ends before it begins") } else { Ok((first, last)) }
 }
 
-/// Parses the long syntax of a port, such as `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
+/// Parses the long syntax of a port, such as
+/// `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
 fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<ParsedPort> {
     let known = ["name", "mode", "host_ip", "target", "published", "protocol", "app_protocol"];
     let map = diagnostics.parse_section(item, &known)?;
@@ -255,8 +261,9 @@ fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<Parse
 
 /// Parses a service's `x-ports` section and adds its entries to `ports`.
 ///
-/// An entry is `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short syntax followed
-/// by `@host`. In the long syntax, an entry is a map with that string under `route`, and options beside it.
+/// An entry is `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short
+/// syntax followed by `@host`. In the long syntax, an entry is a map with that string under
+/// `route`, and options beside it.
 pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<PublishedPort>) {
     for item in node.items() {
         let long = item.map().and_then(|_| reader.diagnostics.parse_section(item, &ROUTE_KEYS));
@@ -301,7 +308,8 @@ pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<
     warn_of_unrestricted_access(node.location, ports, &mut reader.diagnostics);
 }
 
-/// The scheme, host name and port of an HTTP route: everything that selects the route except the path.
+/// The scheme, host name and port of an HTTP route: everything that selects the route except the
+/// path.
 #[derive(PartialEq)]
 struct Origin<'p> {
     https: bool,
@@ -365,8 +373,8 @@ fn warn_of_unrestricted_access(
     }
 }
 
-/// Applies the long-syntax options in `map` to the route in `ports`, and adds the route for `redirect_www`, if
-/// set.
+/// Applies the long-syntax options in `map` to the route in `ports`, and adds the route for
+/// `redirect_www`, if set.
 fn with_options(
     reader: &mut Reader<'_>,
     map: &Map,

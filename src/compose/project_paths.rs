@@ -1,5 +1,5 @@
-//! Resolves mounts of paths in the project directory. This module only records the paths; the deploy reads and
-//! uploads their contents.
+//! Resolves mounts of paths in the project directory. This module only records the paths; the
+//! deploy reads and uploads their contents.
 
 use raptor_model::manifest::{mark_live_data_mounts, project_paths, writable_paths};
 use raptor_model::service::{MountSource, Replicas, paths_overlap};
@@ -8,7 +8,8 @@ use crate::load::{parent, relative_to, resolve_lexically};
 use crate::read::Reader;
 use crate::yaml::{Location, Map};
 
-/// Returns whether a path from a Compose file is independent of the project directory: it starts with `/` or `~`.
+/// Returns whether a path from a Compose file is independent of the project directory: it starts
+/// with `/` or `~`.
 pub(super) fn is_absolute(written: &str) -> bool {
     written.starts_with(['/', '~'])
 }
@@ -43,7 +44,8 @@ pub(super) fn relative_mount_source(
     MountSource::Project { path: levels.join("/"), digest: String::new(), is_written }
 }
 
-/// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a directory.
+/// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a
+/// directory.
 pub(super) fn require_exists(
     reader: &mut Reader<'_>,
     path: &str,
@@ -87,7 +89,8 @@ pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
                     "Use an absolute path to share it, or add `:ro` if the service only reads it",
                 );
             }
-            // A member stores `..` beside `.` rather than above it, so the two do not overlap there.
+            // A member stores `..` beside `.` rather than above it, so the two do not overlap
+            // there.
             let is_apart = |other: &&String| {
                 paths_overlap(
                     &resolve_lexically(directory, path),

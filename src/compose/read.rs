@@ -1,7 +1,7 @@
 //! Turns the merged tree into an app, and checks the rules that involve several services.
 //!
-//! This module also reads the single-service format, a JSON object with the keys `name`, `provider`, `params`,
-//! `requires` and `restart`.
+//! This module also reads the single-service format, a JSON object with the keys `name`,
+//! `provider`, `params`, `requires` and `restart`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -28,15 +28,17 @@ pub(super) struct Reader<'r> {
     pub files: &'r dyn ProjectFiles,
     pub request: &'r ReadRequest,
     pub diagnostics: Diagnostics,
-    /// The top-level map of the merged files, in which services look up volumes, networks, configs and secrets.
+    /// The top-level map of the merged files, in which services look up volumes, networks, configs
+    /// and secrets.
     pub root: &'r Map,
     pub reading: ParsedProject,
-    /// The pairs of service name and alias from `links`, which are applied after all services have been read.
+    /// The pairs of service name and alias from `links`, which are applied after all services have
+    /// been read.
     pub link_aliases: Vec<(String, String)>,
 }
 
-/// Project files that cannot be read through a symlink that leaves the project directory. Otherwise, a symlink
-/// added by a pull request could publish the user's private key.
+/// Project files that cannot be read through a symlink that leaves the project directory.
+/// Otherwise, a symlink added by a pull request could publish the user's private key.
 struct ConfinedFiles<'f> {
     files: &'f dyn ProjectFiles,
     directory: String,
@@ -64,7 +66,8 @@ impl ProjectFiles for ConfinedFiles<'_> {
     }
 }
 
-/// Locates the project's Compose files. Returns the completed request, and file access confined to the project.
+/// Locates the project's Compose files. Returns the completed request, and file access confined to
+/// the project.
 fn confine<'f>(
     request: &ReadRequest,
     files: &'f dyn ProjectFiles,
@@ -79,8 +82,8 @@ fn confine<'f>(
 
 /// Reads a Compose project into an app.
 ///
-/// Invalid files do not stop the reading: all errors are collected in [`ParsedProject::errors`], which the caller must
-/// check before it uses the app.
+/// Invalid files do not stop the reading: all errors are collected in [`ParsedProject::errors`],
+/// which the caller must check before it uses the app.
 pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
@@ -130,8 +133,8 @@ pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
     reading
 }
 
-/// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there
-/// is no Compose file and the request does not name an app.
+/// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns
+/// `None` if there is no Compose file and the request does not name an app.
 pub fn find_app_name(request: &ReadRequest, files: &dyn ProjectFiles) -> Option<String> {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
@@ -226,7 +229,8 @@ impl Reader<'_> {
         differences::warn_of_unsupported_keys(self);
     }
 
-    /// Warns of each `--profile` that no service has, because a deploy removes the services of inactive profiles.
+    /// Warns of each `--profile` that no service has, because a deploy removes the services of
+    /// inactive profiles.
     fn warn_of_unknown_profiles(&mut self, known: &BTreeSet<String>, location: Location) {
         let names: Vec<&str> = known.iter().map(String::as_str).collect();
         for profile in &self.request.profiles {
@@ -245,8 +249,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are
-    /// missing.
+    /// Records errors for dependency cycles and missing required dependencies, and drops
+    /// dependencies that are missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
         let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
         let known: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -338,7 +342,8 @@ fn check_name(diagnostics: &mut Diagnostics, name: &str, location: Location) {
     }
 }
 
-/// Returns a service that is part of a `depends_on` cycle or depends on one, or `None` if there is no cycle.
+/// Returns a service that is part of a `depends_on` cycle or depends on one, or `None` if there is
+/// no cycle.
 fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     let mut left: BTreeMap<&String, BTreeSet<&String>> = services
         .iter()
@@ -359,12 +364,14 @@ fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     }
 }
 
-/// Returns whether a `network_mode` value joins the network namespace of another service or container.
+/// Returns whether a `network_mode` value joins the network namespace of another service or
+/// container.
 pub(super) fn is_shared_network(mode: &str) -> bool {
     mode.starts_with("service:") || mode.starts_with("container:")
 }
 
-/// Resolves `network_mode: service:NAME` and `container:NAME`, and makes each such service depend on its target.
+/// Resolves `network_mode: service:NAME` and `container:NAME`, and makes each such service depend
+/// on its target.
 pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
     let names: Vec<String> = reader.reading.app.services.keys().cloned().collect();
     let text = |service: &str, key: &str| services.get(service)?.get(key).and_then(Node::text);
@@ -400,7 +407,8 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
             );
         }
         service.expose.clear();
-        // Replacing the other service's task replaces its network namespace, so this service must restart too.
+        // Replacing the other service's task replaces its network namespace, so this service must
+        // restart too.
         service.depends_on.entry(other.clone()).or_default().restart = true;
         service.network_of = Some(other.clone());
     }
@@ -408,7 +416,8 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
 
 const SINGLE_SERVICE_KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
 
-/// Returns whether the file is in raptor's single-service format (a top-level `provider`) rather than Compose's.
+/// Returns whether the file is in raptor's single-service format (a top-level `provider`) rather
+/// than Compose's.
 pub(super) fn is_single_service_format(root: &Map) -> bool {
     !root.contains_key("services") && root.contains_key("provider")
 }
@@ -477,8 +486,8 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     reader.reading.app.services.insert(name, spec);
 }
 
-/// Returns the command of a process in the single-service format. A string is run by `/bin/sh -c`, and a list is
-/// run directly.
+/// Returns the command of a process in the single-service format. A string is run by `/bin/sh -c`,
+/// and a list is run directly.
 fn shell_command<'n>(
     param: &dyn Fn(&str) -> Option<&'n Node>,
     diagnostics: &mut Diagnostics,

@@ -21,11 +21,12 @@ const CONFIG_MODE: u32 = 0o444;
 /// The file permissions of a secret that does not set `mode` and does not come from a file.
 pub(super) const DEFAULT_SECRET_MODE: u32 = 0o444;
 
-/// The value of `failover` that disables automatic failover, so that only an operator can recover the volume.
+/// The value of `failover` that disables automatic failover, so that only an operator can recover
+/// the volume.
 const MANUAL: &str = "manual";
 
-/// Returns whether a resource is external, and its explicit name, if any. Accepts both `external: true` and the
-/// legacy `external: {name: NAME}`.
+/// Returns whether a resource is external, and its explicit name, if any. Accepts both
+/// `external: true` and the legacy `external: {name: NAME}`.
 fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
     let name = map.get("name").and_then(|node| reader.diagnostics.parse_text(node));
     match map.get("external") {
@@ -76,7 +77,8 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
                 }
             }
         }
-        // The name is used as a directory name, and in shell commands that raptor suggests to the user.
+        // The name is used as a directory name, and in shell commands that raptor suggests to the
+        // user.
         let is_valid = volume.name.as_deref().map_or(is_plain_name(key), is_valid_name);
         if !is_valid && !is_unmanaged(&volume) {
             let remedy = "Use letters, digits, '_', '.' and '-', and begin with a letter or digit";
@@ -86,13 +88,14 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
     }
 }
 
-/// Returns whether a volume is external or has a driver or driver options. raptor does not replicate such volumes.
+/// Returns whether a volume is external or has a driver or driver options. raptor does not
+/// replicate such volumes.
 fn is_unmanaged(volume: &VolumeSpec) -> bool {
     volume.external || volume.driver.is_some() || !volume.driver_options.is_empty()
 }
 
-/// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the app for the
-/// volume `key`. An empty `key` stands for the defaults of all volumes.
+/// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the
+/// app for the volume `key`. An empty `key` stands for the defaults of all volumes.
 fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> SnapshotPolicy {
     let diagnostics = &mut reader.diagnostics;
     let Some(map) = diagnostics.parse_section(node, fields::COPY_POLICY_KEYS) else {
@@ -321,7 +324,8 @@ fn grants_of<'r>(
     grants
 }
 
-/// Returns the value of a config or secret from its `content`, or from the variable that its `environment` names.
+/// Returns the value of a config or secret from its `content`, or from the variable that its
+/// `environment` names.
 fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
     if let Some(node) = declared.get("content") {
         return reader.diagnostics.parse_text(node);
@@ -374,7 +378,8 @@ fn config_file(
     let path = project_paths::resolve_absolute(reader, &written, node.location);
     project_paths::require_exists(reader, &path, &written, node.location);
     if project_paths::is_absolute(&written) {
-        // The file is on the user's host but outside the project directory, so its contents are inlined.
+        // The file is on the user's host but outside the project directory, so its contents are
+        // inlined.
         let text = reader.files.read(&path).unwrap_or_else(|reason| {
             let advice = "Move it into the project directory, and use a relative path";
             reader.diagnostics.reject(node.location, format!("{written}: {reason}"), advice);
@@ -411,9 +416,9 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
         if !is_external {
             let Some(file) = secret_value(reader, &grant) else { continue };
             mount.secret = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
-            // Compose mounts the user's file itself, so the secret keeps that file's owner. There are two
-            // exceptions: a user who sets `mode` expects the task's user as the owner, and a process has no
-            // other user that could read it.
+            // Compose mounts the user's file itself, so the secret keeps that file's owner. There
+            // are two exceptions: a user who sets `mode` expects the task's user as the owner, and
+            // a process has no other user that could read it.
             let keeps_owner = grant.mode.is_none() && spec.runtime != Runtime::Process;
             if keeps_owner && let Some((uid, gid)) = file.owner {
                 mount.uid = Some(grant.uid.unwrap_or(uid));
@@ -432,8 +437,8 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
     }
 }
 
-/// Resolves the secret that an `x-ports` option refers to, and returns its name in the cluster. The secret is not
-/// mounted into any task.
+/// Resolves the secret that an `x-ports` option refers to, and returns its name in the cluster. The
+/// secret is not mounted into any task.
 pub(super) fn resolve_route_secret(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
     reader.diagnostics.parse_text(node)?;
     let grant = grants_of(reader, std::slice::from_ref(node), "secrets").pop()?;
@@ -467,7 +472,8 @@ fn secret_value(reader: &mut Reader<'_>, grant: &ConfigOrSecretGrant<'_>) -> Opt
     None
 }
 
-/// Adds a secret for the deploy to store. Records an error if a different value already has that name.
+/// Adds a secret for the deploy to store. Records an error if a different value already has that
+/// name.
 fn add_new_secret(
     reader: &mut Reader<'_>,
     location: Location,

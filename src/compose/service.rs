@@ -1,5 +1,5 @@
-//! Reads one service: its runtime, environment, networks, dependencies and health check, and raptor's own
-//! settings under `x-raptor`.
+//! Reads one service: its runtime, environment, networks, dependencies and health check, and
+//! raptor's own settings under `x-raptor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -125,8 +125,8 @@ fn warn_of_privileges(service: &Node, spec: &ServiceSpec, diagnostics: &mut Diag
     }
 }
 
-/// Removes the Docker flags that do not apply to a process, and warns about them. Only the service's `--user`
-/// stays.
+/// Removes the Docker flags that do not apply to a process, and warns about them. Only the
+/// service's `--user` stays.
 fn drop_engine_options(spec: &mut ServiceSpec, location: Location, diagnostics: &mut Diagnostics) {
     let mut flags: Vec<String> =
         spec.engine_options.extract_if(.., |flag| !flag.starts_with("--user=")).collect();
@@ -139,8 +139,8 @@ fn drop_engine_options(spec: &mut ServiceSpec, location: Location, diagnostics: 
     }
 }
 
-/// Warns if a process without `user` writes to a host or project path. Such paths keep their owner, whereas
-/// volumes are handed to the process's user.
+/// Warns if a process without `user` writes to a host or project path. Such paths keep their owner,
+/// whereas volumes are handed to the process's user.
 fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mut Diagnostics) {
     let is_path = |mount: &&Mount| !matches!(mount.source, MountSource::Volume { .. });
     let written = spec.mounts.iter().filter(is_path).find(|mount| mount.is_local_data());
@@ -153,7 +153,8 @@ fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mu
     }
 }
 
-/// Sets the service's runtime: a process if it has `provider`, and otherwise a container from `image` or `build`.
+/// Sets the service's runtime: a process if it has `provider`, and otherwise a container from
+/// `image` or `build`.
 fn read_runtime(
     reader: &mut Reader<'_>,
     name: &str,
@@ -200,7 +201,8 @@ fn pull_policy(node: &Node, diagnostics: &mut Diagnostics) -> Option<PullPolicy>
 /// The options of a `provider` that raptor itself reads.
 const PROCESS_OPTIONS: [&str; 3] = ["command", "env", "files"];
 
-/// Reads `provider: {type: process, options: {command, env, files}}`. Any other type names a runtime plug-in.
+/// Reads `provider: {type: process, options: {command, env, files}}`. Any other type names a
+/// runtime plug-in.
 fn read_process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
     spec.runtime = Runtime::Process;
     spec.drops_root = true;
@@ -244,8 +246,8 @@ fn read_process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
     }
 }
 
-/// Converts a plug-in's options to `RAPTOR_OPTION_*` environment variables. Like other variables, they are stored
-/// encrypted and may refer to secrets.
+/// Converts a plug-in's options to `RAPTOR_OPTION_*` environment variables. Like other variables,
+/// they are stored encrypted and may refer to secrets.
 fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     for (key, node) in options {
@@ -275,7 +277,8 @@ fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<Stri
     variables
 }
 
-/// Returns a service's environment variables: those from `env_file`, overridden by those in `environment`.
+/// Returns a service's environment variables: those from `env_file`, overridden by those in
+/// `environment`.
 fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
     let own = map
         .get("environment")
@@ -296,7 +299,8 @@ fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, Stri
                 "Use `secrets:` if the service can read the value from a file",
             );
         }
-        // A bare `KEY` takes the user's variable. If that is unset, it removes the value from `env_file`.
+        // A bare `KEY` takes the user's variable. If that is unset, it removes the value from
+        // `env_file`.
         match value.or_else(|| reader.diagnostics.lookup_variable(location, &key)) {
             Some(value) => result.insert(key, value),
             None => result.remove(&key),
@@ -311,8 +315,8 @@ fn pairs_with_values(pairs: &BTreeMap<String, PairValue>) -> BTreeMap<String, St
     values.collect()
 }
 
-/// Loads the `KEY=VALUE` files listed in `env_file` or `label_file`, each as a path or `{path, required, format}`.
-/// Substitutions in the files can also refer to the variables in `own`.
+/// Loads the `KEY=VALUE` files listed in `env_file` or `label_file`, each as a path or
+/// `{path, required, format}`. Substitutions in the files can also refer to the variables in `own`.
 fn read_files(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -387,8 +391,9 @@ const NETWORK_KEYS: &[&str] = &[
     "priority",
 ];
 
-/// Unpublishes the ports of a container that has no networks or only internal ones, as Docker does. Routes with a
-/// host name stay, because the gateway acts like a reverse proxy attached to such a network.
+/// Unpublishes the ports of a container that has no networks or only internal ones, as Docker does.
+/// Routes with a host name stay, because the gateway acts like a reverse proxy attached to such a
+/// network.
 fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     let is_internal =
         |key| reader.reading.app.networks.get(key).is_some_and(|network| network.internal);
@@ -534,8 +539,8 @@ fn read_expose(node: &Node, is_process: bool, diagnostics: &mut Diagnostics) -> 
                     "Publish it in `ports`, such as at 127.0.0.1",
                 );
             }
-            // Containers can reach all ports of each other anyway, and only TCP ports are used for readiness
-            // checks.
+            // Containers can reach all ports of each other anyway, and only TCP ports are used for
+            // readiness checks.
             (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
             (Ok(first), Ok(last)) => {
                 left = left.saturating_sub((first..=last).len());
@@ -595,8 +600,8 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
     }
 }
 
-/// Parses the hooks in `pre_start`, `post_start` or `pre_stop`. `has_container` says that each hook runs in its
-/// own container, and so may set `image`.
+/// Parses the hooks in `pre_start`, `post_start` or `pre_stop`. `has_container` says that each hook
+/// runs in its own container, and so may set `image`.
 fn read_lifecycle(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -671,7 +676,8 @@ fn health_test(node: &Node, diagnostics: &mut Diagnostics) -> HealthTest {
     }
 }
 
-/// Reads raptor's own settings of a service, such as `x-raptor: {schedule: "0 3 * * *", exclusive: true}`.
+/// Reads raptor's own settings of a service, such as
+/// `x-raptor: {schedule: "0 3 * * *", exclusive: true}`.
 pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
     diagnostics.warn_of_misspelt_extensions(service, &["x-machines", "x-ports", "x-raptor"]);
     for (key, advice) in [("x-caddy", "Use `x-ports`"), ("x-pre_deploy", "Use `pre_start`")] {
@@ -715,7 +721,8 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, diagnostics: 
     }
 }
 
-/// Parses `schedule: "0 3 * * *"` and its optional `timezone`. Returns `None` if the service has no schedule.
+/// Parses `schedule: "0 3 * * *"` and its optional `timezone`. Returns `None` if the service has no
+/// schedule.
 fn read_schedule(map: &Map, diagnostics: &mut Diagnostics) -> Option<Schedule> {
     let zone = map.get("timezone");
     let Some(node) = map.get("schedule") else {
@@ -734,8 +741,8 @@ fn read_schedule(map: &Map, diagnostics: &mut Diagnostics) -> Option<Schedule> {
     Some(schedule)
 }
 
-/// Parses `balance: hash` and its optional `hash_key`. Returns `None` if `balance` is absent or the key is
-/// invalid.
+/// Parses `balance: hash` and its optional `hash_key`. Returns `None` if `balance` is absent or the
+/// key is invalid.
 fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -> Option<HashKey> {
     let key = map.get("hash_key");
     let Some(balance) = map.get("balance") else {
@@ -765,8 +772,8 @@ fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -
     parsed.inspect_err(|error| diagnostics.reject(key.location, error.to_string(), advice)).ok()
 }
 
-/// Warns that Traefik or Caddy labels have no effect, and suggests the equivalent `x-ports` entry. There is no
-/// warning if the app runs that reverse proxy itself.
+/// Warns that Traefik or Caddy labels have no effect, and suggests the equivalent `x-ports` entry.
+/// There is no warning if the app runs that reverse proxy itself.
 pub(super) fn warn_of_proxy_labels(
     labels: &BTreeMap<String, String>,
     location: Location,

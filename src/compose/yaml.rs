@@ -1,8 +1,8 @@
-//! Parses YAML into a tree of nodes that know their file and line. Supports anchors, merge keys (`<<`) and
-//! Compose's tags. The size and depth of the tree are bounded for any input.
+//! Parses YAML into a tree of nodes that know their file and line. Supports anchors, merge keys
+//! (`<<`) and Compose's tags. The size and depth of the tree are bounded for any input.
 //!
-//! Plain scalars are resolved and printed as Compose does: `0440` is 288, `1.10` is `1.1`, and `no` is a string.
-//! Unquoted dates are YAML timestamps, which Compose prints in Go's format.
+//! Plain scalars are resolved and printed as Compose does: `0440` is 288, `1.10` is `1.1`, and `no`
+//! is a string. Unquoted dates are YAML timestamps, which Compose prints in Go's format.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,21 @@ const TEXT_SIZE_MAX: usize = 4 * 1024 * 1024;
 
 /// The parser's messages for an under-indented line between brackets.
 ///
-/// Compose accepts any indentation between brackets or quotes, and many files close them at the column of the key.
-/// Our parser is strict, so raptor indents the offending line and parses again. This does not change any value.
+/// Compose accepts any indentation between brackets or quotes, and many files close them at the
+/// column of the key. Our parser is strict, so raptor indents the offending line and parses again.
+/// This does not change any value.
 const FLOW_INDENTATION: [&str; 2] =
     [": invalid indentation", ": invalid indentation in flow construct"];
-/// The parser's message for an under-indented line between quotes. The error points at the opening quote.
+/// The parser's message for an under-indented line between quotes. The error points at the opening
+/// quote.
 const QUOTE_INDENTATION: &str = ": invalid indentation in quoted scalar";
 /// The padding added to an under-indented line. It is deeper than any realistic nesting.
 const INDENTATION: &str = "                                                                ";
 /// The maximum number of indentation repairs per file. Each repair parses the whole file again.
 const INDENTED_LINES_MAX: usize = 200;
 
-/// The file and line at which a value was written. The default refers to the first Compose file as a whole.
+/// The file and line at which a value was written. The default refers to the first Compose file as
+/// a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Location {
     /// The index of the file in `Diagnostics::sources`.
@@ -69,7 +72,8 @@ impl Node {
         Self { value, location, tag: None }
     }
 
-    /// Returns a scalar as the string that Compose would put into a variable, or `None` for null, lists and maps.
+    /// Returns a scalar as the string that Compose would put into a variable, or `None` for null,
+    /// lists and maps.
     pub(super) fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Bool(true) => Some("true"),
@@ -91,7 +95,8 @@ impl Node {
         self.value == Value::Null
     }
 
-    /// Returns the items of a list. Null counts as an empty list, and any other value as a list of one item.
+    /// Returns the items of a list. Null counts as an empty list, and any other value as a list of
+    /// one item.
     pub(super) fn items(&self) -> &[Self] {
         match &self.value {
             Value::List(items) => items,
@@ -120,7 +125,8 @@ pub(super) struct YamlError {
     pub advice: &'static str,
 }
 
-/// Parses all YAML documents in `text`. `source` is the file's index, which is stored in each node's location.
+/// Parses all YAML documents in `text`. `source` is the file's index, which is stored in each
+/// node's location.
 pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     if text.len() > TEXT_SIZE_MAX {
         let reason = "the file is larger than 4 MiB".to_owned();
@@ -137,7 +143,8 @@ pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     result
 }
 
-/// Returns `text` with the indentation repaired where `error` points, or `None` if it is no indentation error.
+/// Returns `text` with the indentation repaired where `error` points, or `None` if it is no
+/// indentation error.
 fn indent(text: &str, error: &YamlError) -> Option<String> {
     let start = line_start(text, error.line)?;
     if error.reason.ends_with(QUOTE_INDENTATION) {
@@ -154,8 +161,8 @@ fn indent(text: &str, error: &YamlError) -> Option<String> {
     Some([&text[..start], INDENTATION, &text[start..]].concat())
 }
 
-/// Returns the length in bytes of the quoted string that starts `text`, including the quotes, or `None` if
-/// there is no complete quoted string.
+/// Returns the length in bytes of the quoted string that starts `text`, including the quotes, or
+/// `None` if there is no complete quoted string.
 fn quoted_length(text: &str) -> Option<usize> {
     let quote = text.chars().next().filter(|quote| ['"', '\''].contains(quote))?;
     let mut characters = text.char_indices().skip(1).peekable();
@@ -211,7 +218,8 @@ struct TreeBuilder {
     repeated_text: usize,
 }
 
-/// A value with a YAML anchor, and how much each alias of it counts towards the limits on size and depth.
+/// A value with a YAML anchor, and how much each alias of it counts towards the limits on size and
+/// depth.
 struct Anchor {
     node: Node,
     nodes: usize,
@@ -346,7 +354,8 @@ impl TreeBuilder {
         self.finish(Node { value, location: frame.location, tag: frame.tag }, frame.anchor)
     }
 
-    /// Adds a complete value to its parent, and remembers it for aliases if it has an anchor (`anchor` is not 0).
+    /// Adds a complete value to its parent, and remembers it for aliases if it has an anchor
+    /// (`anchor` is not 0).
     fn finish(&mut self, node: Node, anchor: usize) -> Result<(), YamlError> {
         let location = node.location;
         self.count(location, 1, 0, false)?;
@@ -392,7 +401,8 @@ impl TreeBuilder {
     }
 }
 
-/// Adds the entries of a `<<` merge key's value to `map`. Keys that are already present take precedence.
+/// Adds the entries of a `<<` merge key's value to `map`. Keys that are already present take
+/// precedence.
 fn merge_keys(map: &mut Map, node: Node) -> Result<(), YamlError> {
     match node.value {
         Value::Map(other) => {
@@ -457,7 +467,8 @@ fn fail<T>(location: Location, reason: &str) -> Result<T, YamlError> {
     Err(YamlError { line: location.line, column: 0, reason: reason.to_owned(), advice: "" })
 }
 
-/// Interprets an unquoted scalar as null, a boolean, a number, a timestamp or a string, as Compose does.
+/// Interprets an unquoted scalar as null, a boolean, a number, a timestamp or a string, as Compose
+/// does.
 pub(super) fn resolve_plain_scalar(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -511,7 +522,8 @@ fn float(text: &str) -> Option<String> {
     value.is_finite().then(|| print_float(value))
 }
 
-/// Formats a float as Go does: with the fewest digits, and with an exponent below 1e-4 and from 1e6.
+/// Formats a float as Go does: with the fewest digits, and with an exponent below 1e-4 and from
+/// 1e6.
 fn print_float(value: f64) -> String {
     let scientific = format!("{value:e}");
     let Some((mantissa, exponent)) = scientific.split_once('e') else { return scientific };
@@ -523,8 +535,8 @@ fn print_float(value: f64) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.abs())
 }
 
-/// Formats a YAML timestamp as Go does: `2024-01-01` becomes `2024-01-01 00:00:00 +0000 UTC`. Returns `None` if
-/// `text` is not a timestamp.
+/// Formats a YAML timestamp as Go does: `2024-01-01` becomes `2024-01-01 00:00:00 +0000 UTC`.
+/// Returns `None` if `text` is not a timestamp.
 pub(super) fn format_go_timestamp(text: &str) -> Option<String> {
     let (year, rest) = text.split_once('-')?;
     let (month, rest) = rest.split_once('-')?;
@@ -567,7 +579,8 @@ fn print_time_of_day(text: &str) -> Option<String> {
     is_complete.then(|| format!("{hour:02}:{minute:02}:{second:02}{point}{fraction}"))
 }
 
-/// Converts a UTC offset such as `Z` or `-05:00` to Go's format, such as `+0000 UTC` or `-0500 -0500`.
+/// Converts a UTC offset such as `Z` or `-05:00` to Go's format, such as `+0000 UTC` or
+/// `-0500 -0500`.
 fn zone(text: &str) -> Option<String> {
     if text == "Z" || text == "+00:00" || text == "-00:00" {
         return Some("+0000 UTC".to_owned());

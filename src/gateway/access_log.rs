@@ -1,5 +1,5 @@
-//! Keeps an access log for each service. A request only appends a line in memory, and another thread writes the
-//! lines to disk in batches.
+//! Keeps an access log for each service. A request only appends a line in memory, and another
+//! thread writes the lines to disk in batches.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,7 +31,8 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// How long lines are collected before they are written.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The size in bytes at which a batch is full. Further lines are dropped until the batch has been written.
+/// The size in bytes at which a batch is full. Further lines are dropped until the batch has been
+/// written.
 const BATCH_SIZE_MAX: usize = 2 * 1024 * 1024;
 
 /// The maximum number of characters of a request's method, host or target in a log line.
@@ -40,8 +41,8 @@ const FIELD_LENGTH_MAX: usize = 1024;
 /// The status that is logged if the client disconnects before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
 
-/// Returns the directory with the access log of `service`, such as `shop/web`, for the member `owner`. `gateway` is
-/// the gateway's directory.
+/// Returns the directory with the access log of `service`, such as `shop/web`, for the member
+/// `owner`. `gateway` is the gateway's directory.
 pub fn service_log_directory(gateway: &Path, owner: &str, service: &str) -> PathBuf {
     gateway.join(DIRECTORY_NAME).join(format!("{owner}.{service}").replace('/', "."))
 }
@@ -55,8 +56,8 @@ pub(crate) fn append(gateway: &Path, name: &str, lines: &str) -> io::Result<()> 
     LogWriter::open(&directory, FILE_SIZE_MAX)?.write(lines.as_bytes())
 }
 
-/// Truncates the gateway's own log, and deletes the access logs that have not grown for [`RETENTION`], such as those
-/// of removed services.
+/// Truncates the gateway's own log, and deletes the access logs that have not grown for
+/// [`RETENTION`], such as those of removed services.
 pub(crate) fn truncate_and_prune_logs(gateway: &Path) {
     // There is nowhere to report this.
     let _ = copy_and_truncate_log(&gateway.join(LOG_NAME));
@@ -106,7 +107,8 @@ impl AccessLogs {
 pub(crate) struct AccessLog {
     directory: PathBuf,
     service: String,
-    /// The lines that wait to be written. This is `Some` exactly while a background task is writing batches.
+    /// The lines that wait to be written. This is `Some` exactly while a background task is writing
+    /// batches.
     batch: Mutex<Option<Batch>>,
 }
 
@@ -128,7 +130,8 @@ pub(crate) struct PendingLogLine<'a> {
     started: Instant,
     /// The status of the response. `None` is logged as [`CLIENT_LEFT`].
     pub(crate) status: Option<StatusCode>,
-    /// The reason why the gateway generated the response itself. Empty if the response came from a backend.
+    /// The reason why the gateway generated the response itself. Empty if the response came from a
+    /// backend.
     pub(crate) reason: &'static str,
 }
 

@@ -1,5 +1,5 @@
-//! The client for the control socket of this host's gateway. Each request and each response is one line of JSON on
-//! a Unix socket.
+//! The client for the control socket of this host's gateway. Each request and each response is one
+//! line of JSON on a Unix socket.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,8 @@ pub enum GatewayClientError {
         #[source]
         source: io::Error,
     },
-    /// The connection failed or timed out, or the response was invalid. The gateway may have applied the request.
+    /// The connection failed or timed out, or the response was invalid. The gateway may have
+    /// applied the request.
     #[error("the gateway did not respond")]
     NoResponse(#[source] io::Error),
     /// The gateway rejected the request for this reason, and changed nothing.
@@ -67,8 +68,8 @@ pub(crate) async fn read_message<T: DeserializeOwned>(
 }
 
 pub(crate) fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
-    /// The envelope's version, which is checked first because the rest may have a different format in another
-    /// version.
+    /// The envelope's version, which is checked first because the rest may have a different format
+    /// in another version.
     #[derive(serde::Deserialize)]
     struct Version {
         version: u32,
@@ -123,7 +124,8 @@ impl GatewayConnection {
     }
 }
 
-/// A client for this host's gateway. It connects anew for each request, so it keeps working across a handover.
+/// A client for this host's gateway. It connects anew for each request, so it keeps working across
+/// a handover.
 #[derive(Debug, Clone)]
 pub struct GatewayClient {
     socket: PathBuf,
@@ -138,13 +140,13 @@ impl GatewayClient {
     /// Replaces the listeners and routes that the member `owner` publishes, and returns a report
     /// for each listener.
     ///
-    /// The change is in effect when this returns, so draining backends get no new requests. A listener that cannot
-    /// be opened has an error in its report, and the gateway retries it.
+    /// The change is in effect when this returns, so draining backends get no new requests. A
+    /// listener that cannot be opened has an error in its report, and the gateway retries it.
     ///
     /// # Errors
     ///
-    /// Fails if no gateway is running or if it rejects `part` as invalid, in which case nothing has changed. After
-    /// [`GatewayClientError::NoResponse`], the whole change may have been applied.
+    /// Fails if no gateway is running or if it rejects `part` as invalid, in which case nothing has
+    /// changed. After [`GatewayClientError::NoResponse`], the whole change may have been applied.
     pub async fn put_part(
         &self,
         owner: &str,
@@ -157,8 +159,8 @@ impl GatewayClient {
         }
     }
 
-    /// Replaces the HTTPS hostnames and certificates of the member `owner`. Returns reports for the HTTP port and
-    /// the HTTPS port.
+    /// Replaces the HTTPS hostnames and certificates of the member `owner`. Returns reports for the
+    /// HTTP port and the HTTPS port.
     ///
     /// # Errors
     ///
@@ -175,7 +177,8 @@ impl GatewayClient {
         }
     }
 
-    /// Returns the gateway's version, its in-flight traffic for each backend, and the totals of each route.
+    /// Returns the gateway's version, its in-flight traffic for each backend, and the totals of
+    /// each route.
     ///
     /// # Errors
     ///
@@ -187,8 +190,8 @@ impl GatewayClient {
         }
     }
 
-    /// Opens a connection on which another member's gateway can reach the tasks of the member `owner`. `worker` is
-    /// the calling member, if that is a worker.
+    /// Opens a connection on which another member's gateway can reach the tasks of the member
+    /// `owner`. `worker` is the calling member, if that is a worker.
     ///
     /// # Errors
     ///
@@ -206,7 +209,8 @@ impl GatewayClient {
     /// Waits until the running gateway exits. Returns at once if none is running.
     pub async fn wait_for_exit(&self) {
         if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
-            // The gateway sends nothing without a request, so this read finishes only when the gateway exits.
+            // The gateway sends nothing without a request, so this read finishes only when the
+            // gateway exits.
             let _ = connection.stream.read_u8().await;
         }
     }
@@ -223,7 +227,8 @@ impl GatewayClient {
                     return Err(GatewayClientError::Rejected(why));
                 }
                 Ok(GatewayResponse::Moved) if Instant::now() < deadline => {}
-                // The gateway exited between `connect` and the response. Every request is idempotent, so retry.
+                // The gateway exited between `connect` and the response. Every request is
+                // idempotent, so retry.
                 Err(error) if is_disconnect(&error) && Instant::now() < deadline => {}
                 Ok(response) => return Ok(response),
                 Err(error) => return Err(GatewayClientError::NoResponse(error)),

@@ -1,7 +1,8 @@
 //! Describes the client of a connection, and chooses the source address that the task sees.
 //!
-//! A container sees a visitor's real address, as under Docker, because the gateway connects from that address with
-//! a transparent socket. Where that is impossible, the task must never mistake a visitor for a local client.
+//! A container sees a visitor's real address, as under Docker, because the gateway connects from
+//! that address with a transparent socket. Where that is impossible, the task must never mistake a
+//! visitor for a local client.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,8 +24,8 @@ use crate::network_rules::{self, DUMMY_ADDRESSES};
 /// How long the host's addresses are cached.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// The lowest client port that a transparent socket preserves. A socket on a lower port could keep a server on this
-/// host from starting.
+/// The lowest client port that a transparent socket preserves. A socket on a lower port could keep
+/// a server on this host from starting.
 const FIRST_KEPT_PORT: u16 = 32_768;
 
 /// Where a client is, which decides how far a task may trust it.
@@ -145,7 +146,8 @@ struct HostNetwork {
 }
 
 impl HostNetwork {
-    /// Chooses the source address that the task at `task` sees for `client`. Returns `None` if no address is safe.
+    /// Chooses the source address that the task at `task` sees for `client`. Returns `None` if no
+    /// address is safe.
     fn source(&self, client: &Client, task: IpAddr) -> Option<Source> {
         match (client.locality, task.is_loopback()) {
             (Locality::Machine, _) | (Locality::Cluster | Locality::Proxy, false) => {
@@ -155,7 +157,8 @@ impl HostNetwork {
                 Some(Source::Dummy(DUMMY_ADDRESSES[usize::from(task.is_ipv6())]))
             }
             (_, false) if self.may_change_network && task.is_ipv4() => {
-                // The container would send its replies to a neighbouring container with that address.
+                // The container would send its replies to a neighbouring container with that
+                // address.
                 let is_container = |own: &RangeInclusive<IpAddr>| {
                     own.start() != own.end() && own.contains(&client.source.ip())
                 };
@@ -169,8 +172,8 @@ impl HostNetwork {
         }
     }
 
-    /// Chooses a source address that needs no privileges. Returns `None` if the only available address is one that
-    /// the task would trust.
+    /// Chooses a source address that needs no privileges. Returns `None` if the only available
+    /// address is one that the task would trust.
     fn unprivileged_source(&self, task: IpAddr) -> Option<Source> {
         let external =
             self.external.iter().find(|external| external.is_ipv4() == task.is_ipv4()).copied();
@@ -230,16 +233,17 @@ impl HostNetwork {
     }
 }
 
-/// Maps a client to an address in the reserved range `240.0.0.0/5`, like Cloudflare's "Pseudo IPv4". The address is
-/// the same for all of a client's connections, so a task can still rate-limit or ban one client.
+/// Maps a client to an address in the reserved range `240.0.0.0/5`, like Cloudflare's "Pseudo
+/// IPv4". The address is the same for all of a client's connections, so a task can still rate-limit
+/// or ban one client.
 fn pseudo_ipv4(client: SocketAddr) -> SocketAddr {
     let [first, second, third, fourth, ..] =
         hash(client_key(client.ip()).to_string().as_bytes()).to_be_bytes();
     ([0xf0 | (first & 0x07), second, third, fourth], client.port()).into()
 }
 
-/// Returns the address that identifies a client: its IPv4 address, or the `/64` prefix of its IPv6 address. Whoever
-/// has one IPv6 address has the whole prefix.
+/// Returns the address that identifies a client: its IPv4 address, or the `/64` prefix of its IPv6
+/// address. Whoever has one IPv6 address has the whole prefix.
 pub(crate) fn client_key(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
@@ -252,8 +256,8 @@ pub(crate) fn client_key(address: IpAddr) -> IpAddr {
 pub(crate) struct TaskSockets(Mutex<HostNetwork>);
 
 impl TaskSockets {
-    /// Updates the settings and invalidates the cached addresses. Call this whenever the table changes, because
-    /// there may be new container networks.
+    /// Updates the settings and invalidates the cached addresses. Call this whenever the table
+    /// changes, because there may be new container networks.
     pub(crate) fn configure(&self, may_change_network: bool, mesh: Vec<RangeInclusive<IpAddr>>) {
         let mut host_network = lock(&self.0);
         host_network.may_change_network = may_change_network;
@@ -277,15 +281,17 @@ impl TaskSockets {
         }
     }
 
-    /// Sanitises a client that another member or a proxy has reported. An address with a special meaning on this
-    /// host is replaced by a pseudo address: loopback, the host itself, its containers, and the mesh.
+    /// Sanitises a client that another member or a proxy has reported. An address with a special
+    /// meaning on this host is replaced by a pseudo address: loopback, the host itself, its
+    /// containers, and the mesh.
     pub(crate) fn sanitise_reported(&self, client: Client) -> Client {
         let mut host_network = lock(&self.0);
         host_network.refresh();
         host_network.sanitise_reported(client)
     }
 
-    /// Opens a non-blocking socket that is bound to the address that `task` should see for `client`.
+    /// Opens a non-blocking socket that is bound to the address that `task` should see for
+    /// `client`.
     pub(crate) fn open(&self, kind: Type, client: &Client, task: SocketAddr) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(task), kind, None)?;
         socket.set_nonblocking(true)?;

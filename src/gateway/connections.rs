@@ -1,7 +1,7 @@
 //! Tracks the gateway's open connections and limits their number.
 //!
-//! At the limit, the client with the most connections loses an idle one. A single client therefore cannot lock the
-//! others out of a port.
+//! At the limit, the client with the most connections loses an idle one. A single client therefore
+//! cannot lock the others out of a port.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,19 +20,20 @@ use tokio_rustls::TlsAcceptor;
 use crate::client_address::{TaskSockets, client_key};
 use crate::tls::{self, CertificateTable};
 
-/// The bytes of the host's memory that are budgeted for each connection. An HTTP connection uses less than half of
-/// this.
+/// The bytes of the host's memory that are budgeted for each connection. An HTTP connection uses
+/// less than half of this.
 const MEMORY_PER_CONNECTION: u64 = 64 * 1024;
 
 /// The number of file descriptors that are budgeted for every two connections. Each connection
 /// takes two, and the fifth is for UDP, listeners and idle backend connections.
 const DESCRIPTORS_PER_PAIR: u64 = 5;
 
-/// How many connections of a client are compared to find an idle one, as in Redis's approximated LRU.
+/// How many connections of a client are compared to find an idle one, as in Redis's approximated
+/// LRU.
 const SAMPLES: usize = 64;
 
-/// Selects the table in which a connection is counted. UDP has a separate table, because forged sources would
-/// otherwise evict every client that has two connections.
+/// Selects the table in which a connection is counted. UDP has a separate table, because forged
+/// sources would otherwise evict every client that has two connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     Tcp,
@@ -60,7 +61,8 @@ struct FairTable {
     cursor: u64,
 }
 
-/// A client's position in the eviction order: more connections rank higher, then an older connection.
+/// A client's position in the eviction order: more connections rank higher, then an older
+/// connection.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientRank {
     connections: usize,
@@ -73,7 +75,8 @@ impl FairTable {
         Self { capacity, length: 0, by_client: HashMap::new(), ranking: BTreeSet::new(), cursor: 0 }
     }
 
-    /// Adds a connection. If the table was full, returns the client that lost a connection to make space.
+    /// Adds a connection. If the table was full, returns the client that lost a connection to make
+    /// space.
     fn insert(&mut self, client: IpAddr, id: u64, activity: Arc<Activity>) -> Option<IpAddr> {
         let loser = if self.length >= self.capacity { self.evict() } else { None };
         self.change(client, |open| open.insert(id, activity));
@@ -93,7 +96,8 @@ impl FairTable {
         Some(greediest)
     }
 
-    /// Applies `change` to the connections of `client`, and keeps the ranking and the total up to date.
+    /// Applies `change` to the connections of `client`, and keeps the ranking and the total up to
+    /// date.
     fn change<T>(
         &mut self,
         client: IpAddr,
@@ -125,18 +129,19 @@ impl FairTable {
     }
 }
 
-/// The state that all connections share. It counts and limits them, and notifies them of a handover.
+/// The state that all connections share. It counts and limits them, and notifies them of a
+/// handover.
 pub(crate) struct Connections {
     open: AtomicUsize,
-    /// A logical clock that counts the connections admitted so far. It orders their uses, and is cheaper to read
-    /// than the time.
+    /// A logical clock that counts the connections admitted so far. It orders their uses, and is
+    /// cheaper to read than the time.
     clock: AtomicU64,
     evictions: AtomicU64,
     tables: [Mutex<FairTable>; 2],
     is_leaving: watch::Sender<bool>,
     pub(crate) task_sockets: Arc<TaskSockets>,
-    /// The ports on which a PROXY protocol header is expected, each with an address range of the proxies that send
-    /// it.
+    /// The ports on which a PROXY protocol header is expected, each with an address range of the
+    /// proxies that send it.
     pub(crate) proxy_senders: Mutex<Vec<(u16, AddressRange)>>,
     pub(crate) certificates: Arc<CertificateTable>,
     /// The TLS acceptor. `None` if TLS could not be initialised.
@@ -188,7 +193,8 @@ impl Connections {
         self.is_leaving.send_replace(true);
     }
 
-    /// Registers a new connection. This never fails, because a full table evicts another connection.
+    /// Registers a new connection. This never fails, because a full table evicts another
+    /// connection.
     pub(crate) fn admit(self: &Arc<Self>, transport: Transport, client: IpAddr) -> ConnectionGuard {
         self.open.fetch_add(1, Ordering::Relaxed);
         let client = client_key(client);
@@ -214,8 +220,8 @@ impl Connections {
     }
 }
 
-/// Keeps a connection registered until the last clone is dropped. After a handover, the process exits only when no
-/// guard is left.
+/// Keeps a connection registered until the last clone is dropped. After a handover, the process
+/// exits only when no guard is left.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionGuard(Arc<Registration>);
 
@@ -255,14 +261,15 @@ impl ConnectionGuard {
         self.0.activity.last_used.store(now, Ordering::Relaxed);
     }
 
-    /// Runs `serving` until it finishes, or until the connection is evicted to make space for another.
+    /// Runs `serving` until it finishes, or until the connection is evicted to make space for
+    /// another.
     pub(crate) async fn until_evicted(&self, serving: impl Future<Output = ()>) {
         let evicted = &self.0.activity.evicted;
         tokio::select! {
             biased;
             () = serving => {}
-            // Pass the notification on, because a WebSocket is served by a different task than the request that
-            // opened it.
+            // Pass the notification on, because a WebSocket is served by a different task than the
+            // request that opened it.
             () = evicted.notified() => evicted.notify_one(),
         }
     }

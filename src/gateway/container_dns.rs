@@ -1,8 +1,9 @@
 //! Answers DNS queries for service names inside containers.
 //!
-//! Some software queries Docker's name server directly instead of reading `/etc/hosts`, as nginx does with
-//! `resolver 127.0.0.11`. Docker knows only the tasks on this host. Only queries for service names are diverted
-//! here. All other queries stay with Docker, and do not depend on raptor.
+//! Some software queries Docker's name server directly instead of reading `/etc/hosts`, as nginx
+//! does with `resolver 127.0.0.11`. Docker knows only the tasks on this host. Only queries for
+//! service names are diverted here. All other queries stay with Docker, and do not depend on
+//! raptor.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +18,8 @@ use tokio::task::JoinSet;
 use crate::helper::PrivilegedStep;
 use crate::network_rules::{DOCKER_RESOLVER, divert_queries};
 
-/// The time to live of a DNS record in seconds, the same as Docker's. The address of a service does not change.
+/// The time to live of a DNS record in seconds, the same as Docker's. The address of a service does
+/// not change.
 const TTL: u32 = 600;
 
 /// The length of a message's header (RFC 1035, 4.1.1).
@@ -42,8 +44,8 @@ struct Server {
 }
 
 impl ContainerDns {
-    /// Starts and stops servers so that exactly the `wanted` containers have one. Any other container gets all its
-    /// responses from Docker again.
+    /// Starts and stops servers so that exactly the `wanted` containers have one. Any other
+    /// container gets all its responses from Docker again.
     pub(crate) async fn update(&mut self, wanted: &[&ResolvableServiceNames]) {
         let mut previous = std::mem::take(&mut self.servers);
         for ResolvableServiceNames { namespace, addresses } in wanted {
@@ -101,8 +103,8 @@ async fn serve(socket: UdpSocket, zone: Zone) {
     }
 }
 
-/// Encodes `name` in lower-case DNS wire format, with a length before each label (RFC 1035, 3.1). Returns `None` if
-/// it is not a valid domain name.
+/// Encodes `name` in lower-case DNS wire format, with a length before each label (RFC 1035, 3.1).
+/// Returns `None` if it is not a valid domain name.
 fn encode(name: &str) -> Option<Vec<u8>> {
     let mut encoded = Vec::new();
     for label in name.to_ascii_lowercase().split('.') {
@@ -113,8 +115,8 @@ fn encode(name: &str) -> Option<Vec<u8>> {
     if encoded.len() <= 255 { Some(encoded) } else { None }
 }
 
-/// Builds the response to `query`. Each name has one record, of type `A`. Returns `None` unless `query` has exactly
-/// one question, for a name in the zone.
+/// Builds the response to `query`. Each name has one record, of type `A`. Returns `None` unless
+/// `query` has exactly one question, for a name in the zone.
 fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
     let (header, rest) = query.split_first_chunk::<HEADER_LENGTH>()?;
     let name = &rest[..=rest.iter().position(|byte| *byte == 0)?];
@@ -126,7 +128,8 @@ fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
     }
 
     let has_record = kind == TYPE_A_CLASS_IN;
-    // An authoritative response with recursion available; the id and "recursion desired" are the query's.
+    // An authoritative response with recursion available; the id and "recursion desired" are the
+    // query's.
     let mut response = vec![header[0], header[1], 0x84 | header[2] & 1, 0x80];
     response.extend([0, 1, 0, u8::from(has_record), 0, 0, 0, 0]);
     response.extend([name, kind].concat());

@@ -1,12 +1,13 @@
 //! Serves the addresses of services inside a Docker network, on every port.
 //!
-//! The gateway has its own network namespace on the network's bridge. Only containers of that network can reach it,
-//! and the host's firewall does not block them. The kernel removes everything together with the namespace.
+//! The gateway has its own network namespace on the network's bridge. Only containers of that
+//! network can reach it, and the host's firewall does not block them. The kernel removes everything
+//! together with the namespace.
 //!
-//! A port must look closed to the caller if it is closed in the task, because scripts wait for a database by
-//! polling its port. The kernel therefore diverts each SYN to the gateway first. The gateway connects to a task,
-//! and only then opens the port and re-injects the SYN. Otherwise it responds with a reset. The first UDP datagram
-//! for a port opens that port in the same way.
+//! A port must look closed to the caller if it is closed in the task, because scripts wait for a
+//! database by polling its port. The kernel therefore diverts each SYN to the gateway first. The
+//! gateway connects to a task, and only then opens the port and re-injects the SYN. Otherwise it
+//! responds with a reset. The first UDP datagram for a port opens that port in the same way.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
@@ -46,8 +47,8 @@ const DEVICES: &str = "/sys/class/net";
 
 const INNER_DEVICE: &str = "eth0";
 
-/// The maximum number of open ports in one network. Beyond that, the oldest port is closed, and reopened when it is
-/// needed.
+/// The maximum number of open ports in one network. Beyond that, the oldest port is closed, and
+/// reopened when it is needed.
 const PORTS_MAX: usize = 1024;
 
 /// How long a container may take to complete a TCP handshake. It has usually given up by then.
@@ -63,8 +64,8 @@ pub(crate) struct ServicePort {
     pub(crate) is_udp: bool,
 }
 
-/// The gateway's listener in one Docker network. Dropping it closes the ports, but keeps the namespace and the open
-/// connections.
+/// The gateway's listener in one Docker network. Dropping it closes the ports, but keeps the
+/// namespace and the open connections.
 #[derive(Debug)]
 pub(crate) struct NetworkListener {
     shared: Arc<Shared>,
@@ -81,8 +82,8 @@ struct Shared {
     ports: Mutex<VecDeque<OpenPort>>,
     /// A lock that is held while a port is being opened.
     opening: tokio::sync::Mutex<()>,
-    /// The clients whose SYN is being held or has been re-injected, each with the channel that receives the
-    /// accepted connection.
+    /// The clients whose SYN is being held or has been re-injected, each with the channel that
+    /// receives the accepted connection.
     handshakes: Mutex<HashMap<Client, oneshot::Sender<TcpStream>>>,
 }
 
@@ -116,8 +117,8 @@ impl NetworkListener {
         Ok(Self { shared, _receiving: receiving })
     }
 
-    /// Replaces the routes, and closes the ports whose routes have changed. An entry for [`SAME_PORT_AS_CLIENT`] covers all
-    /// ports of its address that have no entry of their own.
+    /// Replaces the routes, and closes the ports whose routes have changed. An entry for
+    /// [`SAME_PORT_AS_CLIENT`] covers all ports of its address that have no entry of their own.
     pub(crate) fn set_routes(&self, routes: BTreeMap<ServicePort, Arc<Routes>>) {
         *lock(&self.shared.routes) = routes;
         lock(&self.shared.ports).retain(|port| {
@@ -142,7 +143,8 @@ impl Shared {
         routes.get(&port).or_else(|| routes.get(&every_port)).cloned()
     }
 
-    /// Handles the diverted packets. `receiver` is a netlink socket, which can be read like a UDP socket.
+    /// Handles the diverted packets. `receiver` is a netlink socket, which can be read like a UDP
+    /// socket.
     async fn receive(self: Arc<Self>, receiver: UdpSocket) {
         while receiver.readable().await.is_ok() {
             // Yield regularly, so that a flood of packets does not starve other tasks.
@@ -166,7 +168,8 @@ impl Shared {
                 let shared = Arc::clone(&self);
                 spawn(async move {
                     guard.until_evicted(shared.serve(packet, client, accepted, &guard)).await;
-                    // Remove the entry, unless it already belongs to the next connection from the same port.
+                    // Remove the entry, unless it already belongs to the next connection from the
+                    // same port.
                     let mut handshakes = lock(&shared.handshakes);
                     if handshakes.get(&client).is_some_and(oneshot::Sender::is_closed) {
                         handshakes.remove(&client);
@@ -176,8 +179,8 @@ impl Shared {
         }
     }
 
-    /// Connects to a task for a diverted SYN, then lets the client's handshake finish and relays the connection.
-    /// Sends a reset if no task accepts.
+    /// Connects to a task for a diverted SYN, then lets the client's handshake finish and relays
+    /// the connection. Sends a reset if no task accepts.
     async fn serve(
         self: &Arc<Self>,
         syn: DivertedPacket,
@@ -205,7 +208,8 @@ impl Shared {
         }
     }
 
-    /// Injects a raw IP packet. If the socket's buffer is full, the packet is lost, as on a congested network.
+    /// Injects a raw IP packet. If the socket's buffer is full, the packet is lost, as on a
+    /// congested network.
     fn send(&self, packet: &[u8], to: Ipv4Addr) {
         let _ = self.sender.send_to(packet, &SocketAddr::new(IpAddr::V4(to), 0).into());
     }
@@ -254,8 +258,8 @@ pub(crate) fn namespace_path(network: &ContainerNetwork) -> PathBuf {
     Path::new(NAMESPACES).join(namespace(network))
 }
 
-/// Creates the gateway's namespace unless it is already attached to the bridge. Returns the socket that receives
-/// diverted packets, and the socket that sends them.
+/// Creates the gateway's namespace unless it is already attached to the bridge. Returns the socket
+/// that receives diverted packets, and the socket that sends them.
 ///
 /// This blocks, because it runs `ip` up to nine times.
 pub(crate) fn attach_namespace(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
@@ -273,8 +277,8 @@ pub(crate) fn attach_namespace(network: &ContainerNetwork) -> io::Result<[OwnedF
     })
 }
 
-/// Returns whether the namespace is attached to the bridge. That is false after somebody has removed the bridge or
-/// the `veth` pair, or has set the pair down.
+/// Returns whether the namespace is attached to the bridge. That is false after somebody has
+/// removed the bridge or the `veth` pair, or has set the pair down.
 pub(crate) fn is_namespace_attached(network: &ContainerNetwork) -> bool {
     let device = Path::new(DEVICES).join(device(network));
     device.join("master").exists()
@@ -294,14 +298,15 @@ fn namespace(network: &ContainerNetwork) -> String {
     format!("raptor-{}", network.bridge)
 }
 
-/// Returns the name of the `veth` device on the bridge's side. Device names have at most 15 characters.
+/// Returns the name of the `veth` device on the bridge's side. Device names have at most 15
+/// characters.
 fn device(network: &ContainerNetwork) -> String {
     let id = network.bridge.strip_prefix("br-").unwrap_or(&network.bridge);
     format!("rp-{}", id.chars().take(12).collect::<String>())
 }
 
-/// Removes the gateway's namespace from `network`, if there is one. The kernel frees it when its last socket is
-/// closed.
+/// Removes the gateway's namespace from `network`, if there is one. The kernel frees it when its
+/// last socket is closed.
 pub(crate) async fn remove_namespace(network: ContainerNetwork) {
     // This fails only when the gateway is exiting.
     let _ = PrivilegedStep::LeaveNetwork(network).run().await;
@@ -311,7 +316,8 @@ fn create(network: &ContainerNetwork) -> io::Result<()> {
     let name = namespace(network);
     let device = device(network);
     let own = network.gateway_address(1).ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // The MAC address is always the same, because containers have it cached when the pair is recreated.
+    // The MAC address is always the same, because containers have it cached when the pair is
+    // recreated.
     let mac = format!("02:72:{}", own.octets().map(|byte| format!("{byte:02x}")).join(":"));
     let own = format!("{own}/{}", network.prefix_length);
     ip(["netns", "add", &name])?;
@@ -369,7 +375,8 @@ mod tests {
             assert!(timeout(moment, opening).await.is_err());
             assert!(timeout(moment, remove_namespace(network)).await.is_err());
         });
-        // The thread stays busy until the process exits, because the test must not change this host's network.
+        // The thread stays busy until the process exits, because the test must not change this
+        // host's network.
         std::mem::forget(release);
         runtime.shutdown_background();
     }

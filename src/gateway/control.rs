@@ -1,9 +1,9 @@
-//! Serves the control socket, which only processes of the same user can reach, and implements both sides of a
-//! handover.
+//! Serves the control socket, which only processes of the same user can reach, and implements both
+//! sides of a handover.
 //!
-//! In a handover, a newer gateway receives the listening sockets of an older one. Both gateways share the same
-//! sockets for a moment, so no connection is refused. With separate sockets (`SO_REUSEPORT`), the connections in
-//! the old socket's accept queue would be reset.
+//! In a handover, a newer gateway receives the listening sockets of an older one. Both gateways
+//! share the same sockets for a moment, so no connection is refused. With separate sockets
+//! (`SO_REUSEPORT`), the connections in the old socket's accept queue would be reset.
 
 use std::fs::Permissions;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -122,8 +122,8 @@ async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse 
 
 /// Hands the listening sockets over to a newer gateway.
 ///
-/// The table is locked meanwhile, so that the successor reads the latest table from disk. If the successor fails,
-/// this gateway continues as if nothing had happened.
+/// The table is locked meanwhile, so that the successor reads the latest table from disk. If the
+/// successor fails, this gateway continues as if nothing had happened.
 async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io::Result<()> {
     let mut state = gateway.lock_state().await;
     let sockets = state.duplicate_sockets()?;
@@ -161,7 +161,8 @@ pub enum HandoverError {
     Unexpected(String),
 }
 
-/// The sockets and certificates that a new gateway receives from its predecessor. Empty if there is no predecessor.
+/// The sockets and certificates that a new gateway receives from its predecessor. Empty if there is
+/// no predecessor.
 #[derive(Debug, Default)]
 pub(crate) struct InheritedResources {
     pub(crate) sockets: Vec<InheritedSocket>,
@@ -170,8 +171,8 @@ pub(crate) struct InheritedResources {
 }
 
 impl InheritedResources {
-    /// Requests a handover from the gateway that listens on `socket`. Returns `None` if that gateway should keep
-    /// running, because it is not older and `replace` is not set.
+    /// Requests a handover from the gateway that listens on `socket`. Returns `None` if that
+    /// gateway should keep running, because it is not older and `replace` is not set.
     pub(crate) async fn request_handover(
         socket: &Path,
         replace: bool,
@@ -205,8 +206,8 @@ fn unexpected(response: &GatewayResponse) -> HandoverError {
     HandoverError::Unexpected(format!("{response:?}"))
 }
 
-/// A connection to the previous gateway, which is finishing its open connections. It still receives changes to the
-/// table, because its open connections can still bring requests.
+/// A connection to the previous gateway, which is finishing its open connections. It still receives
+/// changes to the table, because its open connections can still bring requests.
 #[derive(Debug)]
 pub(crate) struct Predecessor {
     connection: GatewayConnection,
@@ -224,7 +225,8 @@ impl Predecessor {
         self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
     }
 
-    /// Returns the predecessor's status, including its in-flight traffic, or `None` if it has exited.
+    /// Returns the predecessor's status, including its in-flight traffic, or `None` if it has
+    /// exited.
     pub(crate) async fn status(&mut self) -> Option<GatewayStatus> {
         match self.connection.ask(&GatewayRequest::Status).await {
             Ok(GatewayResponse::Status(status)) => Some(status),

@@ -1,5 +1,5 @@
-//! Parses and rebuilds the IPv4 packets that the kernel diverts to the gateway: a TCP SYN, or the first UDP
-//! datagram for a port. This module does no I/O.
+//! Parses and rebuilds the IPv4 packets that the kernel diverts to the gateway: a TCP SYN, or the
+//! first UDP datagram for a port. This module does no I/O.
 
 use std::net::SocketAddrV4;
 
@@ -61,8 +61,8 @@ impl DivertedPacket {
 
 /// Wraps `segment` in an IPv4 header.
 ///
-/// The kernel fills in the length and the checksum of the IP header. The TCP checksum is recomputed, because
-/// packets between containers never had a valid one. UDP needs no checksum.
+/// The kernel fills in the length and the checksum of the IP header. The TCP checksum is
+/// recomputed, because packets between containers never had a valid one. UDP needs no checksum.
 fn packet(
     source: SocketAddrV4,
     destination: SocketAddrV4,

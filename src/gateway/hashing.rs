@@ -1,8 +1,10 @@
-//! Implements `balance: hash`: hashes a request, and ranks the replicas for that hash. This module does no I/O.
+//! Implements `balance: hash`: hashes a request, and ranks the replicas for that hash. This module
+//! does no I/O.
 //!
-//! Each hash gives every replica a weight, and the heaviest ready replica gets the request (rendezvous hashing,
-//! Thaler and Ravishankar 1998). The effect is that of a hash ring with very many points for each replica, but
-//! without the table: a replica that leaves gives up only its own keys, evenly to all others.
+//! Each hash gives every replica a weight, and the heaviest ready replica gets the request
+//! (rendezvous hashing, Thaler and Ravishankar 1998). The effect is that of a hash ring with very
+//! many points for each replica, but without the table: a replica that leaves gives up only its own
+//! keys, evenly to all others.
 //!
 //! Gateways of all versions and architectures must agree, so no constant here may ever change.
 
@@ -14,8 +16,8 @@ use hyper::http::request::Parts;
 use raptor_model::{HashKey, NodeId};
 use ring::digest::{SHA256, digest};
 
-/// Hashes the part of `request` that `key` selects. Returns `None` if that part is missing or empty. `request` must
-/// already have the form in which the task will get it.
+/// Hashes the part of `request` that `key` selects. Returns `None` if that part is missing or
+/// empty. `request` must already have the form in which the task will get it.
 pub(crate) fn hash_request(key: &HashKey, request: &Parts, client: IpAddr) -> Option<u64> {
     let value = match key {
         HashKey::Path => request.uri.path().as_bytes(),
@@ -43,10 +45,11 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(digest.as_ref().first_chunk().copied().unwrap_or_default())
 }
 
-/// Returns the sort key of a replica for the hash of a request. The replica with the lowest key is tried first.
+/// Returns the sort key of a replica for the hash of a request. The replica with the lowest key is
+/// tried first.
 ///
-/// `name` is the hash of the replica's name. A replica that is moving exists on two members, and those two sort
-/// next to each other.
+/// `name` is the hash of the replica's name. A replica that is moving exists on two members, and
+/// those two sort next to each other.
 pub(crate) fn replica_sort_key(request: u64, name: u64, node: NodeId) -> (Reverse<u64>, NodeId) {
     // The finalizer of SplitMix64 (Steele and others 2014).
     let mut weight = request ^ name;

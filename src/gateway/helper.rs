@@ -1,11 +1,12 @@
 //! Performs the steps for which a gateway needs root, in a separate helper process.
 //!
-//! The gateway parses traffic from the internet, so it starts the helper and then drops root. The helper does not
-//! trust the gateway: each request names one narrow step, which the helper validates.
+//! The gateway parses traffic from the internet, so it starts the helper and then drops root. The
+//! helper does not trust the gateway: each request names one narrow step, which the helper
+//! validates.
 //!
-//! For each step, the gateway sends a new socket through the helper's standard input. That socket then carries the
-//! request, the response's text, and the response's file descriptors. A gateway that is not root performs the steps
-//! itself.
+//! For each step, the gateway sends a new socket through the helper's standard input. That socket
+//! then carries the request, the response's text, and the response's file descriptors. A gateway
+//! that is not root performs the steps itself.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -30,8 +31,8 @@ use crate::control::{receive_fd, send_fd};
 use crate::running::{TABLE_NAME, TABLE_SIZE_MAX};
 use crate::{access_log, container_dns, container_network, listener, peer};
 
-/// The user id and group id of the unprivileged gateway. No account has this id, so no other unprivileged process
-/// can signal the gateway.
+/// The user id and group id of the unprivileged gateway. No account has this id, so no other
+/// unprivileged process can signal the gateway.
 const GATEWAY_UID: u32 = 65_529;
 
 /// The environment variable that tells the helper the gateway's directory.
@@ -56,8 +57,8 @@ pub(crate) enum PrivilegedStep {
         name: String,
         lines: String,
     },
-    /// Attaches the gateway to a Docker network. Responds with the socket that receives diverted packets, and the
-    /// socket that re-injects them.
+    /// Attaches the gateway to a Docker network. Responds with the socket that receives diverted
+    /// packets, and the socket that re-injects them.
     JoinNetwork(ContainerNetwork),
     /// Responds with a socket that is bound inside the gateway's namespace in a Docker network.
     BindInNetwork {
@@ -66,15 +67,17 @@ pub(crate) enum PrivilegedStep {
         is_udp: bool,
     },
     LeaveNetwork(ContainerNetwork),
-    /// Diverts a container's DNS queries for `names`, and responds with the socket that receives them. An empty
-    /// list stops the diversion.
+    /// Diverts a container's DNS queries for `names`, and responds with the socket that receives
+    /// them. An empty list stops the diversion.
     DivertQueries {
         namespace: PathBuf,
         names: Vec<Vec<u8>>,
     },
-    /// Finds the process that occupies a port. The response's text names it, or is empty if it is unknown.
+    /// Finds the process that occupies a port. The response's text names it, or is empty if it is
+    /// unknown.
     FindPortOwner(u16),
-    /// Responds with a connection to an agent that can be used only as a stream to the gateway of `node`.
+    /// Responds with a connection to an agent that can be used only as a stream to the gateway of
+    /// `node`.
     OpenStream {
         agent: PathBuf,
         node: NodeId,
@@ -88,8 +91,8 @@ pub(crate) struct StepOutput {
     pub(crate) sockets: Vec<OwnedFd>,
 }
 
-/// The wire format of a step's result: the text and the number of file descriptors, or the OS error number and the
-/// message.
+/// The wire format of a step's result: the text and the number of file descriptors, or the OS error
+/// number and the message.
 type Outcome = Result<(String, usize), (Option<i32>, String)>;
 
 impl StepOutput {
@@ -219,10 +222,11 @@ pub(crate) fn in_namespace<T: Send>(
     })
 }
 
-/// Starts the helper and drops root. This process keeps only the capabilities to bind low ports and to use the
-/// addresses of clients.
+/// Starts the helper and drops root. This process keeps only the capabilities to bind low ports and
+/// to use the addresses of clients.
 pub(crate) fn start_helper_and_drop_root(directory: &Path) -> io::Result<()> {
-    // Credentials belong to each thread, and only threads that start later inherit those of this thread.
+    // Credentials belong to each thread, and only threads that start later inherit those of this
+    // thread.
     if fs::read_dir("/proc/self/task")?.count() > 1 {
         return Err(io::Error::other("the process already has other threads"));
     }
@@ -239,12 +243,13 @@ pub(crate) fn start_helper_and_drop_root(directory: &Path) -> io::Result<()> {
     Ok(keep_only_network_capabilities(GATEWAY_UID)?)
 }
 
-/// Runs this process as the privileged helper of the gateway that started it, until that gateway exits.
+/// Runs this process as the privileged helper of the gateway that started it, until that gateway
+/// exits.
 ///
 /// # Errors
 ///
-/// Fails if `RAPTOR_GATEWAY_DIRECTORY` is not set, or if standard input is not a socket on which requests can be
-/// received.
+/// Fails if `RAPTOR_GATEWAY_DIRECTORY` is not set, or if standard input is not a socket on which
+/// requests can be received.
 pub fn serve_helper() -> io::Result<()> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
     let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);

@@ -1,7 +1,7 @@
 //! Serves HTTP/1.1 and HTTP/2 on the same port.
 //!
-//! For a hostname that is published with HTTPS, the gateway responds to plain HTTP itself: it answers ACME
-//! challenges (RFC 8555, 8.3), and redirects everything else.
+//! For a hostname that is published with HTTPS, the gateway responds to plain HTTP itself: it
+//! answers ACME challenges (RFC 8555, 8.3), and redirects everything else.
 
 mod admission;
 mod forward;
@@ -43,7 +43,8 @@ use crate::tls;
 pub(crate) use forward::BackendConnections;
 pub(crate) use headers::Visitor;
 
-/// How long a client may take to send the headers of a request, including the idle time before them.
+/// How long a client may take to send the headers of a request, including the idle time before
+/// them.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a client may stop reading a response before it is disconnected, in milliseconds.
@@ -53,15 +54,15 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(SEND_TIMEOUT_MS as u64);
 /// The maximum total size of a request's headers, in bytes.
 const HEADER_SIZE_MAX: u16 = u16::MAX;
 
-/// The maximum number of headers in an HTTP/1.1 request or response. hyper reserves space for this many for each
-/// message.
+/// The maximum number of headers in an HTTP/1.1 request or response. hyper reserves space for this
+/// many for each message.
 const HEADERS_MAX: usize = 256;
 
 /// The first bytes of an HTTP/2 connection. No HTTP/1.1 method begins with them.
 const HTTP2_PREFACE: &[u8] = b"PRI ";
 
-/// The maximum number of polls for the bytes that identify the protocol. Nearly all clients send those bytes at
-/// once.
+/// The maximum number of polls for the bytes that identify the protocol. Nearly all clients send
+/// those bytes at once.
 const START_POLLS: usize = 100;
 
 /// The number of bytes that are peeked to identify the protocol.
@@ -72,7 +73,8 @@ const START_LENGTH: usize = 16;
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
     pub(crate) visitor: Visitor,
-    /// The other end of the connection: the visitor, or a proxy that has reported the visitor's address.
+    /// The other end of the connection: the visitor, or a proxy that has reported the visitor's
+    /// address.
     pub(crate) peer: Client,
     pub(crate) guard: ConnectionGuard,
     /// The task that was reserved when this member told another member's gateway that it is ready.
@@ -88,8 +90,8 @@ pub(crate) async fn serve(stream: Stream, connection: HttpConnection) {
         return;
     };
 
-    // Without this timeout, a client that reads nothing would hold its response for ever. Older kernels reject the
-    // option.
+    // Without this timeout, a client that reads nothing would hold its response for ever. Older
+    // kernels reject the option.
     let _ = set_tcp_user_timeout(&stream, SEND_TIMEOUT_MS);
     let connection = Arc::new(connection);
     // Errors are ignored, because they mean that the client sent invalid HTTP or disconnected.
@@ -112,8 +114,8 @@ pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, connection: HttpConn
     }
 }
 
-/// Peeks at the first bytes of a connection until `classify` can classify them. Returns `false` if too few bytes
-/// arrive.
+/// Peeks at the first bytes of a connection until `classify` can classify them. Returns `false` if
+/// too few bytes arrive.
 async fn sniff(stream: &Stream, classify: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
     let mut start = [0; START_LENGTH];
     for _ in 0..START_POLLS {
@@ -148,8 +150,8 @@ fn known_prefix(start: &[u8], prefix: &[u8]) -> Option<bool> {
 
 /// Returns whether the client announces that its first request is also its last.
 ///
-/// Such a client may half-close the connection and then wait for the response, as `nc` does. For any other client,
-/// a half-close means that it has disconnected.
+/// Such a client may half-close the connection and then wait for the response, as `nc` does. For
+/// any other client, a half-close means that it has disconnected.
 fn has_one_request(stream: &Stream) -> bool {
     let mut start = [0; 512];
     let length = recv(stream, &mut start, RecvFlags::PEEK).map_or(0, |(length, _)| length);
@@ -179,8 +181,8 @@ async fn serve_http1(
     builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await
 }
 
-/// Returns the response to an ACME challenge, or a redirect to HTTPS. Returns `None` if the request must be routed
-/// to a service.
+/// Returns the response to an ACME challenge, or a redirect to HTTPS. Returns `None` if the request
+/// must be routed to a service.
 fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<ResponseBody>> {
     let certificates = connection.guard.certificates();
     if connection.visitor.scheme != Scheme::HTTP
@@ -222,8 +224,8 @@ fn text(text: String) -> ResponseBody {
     ResponseBody::Text(Bytes::from(text))
 }
 
-/// Extracts the token from the path of an ACME challenge. The token is echoed to the client, so only base64url
-/// characters are accepted.
+/// Extracts the token from the path of an ACME challenge. The token is echoed to the client, so
+/// only base64url characters are accepted.
 fn challenge_token(path: &str) -> Option<&str> {
     let token = path.strip_prefix(ACME_CHALLENGE_PATH)?;
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);

@@ -1,25 +1,28 @@
-//! The gateway: a reverse proxy that forwards HTTP requests, TCP connections and UDP datagrams to ready tasks.
+//! The gateway: a reverse proxy that forwards HTTP requests, TCP connections and UDP datagrams to
+//! ready tasks.
 //!
-//! Each host runs one gateway process, which all members on that host share. The process outlives their agents, so
-//! traffic continues while an agent restarts. This crate must not know about apps, the document or the mesh, and
-//! nothing may block the one thread that serves requests.
+//! Each host runs one gateway process, which all members on that host share. The process outlives
+//! their agents, so traffic continues while an agent restarts. This crate must not know about apps,
+//! the document or the mesh, and nothing may block the one thread that serves requests.
 //!
 //! # Tour
 //!
-//! - **Configuration.** Each member sends its *part*, the listeners and routes that it publishes, with a
-//!   [`client::GatewayClient`]. `control` serves the control socket, `table` merges the parts, and `running` makes
-//!   the open sockets match the result.
-//! - **Accepting.** `listener` accepts connections, `connections` limits their number fairly, and `tls` selects
-//!   certificates.
-//! - **Forwarding.** `http`, `tcp` and `udp` proxy one protocol each. `route`, `picker` and `hashing` choose a
-//!   backend (`target`). A draining backend gets no new traffic, and finishes what is in flight.
-//! - **Other members.** A backend is a local task or the gateway of another member, which `peer` connects to.
-//! - **Containers.** `container_network` and `container_dns` provide service discovery inside Docker networks.
-//!   `client_address` and [`network_rules`] let a task see its client's address.
-//! - **Privileges.** A gateway that starts as root drops its privileges, and leaves the remaining privileged steps
-//!   to a `helper` process.
-//! - **Upgrades.** [`run`] in a newer binary receives the listening sockets of the running gateway in a *handover*
-//!   (`control`), so no connection is lost.
+//! - **Configuration.** Each member sends its *part*, the listeners and routes that it publishes,
+//!   with a [`client::GatewayClient`]. `control` serves the control socket, `table` merges the
+//!   parts, and `running` makes the open sockets match the result.
+//! - **Accepting.** `listener` accepts connections, `connections` limits their number fairly, and
+//!   `tls` selects certificates.
+//! - **Forwarding.** `http`, `tcp` and `udp` proxy one protocol each. `route`, `picker` and
+//!   `hashing` choose a backend (`target`). A draining backend gets no new traffic, and finishes
+//!   what is in flight.
+//! - **Other members.** A backend is a local task or the gateway of another member, which `peer`
+//!   connects to.
+//! - **Containers.** `container_network` and `container_dns` provide service discovery inside
+//!   Docker networks. `client_address` and [`network_rules`] let a task see its client's address.
+//! - **Privileges.** A gateway that starts as root drops its privileges, and leaves the remaining
+//!   privileged steps to a `helper` process.
+//! - **Upgrades.** [`run`] in a newer binary receives the listening sockets of the running gateway
+//!   in a *handover* (`control`), so no connection is lost.
 
 pub mod access_log;
 pub mod client;
@@ -67,8 +70,8 @@ use crate::running::{Gateway, TABLE_NAME, TABLE_SIZE_MAX};
 pub use helper::serve_helper;
 pub use tls::{CertificateError, KeyPairError, check_certificate};
 
-/// The name of the file in the gateway's directory that receives its standard error, unless systemd runs the
-/// gateway.
+/// The name of the file in the gateway's directory that receives its standard error, unless systemd
+/// runs the gateway.
 pub const LOG_NAME: &str = "gateway.log";
 
 /// How long the gateway keeps running with an empty table and no connections.
@@ -96,13 +99,14 @@ pub enum GatewayError {
 
 /// Runs the gateway whose state is in `directory`, until it is no longer needed.
 ///
-/// If a gateway is already running and is older, or if `replace` is set, that gateway hands its sockets over to
-/// this one. Otherwise this function returns at once. `gives_up_root` drops the privileges of the whole process.
+/// If a gateway is already running and is older, or if `replace` is set, that gateway hands its
+/// sockets over to this one. Otherwise this function returns at once. `gives_up_root` drops the
+/// privileges of the whole process.
 ///
 /// # Errors
 ///
-/// Fails if the directory, its lock file, the saved table or the control socket is unusable, or if the handover
-/// from the running gateway fails.
+/// Fails if the directory, its lock file, the saved table or the control socket is unusable, or if
+/// the handover from the running gateway fails.
 pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result<(), GatewayError> {
     files::create_directory(directory)?;
     raise_descriptor_limit();

@@ -35,11 +35,12 @@ const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The delay before accepting again after an error, such as running out of file descriptors or memory.
+/// The delay before accepting again after an error, such as running out of file descriptors or
+/// memory.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// An open listening socket with the task that serves it. Dropping it stops listening, but keeps the accepted
-/// connections open.
+/// An open listening socket with the task that serves it. Dropping it stops listening, but keeps
+/// the accepted connections open.
 #[derive(Debug)]
 pub(crate) struct OpenListener {
     pub(crate) address: SocketAddr,
@@ -68,7 +69,8 @@ impl AsFd for OpenListener {
     }
 }
 
-/// Binds a non-blocking socket. Unless `is_ipv6_only` is set, `::` also covers IPv4, even on a host without IPv6.
+/// Binds a non-blocking socket. Unless `is_ipv6_only` is set, `::` also covers IPv4, even on a host
+/// without IPv6.
 pub(crate) fn bind(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Result<OwnedFd> {
     let no_ipv6 = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(|errno| Some(errno.raw_os_error()));
     let takes_ipv4 = address.ip() == Ipv6Addr::UNSPECIFIED && !is_ipv6_only;
@@ -87,7 +89,8 @@ fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Re
         socket.set_only_v6(is_ipv6_only)?;
     }
     if !is_udp {
-        // Connections of a previous gateway that are still closing must not keep this gateway from listening.
+        // Connections of a previous gateway that are still closing must not keep this gateway from
+        // listening.
         socket.set_reuse_address(true)?;
     }
     socket.set_nonblocking(true)?;
@@ -99,8 +102,8 @@ fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Re
 }
 
 impl OpenListener {
-    /// Stops listening, and waits up to [`CLOSE_TIMEOUT`] until the tasks that use the socket have released the
-    /// port.
+    /// Stops listening, and waits up to [`CLOSE_TIMEOUT`] until the tasks that use the socket have
+    /// released the port.
     pub(crate) async fn close(self) {
         let socket = self.socket.clone();
         drop(self);
@@ -162,8 +165,9 @@ pub(crate) async fn accept(listener: Arc<TcpListener>, serve: impl Fn(TcpStream,
     }
 }
 
-/// Returns the real client of a connection: `peer` itself, or the client in its PROXY protocol header if `peer` is
-/// a configured proxy. Returns `None` if a required header is missing or invalid.
+/// Returns the real client of a connection: `peer` itself, or the client in its PROXY protocol
+/// header if `peer` is a configured proxy. Returns `None` if a required header is missing or
+/// invalid.
 async fn resolve_client(
     stream: &mut TcpStream,
     peer: Client,
@@ -229,7 +233,8 @@ async fn serve_http(
     }
 }
 
-/// Returns the name and id of the process that listens on `port`, if this user is allowed to see it.
+/// Returns the name and id of the process that listens on `port`, if this user is allowed to see
+/// it.
 pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
     let inodes =
         if is_udp { sockets::udp_sockets_at(port) } else { sockets::tcp_listeners_at(port) };
@@ -237,8 +242,8 @@ pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
     Some(format!("{} (process {})", owner.name()?, owner.pid))
 }
 
-/// Fills in which process occupies each port that is reported as taken. This reads much of `/proc`, on a blocking
-/// thread.
+/// Fills in which process occupies each port that is reported as taken. This reads much of `/proc`,
+/// on a blocking thread.
 pub(crate) async fn fill_in_port_owners(reports: Vec<ListenerReport>) -> Vec<ListenerReport> {
     let named = spawn_blocking(|| reports.into_iter().map(name_port_owner).collect());
     named.await.unwrap_or_default()

@@ -1,5 +1,5 @@
-//! The routes and nftables rules that the gateway needs: to connect to a task from a client's address, and to
-//! accept connections on every port in a network of containers.
+//! The routes and nftables rules that the gateway needs: to connect to a task from a client's
+//! address, and to accept connections on every port in a network of containers.
 //!
 //! The three tables have the same name. Each is installed in a different network namespace.
 
@@ -17,7 +17,8 @@ use raptor_netlink::route::{
 use raptor_netlink::{Netlink, nflog};
 use rustix::io::Errno;
 
-/// The addresses that stand for a host without an address (RFC 7600, RFC 9780). No default rule trusts them.
+/// The addresses that stand for a host without an address (RFC 7600, RFC 9780). No default rule
+/// trusts them.
 pub(crate) const DUMMY_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8)),
     IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 8)),
@@ -44,8 +45,9 @@ pub(crate) struct ContainerBridge {
     pub(crate) address: Ipv4Addr,
 }
 
-/// Installs the rules that deliver a container's replies to the gateway's transparent sockets (see the kernel's
-/// `Documentation/networking/tproxy.rst`). Restores any rules that other software has removed. Needs Linux 5.1.
+/// Installs the rules that deliver a container's replies to the gateway's transparent sockets (see
+/// the kernel's `Documentation/networking/tproxy.rst`). Restores any rules that other software has
+/// removed. Needs Linux 5.1.
 pub(crate) fn install_tproxy_rules() -> io::Result<()> {
     let mut requests = vec![reply_route().create_request()];
     requests.extend(reply_routing_rules().iter().map(RoutingRule::create_request));
@@ -58,14 +60,14 @@ pub(crate) fn install_tproxy_rules() -> io::Result<()> {
     Ok(())
 }
 
-/// Lets sockets on this host use one of the [`DUMMY_ADDRESSES`]. No interface gets the address, so software that
-/// trusts the host's own addresses does not find it.
+/// Lets sockets on this host use one of the [`DUMMY_ADDRESSES`]. No interface gets the address, so
+/// software that trusts the host's own addresses does not find it.
 pub(crate) fn add_dummy_address(address: IpAddr) -> io::Result<()> {
     Netlink::open()?.execute_each(&[dummy_route(address).create_request()], Errno::EXIST)
 }
 
-/// Removes the routes and rules that a gateway has added to this machine. Errors are ignored, because usually
-/// only some of them exist.
+/// Removes the routes and rules that a gateway has added to this machine. Errors are ignored,
+/// because usually only some of them exist.
 pub fn remove_routes_and_rules() {
     let mut requests = vec![reply_route().delete_request()];
     requests.extend(reply_routing_rules().iter().map(RoutingRule::delete_request));
@@ -79,9 +81,9 @@ pub fn remove_routes_and_rules() {
     }
 }
 
-/// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port, and
-/// sends a copy to the returned socket (see [`nflog::packet_in`]). Packets from loopback pass. A later call
-/// takes over from an earlier call.
+/// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a
+/// closed port, and sends a copy to the returned socket (see [`nflog::packet_in`]). Packets from
+/// loopback pass. A later call takes over from an earlier call.
 pub(crate) fn divert_new_flows(router: ContainerBridge) -> io::Result<UdpSocket> {
     let listener = nflog::listen(DIVERTED_BYTES)?;
     let socket = UdpSocket::from(listener.socket);
@@ -94,16 +96,18 @@ pub(crate) fn divert_new_flows(router: ContainerBridge) -> io::Result<UdpSocket>
             can_look_up_sockets,
         ))
     };
-    // Without the kernel module `nft_socket`, every datagram takes the slow path through the gateway.
+    // Without the kernel module `nft_socket`, every datagram takes the slow path through the
+    // gateway.
     install(true).or_else(|_| install(false))?;
     Ok(socket)
 }
 
-/// In the network namespace of the calling thread, diverts the UDP queries for `names` from port 53 of
-/// [`DOCKER_RESOLVER`] to `port`, and the responses back. The names are in DNS wire format and in lower case.
+/// In the network namespace of the calling thread, diverts the UDP queries for `names` from port 53
+/// of [`DOCKER_RESOLVER`] to `port`, and the responses back. The names are in DNS wire format and
+/// in lower case.
 ///
-/// Address translation cannot do this: it decides once for each socket, and nginx sends all queries through
-/// one socket.
+/// Address translation cannot do this: it decides once for each socket, and nginx sends all queries
+/// through one socket.
 pub(crate) fn divert_queries(names: &[Vec<u8>], port: u16) -> io::Result<()> {
     Nftables::open()?.replace_table(&queries_table(names, port)?)
 }
@@ -175,7 +179,8 @@ fn queries_table(names: &[Vec<u8>], port: u16) -> io::Result<Table> {
 
 /// Restricts `rule` to DNS queries for `name`, ignoring the case of letters.
 fn match_question(mut rule: Rule, name: &[u8]) -> io::Result<Rule> {
-    /// The offset of the queried name in the datagram: it follows 8 bytes of UDP header and 12 of DNS header.
+    /// The offset of the queried name in the datagram: it follows 8 bytes of UDP header and 12 of
+    /// DNS header.
     const NAME_OFFSET: u32 = 8 + 12;
     const REGISTER_BYTES: usize = 16;
     const LOWER_CASE_BIT: u8 = 0x20;
@@ -214,14 +219,16 @@ fn reply_routing_rules() -> [RoutingRule; 2] {
         ..RoutingRule::new(Network::ALL_IPV4, table)
     };
     [
-        // With `src_valid_mark`, the kernel checks a packet's source with its mark, as if it came from `lo`.
+        // With `src_valid_mark`, the kernel checks a packet's source with its mark, as if it came
+        // from `lo`.
         RoutingRule { input_interface: Some("lo"), ..for_replies(88, RT_TABLE_MAIN) },
         for_replies(89, REPLY_ROUTING_TABLE),
     ]
 }
 
 fn dummy_route(address: IpAddr) -> Route {
-    // A UDP server that listens on all addresses must reply from loopback, where the gateway has sent to.
+    // A UDP server that listens on all addresses must reply from loopback, where the gateway has
+    // sent to.
     let loopback: IpAddr =
         if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     Route { source: Some(loopback), ..local_route(Network::host(address), RT_TABLE_LOCAL) }

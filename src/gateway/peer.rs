@@ -1,12 +1,14 @@
 //! Defines the protocol between the gateways of two members.
 //!
-//! Between members with a mesh interface, the gateways use plain TCP connections over the mesh. Those outlive the
-//! agents, and share nothing with the cluster's own requests. Otherwise the agents carry the connections as
-//! streams. Either way, the caller sends a [`Hello`] and gets a [`HelloReply`], and then the task's bytes follow.
+//! Between members with a mesh interface, the gateways use plain TCP connections over the mesh.
+//! Those outlive the agents, and share nothing with the cluster's own requests. Otherwise the
+//! agents carry the connections as streams. Either way, the caller sends a [`Hello`] and gets a
+//! [`HelloReply`], and then the task's bytes follow.
 //!
-//! Every process on a member can connect to a mesh address, so the caller must present a token, and the server
-//! another token. The caller learns both through a stream, which only members can open. A worker learns a token
-//! that is valid only from its own address, and reaches only what the apps grant it.
+//! Every process on a member can connect to a mesh address, so the caller must present a token, and
+//! the server another token. The caller learns both through a stream, which only members can open.
+//! A worker learns a token that is valid only from its own address, and reaches only what the apps
+//! grant it.
 
 pub(crate) mod client;
 pub(crate) mod server;
@@ -42,7 +44,8 @@ pub(crate) enum PeerRequest {
     Endpoints,
     /// Asks for a connection to a task on behalf of `client`.
     Connect {
-        /// The service and port to connect to, as [`raptor_model::gateway::service_port_name`] formats them.
+        /// The service and port to connect to, as [`raptor_model::gateway::service_port_name`]
+        /// formats them.
         port: String,
         client: Client,
     },
@@ -58,7 +61,8 @@ pub(crate) struct HelloReply {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerResponse {
     Ready,
-    /// The member has no ready task. The request does not wait there, because the caller can try other members.
+    /// The member has no ready task. The request does not wait there, because the caller can try
+    /// other members.
     NotReady,
     /// A task is running, but does not listen on the port.
     PortClosed,
@@ -68,7 +72,8 @@ pub(crate) enum PeerResponse {
     },
 }
 
-/// Sends a message as one length-prefixed JSON frame, in a single write so that it takes one packet.
+/// Sends a message as one length-prefixed JSON frame, in a single write so that it takes one
+/// packet.
 pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,

@@ -1,8 +1,8 @@
 //! Chooses the backend for each attempt of one HTTP request.
 //!
-//! With `balance: hash`, the gateway that the visitor has reached decides alone. Each replica on another member is
-//! a separate backend, which rejects requests while its task is not ready. No hash key therefore travels between
-//! members, and all gateways skip the same replicas.
+//! With `balance: hash`, the gateway that the visitor has reached decides alone. Each replica on
+//! another member is a separate backend, which rejects requests while its task is not ready. No
+//! hash key therefore travels between members, and all gateways skip the same replicas.
 
 use std::sync::Arc;
 
@@ -37,8 +37,8 @@ pub(crate) struct Picker<'a> {
     reserved: Option<BackendGuard>,
     /// The backend that most recently closed a connection without responding. It is chosen last.
     avoid: Option<Arc<Target>>,
-    /// The replicas that have failed this request. Without this list, replicas that fail slowly would take turns
-    /// for ever.
+    /// The replicas that have failed this request. Without this list, replicas that fail slowly
+    /// would take turns for ever.
     failed: Vec<Arc<Target>>,
 }
 
@@ -56,8 +56,8 @@ impl<'a> Picker<'a> {
         self.hash.is_some()
     }
 
-    /// Returns the backend for the next attempt, waiting until the deadline if none is ready. If no hashed replica
-    /// is left, any task is better than none.
+    /// Returns the backend for the next attempt, waiting until the deadline if none is ready. If no
+    /// hashed replica is left, any task is better than none.
     pub(crate) async fn next(&mut self) -> Result<BackendGuard, NoBackendReady> {
         let reserved = self.reserved.take();
         if let Some(backend_guard) = self.claim_replica() {
@@ -70,8 +70,8 @@ impl<'a> Picker<'a> {
         any.or_else(|error| reserved.ok_or(error))
     }
 
-    /// Returns the best-ranked usable replica. Returns `None` if the request is not hashed, or if no replica is
-    /// usable.
+    /// Returns the best-ranked usable replica. Returns `None` if the request is not hashed, or if
+    /// no replica is usable.
     fn claim_replica(&self) -> Option<BackendGuard> {
         let hash = self.hash?;
         let hashing = self.upstream.hashing()?;
@@ -91,8 +91,8 @@ impl<'a> Picker<'a> {
         BackendGuard::new(target, TrafficKind::Request, has_others)
     }
 
-    /// Records that `target` did not take the request. `timed_out` means that it timed out, so the other replicas
-    /// on its member are not worth waiting for.
+    /// Records that `target` did not take the request. `timed_out` means that it timed out, so the
+    /// other replicas on its member are not worth waiting for.
     pub(crate) fn record_failure(&mut self, target: &Arc<Target>, timed_out: bool) {
         target.mark_failed();
         if self.hash.is_none() {
@@ -114,8 +114,9 @@ impl<'a> Picker<'a> {
         }
     }
 
-    /// Records that `target` closed a connection without responding. If that was a pooled connection, a hashed
-    /// request stays with its replica, because servers close idle connections at any time.
+    /// Records that `target` closed a connection without responding. If that was a pooled
+    /// connection, a hashed request stays with its replica, because servers close idle connections
+    /// at any time.
     pub(crate) fn record_early_close(&mut self, target: &Arc<Target>, is_new: bool) {
         self.avoid = Some(Arc::clone(target));
         match self.hash {

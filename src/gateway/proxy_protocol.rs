@@ -1,5 +1,5 @@
-//! Reads and writes the PROXY protocol header, in which a proxy reports the client's address at the start of a
-//! connection (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>).
+//! Reads and writes the PROXY protocol header, in which a proxy reports the client's address at the
+//! start of a connection (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -41,8 +41,8 @@ pub(crate) fn encode_v2_header(client: &Client) -> Vec<u8> {
     [&SIGNATURE[..], &kind, &addresses, &ports].concat()
 }
 
-/// Reads a header of version 1 or 2, and nothing after it. Returns the client's address and the address that it
-/// connected to, or `None` if the proxy connects on its own behalf.
+/// Reads a header of version 1 or 2, and nothing after it. Returns the client's address and the
+/// address that it connected to, or `None` if the proxy connects on its own behalf.
 pub(crate) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<[SocketAddr; 2]>> {

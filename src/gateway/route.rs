@@ -1,9 +1,10 @@
 //! Selects the route of a request, and load-balances among the route's backends.
 //!
-//! A connection goes to the backend with the fewest open connections, and a local task wins a tie against another
-//! member. Requests are short, so their latency matters more: with other members among the backends, a request goes
-//! to the lowest expected time, which is the number of open requests times the usual response time ("peak EWMA").
-//! Quick requests thus stay on this host until it is busy, and slow requests spread over all members at once.
+//! A connection goes to the backend with the fewest open connections, and a local task wins a tie
+//! against another member. Requests are short, so their latency matters more: with other members
+//! among the backends, a request goes to the lowest expected time, which is the number of open
+//! requests times the usual response time ("peak EWMA"). Quick requests thus stay on this host
+//! until it is busy, and slow requests spread over all members at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,8 +33,8 @@ pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
     /// The [`case_and_trim_variants`] of the route's path, for detecting ambiguous request paths.
     pub(crate) folded_paths: [String; 3],
-    /// The route's backends. A route that replaces this one inherits them, together with the connections that are
-    /// waiting for a backend.
+    /// The route's backends. A route that replaces this one inherits them, together with the
+    /// connections that are waiting for a backend.
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) totals: Totals,
     settings: Mutex<Arc<RouteSettings>>,
@@ -42,7 +43,8 @@ pub(crate) struct ActiveRoute {
 /// The settings of a route that can change while the route stays in place.
 #[derive(Debug, Default)]
 pub(crate) struct RouteSettings {
-    /// The options that a request must satisfy. There are several sets while the members on this host disagree.
+    /// The options that a request must satisfy. There are several sets while the members on this
+    /// host disagree.
     pub(crate) options: BTreeSet<RouteOptions>,
     /// The access log. Only routes on which external clients enter the cluster have one.
     pub(crate) log: Option<Arc<AccessLog>>,
@@ -147,8 +149,9 @@ impl Routes {
         *lock(&self.trusted_proxies) = ranges;
     }
 
-    /// Returns whether `address` is a trusted proxy, whose forwarding headers are believed. Loopback is always
-    /// trusted, because a local web server or tunnel may be in front of the gateway.
+    /// Returns whether `address` is a trusted proxy, whose forwarding headers are believed.
+    /// Loopback is always trusted, because a local web server or tunnel may be in front of the
+    /// gateway.
     pub(crate) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || lock(&self.trusted_proxies).iter().any(|range| range.contains(address))
@@ -176,7 +179,8 @@ impl Routes {
         let mut current = lock(&self.current);
         let is_same = current.protocol == protocol
             && current.routes.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr));
-        // A notification wakes every open connection, and most table updates change only other ports.
+        // A notification wakes every open connection, and most table updates change only other
+        // ports.
         if !is_same {
             *current = RouteList { protocol, routes: routes.into() };
             drop(current);
@@ -189,8 +193,8 @@ impl Routes {
         self.all().first().cloned()
     }
 
-    /// Returns whether `client` may connect to the address `dialed`. This is always true for HTTP, which checks
-    /// each route separately.
+    /// Returns whether `client` may connect to the address `dialed`. This is always true for HTTP,
+    /// which checks each route separately.
     pub(crate) fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
         let RouteList { protocol, routes } = &*lock(&self.current);
         protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
@@ -216,8 +220,8 @@ impl Routes {
         }
     }
 
-    /// Finds the route of a request. An exact hostname beats a wildcard, which beats a route for any host. The
-    /// longest path breaks ties.
+    /// Finds the route of a request. An exact hostname beats a wildcard, which beats a route for
+    /// any host. The longest path breaks ties.
     ///
     /// `host` must be in lower case and without a port, and `path` must have no dot segments.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
@@ -232,8 +236,8 @@ impl Routes {
 /// The maximum number of requests and connections that wait for a backend of one route.
 const WAITING_MAX: usize = 1024;
 
-/// How long a request or connection waits for a ready backend. A restart, or an update that stops the old task
-/// first, takes less.
+/// How long a request or connection waits for a ready backend. A restart, or an update that stops
+/// the old task first, takes less.
 pub(crate) const BACKEND_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a request may keep switching from a slow member to another backend. Without this limit,
@@ -248,7 +252,8 @@ const MEMBER_LATENCY: u64 = 1000;
 #[error("no task is ready")]
 pub(crate) struct NoBackendReady;
 
-/// A backend's position in the load-balancing order. The fields are compared in order, and the lowest rank wins.
+/// A backend's position in the load-balancing order. The fields are compared in order, and the
+/// lowest rank wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct BackendRank {
     is_suspect: bool,
@@ -314,7 +319,8 @@ impl Upstream {
         lock(&self.targets).iter().any(|target| !target.is_draining())
     }
 
-    /// Returns whether a usable backend exists that is neither `target` nor on the same remote member.
+    /// Returns whether a usable backend exists that is neither `target` nor on the same remote
+    /// member.
     pub(crate) fn has_alternative_to(&self, target: &Target) -> bool {
         let now = Instant::now();
         lock(&self.targets).iter().any(|other| {
@@ -329,10 +335,11 @@ impl Upstream {
         latency.add(now, time);
     }
 
-    /// Chooses the least busy backend, and counts one more request or connection for it. Equally busy backends take
-    /// turns.
+    /// Chooses the least busy backend, and counts one more request or connection for it. Equally
+    /// busy backends take turns.
     ///
-    /// `avoid` is chosen only if all other backends are suspect, and a suspect backend is the last resort.
+    /// `avoid` is chosen only if all other backends are suspect, and a suspect backend is the last
+    /// resort.
     pub(crate) fn claim(
         &self,
         kind: TrafficKind,
@@ -381,8 +388,8 @@ impl Upstream {
         BackendGuard::new(target, kind, has_others)
     }
 
-    /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or if too many requests
-    /// are already waiting.
+    /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or if
+    /// too many requests are already waiting.
     pub(crate) async fn wait_and_claim(
         &self,
         kind: TrafficKind,

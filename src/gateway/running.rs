@@ -1,4 +1,5 @@
-//! Holds the state of the running gateway, and makes its sockets, routes and backends match the members' parts.
+//! Holds the state of the running gateway, and makes its sockets, routes and backends match the
+//! members' parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,8 +51,8 @@ pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 /// The identity of a backend: the name of its task, and its address.
 type TargetKey = (String, BackendAddress);
 
-/// The peer server of each member on this host, by owner. The map has its own lock, so that other members'
-/// connections need not wait for a table update.
+/// The peer server of each member on this host, by owner. The map has its own lock, so that other
+/// members' connections need not wait for a table update.
 type PeerServers = Arc<std::sync::Mutex<BTreeMap<String, Arc<PeerServer>>>>;
 
 /// The running gateway, as the control socket operates it.
@@ -80,8 +81,8 @@ pub(crate) struct State {
     networks: BTreeMap<ContainerNetwork, NetworkListener>,
     container_dns: ContainerDns,
     peer_servers: PeerServers,
-    /// The links to other members, by the socket of the local agent that opens their streams and the other member's
-    /// id.
+    /// The links to other members, by the socket of the local agent that opens their streams and
+    /// the other member's id.
     links: BTreeMap<(PathBuf, NodeId), Arc<PeerLink>>,
     /// The reason why each failed listener could not be opened.
     errors: BTreeMap<SocketKey, ListenerError>,
@@ -96,8 +97,8 @@ pub(crate) struct State {
 #[derive(Serialize, Deserialize)]
 struct SavedTable {
     version: u32,
-    /// The id of the boot in which the table was saved. After a reboot, the tasks' addresses may belong to other
-    /// processes.
+    /// The id of the boot in which the table was saved. After a reboot, the tasks' addresses may
+    /// belong to other processes.
     boot_id: String,
     parts: BTreeMap<String, RoutingTablePart>,
     ports: Vec<(SocketKey, u16)>,
@@ -106,7 +107,8 @@ struct SavedTable {
 }
 
 impl Gateway {
-    /// Starts a gateway from the saved table, and from the sockets and certificates of its predecessor.
+    /// Starts a gateway from the saved table, and from the sockets and certificates of its
+    /// predecessor.
     pub(crate) async fn load(
         directory: &Path,
         table: Option<Vec<u8>>,
@@ -142,7 +144,8 @@ impl Gateway {
         })
     }
 
-    /// Returns the peer server of the member `owner`, or `None` if that member offers no tasks to others.
+    /// Returns the peer server of the member `owner`, or `None` if that member offers no tasks to
+    /// others.
     pub(crate) fn peer_server(&self, owner: &str) -> Option<Arc<PeerServer>> {
         lock(&self.peer_servers).get(owner).cloned()
     }
@@ -213,7 +216,8 @@ impl Gateway {
         }
     }
 
-    /// Returns the in-flight counts and route totals, including what is still in flight in the predecessor.
+    /// Returns the in-flight counts and route totals, including what is still in flight in the
+    /// predecessor.
     pub(crate) async fn status(&self) -> GatewayStatus {
         let mut state = self.state.lock().await;
         let mut status = state.status();
@@ -333,8 +337,8 @@ impl State {
     /// sent.
     async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
         if may_listen {
-            // DNS comes first. Otherwise a new task could get a request, and cache Docker's response for a service
-            // name.
+            // DNS comes first. Otherwise a new task could get a request, and cache Docker's
+            // response for a service name.
             let parts = self.parts.values().filter(|part| part.machine.may_change_network);
             let containers: Vec<_> = parts.flat_map(|part| &part.containers).collect();
             self.container_dns.update(&containers).await;
@@ -348,8 +352,8 @@ impl State {
         }
     }
 
-    /// Rebuilds the routes and backends. This does not await, so every request sees either the old table or the new
-    /// one.
+    /// Rebuilds the routes and backends. This does not await, so every request sees either the old
+    /// table or the new one.
     fn update_routes(&mut self, connections: &Connections) {
         let parts = self.parts.values();
         let may_change_network = parts.clone().any(|part| part.machine.may_change_network);
@@ -413,8 +417,8 @@ impl State {
         }
     }
 
-    /// Joins and leaves Docker networks to match the table. Requests continue meanwhile, because they never lock
-    /// the state.
+    /// Joins and leaves Docker networks to match the table. Requests continue meanwhile, because
+    /// they never lock the state.
     async fn update_networks(&mut self, connections: &Arc<Connections>) {
         let mut wanted: BTreeMap<&ContainerNetwork, Vec<_>> = BTreeMap::new();
         for (key, routes) in &self.routes {
@@ -483,8 +487,8 @@ impl State {
         }
     }
 
-    /// Creates the targets that are new in the table. Returns every backend of the table, and whether it is ready
-    /// for requests.
+    /// Creates the targets that are new in the table. Returns every backend of the table, and
+    /// whether it is ready for requests.
     fn ready_targets(&mut self, connections: &Connections) -> BTreeMap<TargetKey, bool> {
         let mut is_ready: BTreeMap<TargetKey, bool> = BTreeMap::new();
         for backend in self.merged.sockets.values().flat_map(MergedSocket::backends) {
@@ -513,7 +517,8 @@ impl State {
         is_ready
     }
 
-    /// Updates the routes of every socket from the merged table. Unchanged routes keep their totals.
+    /// Updates the routes of every socket from the merged table. Unchanged routes keep their
+    /// totals.
     fn rebuild_routes(&mut self) {
         self.routes.retain(|key, routes| {
             let is_wanted = self.merged.sockets.contains_key(key);
@@ -535,7 +540,8 @@ impl State {
                     let upstream = renamed.map(|route| Arc::clone(&route.upstream));
                     Arc::new(ActiveRoute::new(key.clone(), upstream.unwrap_or_default()))
                 });
-                // Log under one of the members that share the gateway, so that each line is shown once.
+                // Log under one of the members that share the gateway, so that each line is shown
+                // once.
                 let owner = match routes.client_kind() {
                     ClientKind::Anybody => {
                         self.parts.iter().find(|(_, part)| part.cluster == key.cluster)
@@ -558,7 +564,8 @@ impl State {
         self.access_logs.forget_unused();
     }
 
-    /// Opens the listener for `key`, preferring an inherited socket and the port that it had before.
+    /// Opens the listener for `key`, preferring an inherited socket and the port that it had
+    /// before.
     fn listen(
         &mut self,
         key: &SocketKey,
@@ -592,8 +599,8 @@ impl State {
         })
     }
 
-    /// Returns a conflict error if this gateway itself occupies `port` for another service, at an address that
-    /// overlaps that of `key`.
+    /// Returns a conflict error if this gateway itself occupies `port` for another service, at an
+    /// address that overlaps that of `key`.
     fn own_conflict(&self, key: &SocketKey, port: u16) -> Option<ListenerError> {
         let (other, _) = self.listening.iter().find(|(other, listening)| {
             let overlaps = other.address.is_unspecified() || key.address.is_unspecified();
@@ -605,8 +612,8 @@ impl State {
         Some(ListenerError::Conflict { address: format!("port {port}"), service, cluster })
     }
 
-    /// Takes the predecessor's socket for `address`, if there is one. On a host without IPv6, a socket for `::` is
-    /// bound to `0.0.0.0`.
+    /// Takes the predecessor's socket for `address`, if there is one. On a host without IPv6, a
+    /// socket for `::` is bound to `0.0.0.0`.
     fn inherit(&mut self, address: SocketAddr, key: &SocketKey) -> Option<OwnedFd> {
         let is_same = |ip: IpAddr, socket: &OwnedFd| match ip {
             _ if address.ip() != Ipv6Addr::UNSPECIFIED => ip == address.ip(),
@@ -642,7 +649,8 @@ impl State {
             BackendCounts { task, address, requests, connections }
         });
 
-        // Internal listeners have no address, so a request is counted only where it enters the cluster.
+        // Internal listeners have no address, so a request is counted only where it enters the
+        // cluster.
         let mut routes = Vec::new();
         for (key, listener_routes) in &self.routes {
             if let Some(address) = self.address(key) {

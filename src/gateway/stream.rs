@@ -1,5 +1,5 @@
-//! Provides one type for TCP connections and for the Unix sockets on which an agent carries a connection to another
-//! member.
+//! Provides one type for TCP connections and for the Unix sockets on which an agent carries a
+//! connection to another member.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -26,7 +26,8 @@ impl Stream {
         }
     }
 
-    /// Waits until the peer has sent data or closed the connection, and copies the data without consuming it.
+    /// Waits until the peer has sent data or closed the connection, and copies the data without
+    /// consuming it.
     pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let peek = || -> io::Result<usize> { Ok(recv(self, &mut *buffer, RecvFlags::PEEK)?.0) };
         match self {

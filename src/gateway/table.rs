@@ -1,4 +1,5 @@
-//! Validates the parts that the members send, and merges them into one routing table. This module does no I/O.
+//! Validates the parts that the members send, and merges them into one routing table. This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -25,7 +26,8 @@ pub(crate) struct SocketKey {
     /// Whether the listener serves only the gateways of other members.
     #[serde(default)]
     pub(crate) is_internal: bool,
-    /// The Docker network in which the listener serves containers. `None` for a listener on the host.
+    /// The Docker network in which the listener serves containers. `None` for a listener on the
+    /// host.
     #[serde(default)]
     pub(crate) network: Option<ContainerNetwork>,
     pub(crate) port: PortKey,
@@ -60,8 +62,8 @@ pub(crate) struct MergedSocket {
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
     /// The hash key and replicas of each route that has `balance: hash`.
     pub(crate) hashings: BTreeMap<RouteKey, HashBalancing>,
-    /// The options of each route. Members learn of a new revision one after the other, and meanwhile a request must
-    /// satisfy all their options.
+    /// The options of each route. Members learn of a new revision one after the other, and
+    /// meanwhile a request must satisfy all their options.
     pub(crate) options: BTreeMap<RouteKey, BTreeSet<RouteOptions>>,
     pub(crate) trusted_proxies: BTreeSet<AddressRange>,
 }
@@ -134,8 +136,8 @@ impl RouteKey {
         self.host == other.host && self.path == other.path
     }
 
-    /// Returns whether both routes have the same host, path, cluster and app. One then replaces the other when the
-    /// app renames a service.
+    /// Returns whether both routes have the same host, path, cluster and app. One then replaces the
+    /// other when the app renames a service.
     pub(crate) fn is_same_except_service(&self, other: &Self) -> bool {
         let app = |key: &Self| key.service.split_once('/').map(|(app, _)| app.to_owned());
         self.is_same_place(other)
@@ -237,9 +239,9 @@ fn is_host(host: &str) -> bool {
 
 /// Merges the members' parts of the routing table into one table.
 ///
-/// If two services want the same port, host and path, the service that has them in `before` keeps them. Otherwise
-/// the first owner gets them. Backends that point to another member on this host are left out, because that member
-/// sends its tasks itself.
+/// If two services want the same port, host and path, the service that has them in `before` keeps
+/// them. Otherwise the first owner gets them. Backends that point to another member on this host
+/// are left out, because that member sends its tasks itself.
 pub(crate) fn merge(
     parts: &BTreeMap<String, RoutingTablePart>,
     before: &MergedTable,
@@ -262,7 +264,8 @@ pub(crate) fn merge(
         route_requests.into_iter().partition(|request| request.is_held(before));
 
     for mut request in held.into_iter().chain(new) {
-        // Members learn of a new revision one after the other, and disagree on the service's name meanwhile.
+        // Members learn of a new revision one after the other, and disagree on the service's name
+        // meanwhile.
         if let (Some((key, _)), Some(socket)) =
             (&mut request.route, merged.sockets.get(&request.socket))
             && let Some(other) =
@@ -318,7 +321,8 @@ impl RouteRequest<'_> {
         })
     }
 
-    /// Adds the route to `merged`, or records a conflict with the service that already has its place.
+    /// Adds the route to `merged`, or records a conflict with the service that already has its
+    /// place.
     fn add_to(self, merged: &mut MergedTable, is_local_member: &dyn Fn(&Backend) -> bool) {
         let protocol = self.listener.protocol;
         let socket =

@@ -1,5 +1,5 @@
-//! Represents a backend: whether it gets requests, what is in flight to it, and its latency. Requests read all of
-//! that without a lock.
+//! Represents a backend: whether it gets requests, what is in flight to it, and its latency.
+//! Requests read all of that without a lock.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -29,15 +29,18 @@ use crate::{proxy_protocol, tcp};
 /// How long a task on this host may take to accept a connection.
 const TASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long another member may take to accept a connection if there is no other backend. A slow member is not dead,
-/// and usually the wait finishes early because the cluster declares the member dead.
+/// How long another member may take to accept a connection if there is no other backend. A slow
+/// member is not dead, and usually the wait finishes early because the cluster declares the member
+/// dead.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shorter connection timeout for a member that the cluster has already declared dead.
 const DEAD_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request waits for another member's response before the gateway first probes that member.
+/// How long a request waits for another member's response before the gateway first probes that
+/// member.
 const PROBE_DELAY_MIN: Duration = Duration::from_millis(300);
-/// The longest time between two probes. The interval doubles up to this value, because some responses do take long.
+/// The longest time between two probes. The interval doubles up to this value, because some
+/// responses do take long.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// How long a backend that failed is skipped while others are healthy.
@@ -46,14 +49,15 @@ const SUSPECT_TIME: Duration = Duration::from_secs(1);
 /// How soon a backend that failed is tried again if there is no other backend.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a latency measurement is used. Without an expiry, one slow moment would keep requests away from a
-/// member for ever.
+/// How long a latency measurement is used. Without an expiry, one slow moment would keep requests
+/// away from a member for ever.
 const LATENCY_VALIDITY: Duration = Duration::from_secs(10);
 
 /// The health of a backend, which decides whether it gets new requests.
 ///
-/// The state is derived from the table and from the time since the last failure, so it needs no timer and no lock.
-/// `Failed` becomes `Suspect` and then `Recovering`, and a success makes any of them `Healthy`.
+/// The state is derived from the table and from the time since the last failure, so it needs no
+/// timer and no lock. `Failed` becomes `Suspect` and then `Recovering`, and a success makes any of
+/// them `Healthy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetState {
     Healthy,
@@ -67,8 +71,8 @@ pub(crate) enum TargetState {
     Draining,
 }
 
-/// The error when a task that is reachable on every port does not listen on the requested one. It does not count as
-/// a failure of the task.
+/// The error when a task that is reachable on every port does not listen on the requested one. It
+/// does not count as a failure of the task.
 #[derive(Debug, thiserror::Error)]
 #[error("the task does not listen on that port")]
 pub(crate) struct PortClosed;
@@ -96,24 +100,27 @@ pub(crate) struct InFlight {
     pub(crate) connections: u64,
 }
 
-/// A backend: a local task or another member's gateway. All routes that lead to it share one instance.
+/// A backend: a local task or another member's gateway. All routes that lead to it share one
+/// instance.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) task: String,
     pub(crate) address: BackendAddress,
     dialer: Dialer,
     is_draining: AtomicBool,
-    /// Whether the cluster has declared the backend's member dead. Only a change to `true` wakes the receivers.
+    /// Whether the cluster has declared the backend's member dead. Only a change to `true` wakes
+    /// the receivers.
     is_dead: watch::Sender<bool>,
-    /// A notification that wakes UDP flows and connection attempts when the backend begins to drain.
+    /// A notification that wakes UDP flows and connection attempts when the backend begins to
+    /// drain.
     pub(crate) drains: Notify,
     requests: AtomicU64,
     connections: AtomicU64,
     failed_at: AtomicTime,
     pub(crate) latency: Latency,
     pub(crate) datagrams: KnownLink,
-    /// Whether a task in the host's network has bound its UDP socket only to loopback. It is set when that socket
-    /// is first seen.
+    /// Whether a task in the host's network has bound its UDP socket only to loopback. It is set
+    /// when that socket is first seen.
     is_udp_on_loopback: OnceLock<bool>,
     pub(crate) http: BackendConnections,
 }
@@ -156,7 +163,8 @@ impl Target {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// Sets whether the backend is draining. When it begins to drain, its idle connections are closed.
+    /// Sets whether the backend is draining. When it begins to drain, its idle connections are
+    /// closed.
     pub(crate) fn set_draining(&self, is_draining: bool) {
         if self.is_draining.swap(is_draining, Ordering::SeqCst) != is_draining && is_draining {
             self.http.close_idle();
@@ -164,8 +172,9 @@ impl Target {
         }
     }
 
-    /// Aborts the traffic to this backend if its member has newly appeared in `dead`. New connections are still
-    /// attempted, because they are the quickest way to notice that the member is back.
+    /// Aborts the traffic to this backend if its member has newly appeared in `dead`. New
+    /// connections are still attempted, because they are the quickest way to notice that the member
+    /// is back.
     pub(crate) fn abort_if_member_died(&self, dead: &BTreeSet<&NodeId>) {
         let BackendAddress::Member(member) = &self.address else { return };
         let is_dead = dead.contains(&member.node);
@@ -191,8 +200,8 @@ impl Target {
         self.failed_at.set(Instant::now());
     }
 
-    /// Starts a trial request to a backend that has failed. Until the trial succeeds, other requests treat the
-    /// backend as failed.
+    /// Starts a trial request to a backend that has failed. Until the trial succeeds, other
+    /// requests treat the backend as failed.
     pub(crate) fn begin_trial(&self) {
         self.mark_failed();
     }
@@ -207,8 +216,8 @@ impl Target {
         matches!(self.dialer, Dialer::Task(_, address) if address.port() == SAME_PORT_AS_CLIENT)
     }
 
-    /// Returns whether both backends are the same, or are on the same remote member and would become unreachable
-    /// together.
+    /// Returns whether both backends are the same, or are on the same remote member and would
+    /// become unreachable together.
     pub(crate) fn shares_member_with(&self, other: &Self) -> bool {
         match (&self.dialer, &other.dialer) {
             (Dialer::Member(one, _), Dialer::Member(other, _)) => Arc::ptr_eq(one, other),
@@ -216,8 +225,8 @@ impl Target {
         }
     }
 
-    /// Connects to the backend, and updates its health from the result. `has_alternatives` selects a short timeout,
-    /// because there are other backends to try.
+    /// Connects to the backend, and updates its health from the result. `has_alternatives` selects
+    /// a short timeout, because there are other backends to try.
     pub(crate) async fn connect(
         &self,
         client: &Client,
@@ -294,7 +303,8 @@ impl Target {
         }
     }
 
-    /// Opens a socket for one client's datagrams to a local task. Returns `None` if the backend is another member.
+    /// Opens a socket for one client's datagrams to a local task. Returns `None` if the backend is
+    /// another member.
     pub(crate) fn connect_udp(&self, client: &Client) -> Option<io::Result<UdpSocket>> {
         let Dialer::Task(sockets, address) = &self.dialer else { return None };
         let address = with_port_of(client, *address);
@@ -307,8 +317,8 @@ impl Target {
 
     /// Returns the address to which datagrams from `source` must be sent to reach `task`.
     ///
-    /// A server that listens on all addresses replies to one of this host's addresses from that same address. A
-    /// socket that is connected to loopback would discard those replies.
+    /// A server that listens on all addresses replies to one of this host's addresses from that
+    /// same address. A socket that is connected to loopback would discard those replies.
     fn udp_destination(&self, source: IpAddr, task: SocketAddr) -> SocketAddr {
         let is_interface =
             !source.is_unspecified() && !source.is_loopback() && !DUMMY_ADDRESSES.contains(&source);
@@ -345,7 +355,8 @@ impl Target {
     }
 }
 
-/// Returns the address of `task`, with the port that `client` connected to if the task is reachable on every port.
+/// Returns the address of `task`, with the port that `client` connected to if the task is reachable
+/// on every port.
 fn with_port_of(client: &Client, task: SocketAddr) -> SocketAddr {
     let port =
         if task.port() == SAME_PORT_AS_CLIENT { client.destination.port() } else { task.port() };
@@ -359,8 +370,8 @@ pub(crate) enum TrafficKind {
     Connection,
 }
 
-/// A guard that counts one request or connection as in flight to a backend. The backend's task is not stopped while
-/// a guard exists.
+/// A guard that counts one request or connection as in flight to a backend. The backend's task is
+/// not stopped while a guard exists.
 #[derive(Debug)]
 pub(crate) struct BackendGuard {
     target: Arc<Target>,
@@ -371,10 +382,11 @@ pub(crate) struct BackendGuard {
 }
 
 impl BackendGuard {
-    /// Counts one more request or connection for `target`. Returns `None` if the backend is draining.
+    /// Counts one more request or connection for `target`. Returns `None` if the backend is
+    /// draining.
     ///
-    /// The count is incremented before the check, so a caller that starts the draining and then reads the count
-    /// misses nothing.
+    /// The count is incremented before the check, so a caller that starts the draining and then
+    /// reads the count misses nothing.
     pub(crate) fn new(target: &Arc<Target>, kind: TrafficKind, has_others: bool) -> Option<Self> {
         target.counter(kind).fetch_add(1, Ordering::SeqCst);
         let deaths = target.is_dead.subscribe();
@@ -395,7 +407,8 @@ impl BackendGuard {
         self.has_others = false;
     }
 
-    /// Converts the guard of a request into that of a connection, for example after an upgrade to WebSocket.
+    /// Converts the guard of a request into that of a connection, for example after an upgrade to
+    /// WebSocket.
     pub(crate) fn into_connection(self) -> Self {
         let target = Arc::clone(&self.target);
         let kind = TrafficKind::Connection;

@@ -29,15 +29,16 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// several helps if one task is still starting.
 const CLOSED_TRIES_MAX: usize = 3;
 
-/// The minimum time for which other backends are tried after a failure, even if the caller does not wait for a
-/// backend to become ready.
+/// The minimum time for which other backends are tried after a failure, even if the caller does not
+/// wait for a backend to become ready.
 const RETRY_TIME_MIN: Duration = Duration::from_secs(3);
 
 /// The size of the read buffer, in bytes. The largest datagram fits.
 const BUFFER_SIZE: usize = 64 * 1024;
 
 thread_local! {
-    /// The read buffer that all connections of a thread share, so that an idle connection needs none.
+    /// The read buffer that all connections of a thread share, so that an idle connection needs
+    /// none.
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -47,13 +48,14 @@ pub(crate) fn set_nodelay_and_keepalive(stream: &TcpStream) {
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
-    // Setting options fails if the peer has already closed the connection. The next read reports that.
+    // Setting options fails if the peer has already closed the connection. The next read reports
+    // that.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Relays a client's connection to a backend until both sides have closed it. Resets the connection if no backend
-/// accepts.
+/// Relays a client's connection to a backend until both sides have closed it. Resets the connection
+/// if no backend accepts.
 pub(crate) async fn serve(
     stream: TcpStream,
     client: &Client,
@@ -71,8 +73,8 @@ pub(crate) async fn serve(
 /// An established connection to a backend, with the guard that counts it.
 pub(crate) type Connected = (BackendGuard, Stream);
 
-/// Waits for a backend that accepts the connection, and counts it in the route's totals. Returns `None` if none
-/// accepts.
+/// Waits for a backend that accepts the connection, and counts it in the route's totals. Returns
+/// `None` if none accepts.
 pub(crate) async fn connect_backend_for_client(
     routes: &Routes,
     client: &Client,
@@ -95,7 +97,8 @@ pub(crate) enum BackendConnectError {
     PortClosed,
 }
 
-/// Tries the route's backends until one accepts. Waits until `deadline` for a backend to become ready.
+/// Tries the route's backends until one accepts. Waits until `deadline` for a backend to become
+/// ready.
 pub(crate) async fn connect_any(
     route: &ActiveRoute,
     client: &Client,
@@ -125,8 +128,8 @@ pub(crate) async fn connect_any(
     }
 }
 
-/// One side of a relayed connection. Unless the relay completes, dropping it resets the connection, so that a
-/// broken transfer does not look complete.
+/// One side of a relayed connection. Unless the relay completes, dropping it resets the connection,
+/// so that a broken transfer does not look complete.
 pub(crate) struct RelaySide {
     stream: Stream,
     /// The bytes that have already been read from the stream, and must be relayed first.
@@ -154,7 +157,8 @@ impl Drop for RelaySide {
     }
 }
 
-/// Copies bytes in both directions until both sides have closed the connection, or the backend's member dies.
+/// Copies bytes in both directions until both sides have closed the connection, or the backend's
+/// member dies.
 pub(crate) async fn relay(
     mut client: RelaySide,
     mut backend: RelaySide,
@@ -183,7 +187,8 @@ pub(crate) fn set_reset_on_close(stream: &impl AsFd) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-/// Writes `first`, copies one direction of a connection until end of file, and then half-closes `to`.
+/// Writes `first`, copies one direction of a connection until end of file, and then half-closes
+/// `to`.
 async fn copy(from: &Stream, to: &Stream, first: Bytes, guard: &ConnectionGuard) -> io::Result<()> {
     write(to, &first).await?;
     drop(first);

@@ -1,5 +1,5 @@
-//! Selects TLS certificates, and maps the standard HTTP and HTTPS ports to this host's ports. Certificates can be
-//! replaced while connections are open, which affects only new connections.
+//! Selects TLS certificates, and maps the standard HTTP and HTTPS ports to this host's ports.
+//! Certificates can be replaced while connections are open, which affects only new connections.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -39,8 +39,8 @@ const APPLICATION_PROTOCOLS: [&[u8]; 2] = [HTTP2, b"http/1.1"];
 
 const HTTP2: &[u8] = b"h2";
 
-/// The TLS settings of each member on this host, with its owner. The most recently changed entry comes last, and
-/// takes precedence.
+/// The TLS settings of each member on this host, with its owner. The most recently changed entry
+/// comes last, and takes precedence.
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
 /// Replaces the TLS settings of `owner`, or removes them if they have no hostnames.
@@ -67,8 +67,8 @@ pub(crate) fn without_keys(parts: &TlsParts) -> TlsParts {
     parts.iter().map(strip).collect()
 }
 
-/// The local ports that receive what visitors send to ports 80 and 443. They differ if a router forwards those
-/// ports to others.
+/// The local ports that receive what visitors send to ports 80 and 443. They differ if a router
+/// forwards those ports to others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WebPorts {
     http: u16,
@@ -162,7 +162,8 @@ struct Certificates {
     self_signed: SelfSigned,
 }
 
-/// A self-signed certificate that is generated when the first visitor needs it. It holds `None` if that failed.
+/// A self-signed certificate that is generated when the first visitor needs it. It holds `None` if
+/// that failed.
 type SelfSigned = OnceLock<Option<Arc<CertifiedKey>>>;
 
 /// The TLS settings of one hostname that is published with HTTPS.
@@ -170,7 +171,8 @@ type SelfSigned = OnceLock<Option<Arc<CertifiedKey>>>;
 pub(crate) struct TlsHost {
     /// The HTTPS port that visitors use, to which plain HTTP is redirected.
     pub(crate) port: u16,
-    /// The thumbprint of the ACME account's key, which completes the response to an HTTP-01 challenge.
+    /// The thumbprint of the ACME account's key, which completes the response to an HTTP-01
+    /// challenge.
     pub(crate) acme_thumbprint: Option<String>,
     certificate: Option<Arc<CertifiedKey>>,
     /// The fallback certificate while `certificate` is `None`.
@@ -195,8 +197,8 @@ impl CertificateTable {
             });
 
             let host = normalise_host(host);
-            // A member that cannot decrypt the key must not remove the certificate that another member has
-            // provided.
+            // A member that cannot decrypt the key must not remove the certificate that another
+            // member has provided.
             let earlier = hosts.remove(&host).and_then(|earlier: TlsHost| earlier.certificate);
             let certificate = certificate.or(earlier);
             let acme_thumbprint = tls.acme_thumbprint.clone();
@@ -218,8 +220,8 @@ impl CertificateTable {
         self.current().hosts.is_empty()
     }
 
-    /// Returns the TLS settings of `host`, or `None` if it is not published with HTTPS. `host` must be in lower
-    /// case and without a port.
+    /// Returns the TLS settings of `host`, or `None` if it is not published with HTTPS. `host` must
+    /// be in lower case and without a port.
     pub(crate) fn host(&self, host: &str) -> Option<TlsHost> {
         self.current().find(host).map(|(_, host)| host.clone())
     }
@@ -231,8 +233,8 @@ impl Certificates {
         self.hosts.get_key_value(host).or_else(wildcard)
     }
 
-    /// Chooses the certificate for the server name that a client requests. A self-signed certificate never reveals
-    /// another published hostname.
+    /// Chooses the certificate for the server name that a client requests. A self-signed
+    /// certificate never reveals another published hostname.
     fn choose(&self, name: Option<&str>) -> Option<Arc<CertifiedKey>> {
         match name.and_then(|name| self.find(&normalise_host(name))) {
             Some((_, TlsHost { certificate: Some(certificate), .. })) => {

@@ -1,9 +1,9 @@
-//! Forwards UDP datagrams. All datagrams from one source form a flow, which stays with one backend until it has
-//! been idle for a while.
+//! Forwards UDP datagrams. All datagrams from one source form a flow, which stays with one backend
+//! until it has been idle for a while.
 //!
-//! On their way to another member, all flows of a port share one connection to that member's gateway, and each
-//! datagram is prefixed with the number of its flow. Over the mesh, the datagrams travel as UDP beside that
-//! connection. A slow stream drops datagrams, as a slow network does.
+//! On their way to another member, all flows of a port share one connection to that member's
+//! gateway, and each datagram is prefixed with the number of its flow. Over the mesh, the datagrams
+//! travel as UDP beside that connection. A slow stream drops datagrams, as a slow network does.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -39,8 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an idle flow keeps a backend that is draining.
 const DRAINING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The size of a receive buffer in bytes. It fits the largest datagram, and the largest batch that the kernel
-/// coalesces into one read.
+/// The size of a receive buffer in bytes. It fits the largest datagram, and the largest batch that
+/// the kernel coalesces into one read.
 pub(crate) const BUFFER_SIZE: usize = 64 * 1024;
 
 /// The maximum number of replies from one backend that are forwarded in a row.
@@ -52,22 +52,24 @@ const STREAM_QUEUE: usize = 256;
 /// The maximum number of replies that wait for one flow.
 const SOURCE_QUEUE: usize = 64;
 
-/// The maximum size in bytes of the prefix, with flow number and client, of a datagram on its way to another
-/// member.
+/// The maximum size in bytes of the prefix, with flow number and client, of a datagram on its way
+/// to another member.
 const PREFIX_MAX: usize = 64;
 
-/// The size in bytes above which a message to another member is sent on the stream, because it may not fit into one
-/// datagram.
+/// The size in bytes above which a message to another member is sent on the stream, because it may
+/// not fit into one datagram.
 const DATAGRAM_MAX: usize = 65_000;
 
-/// The side from which datagrams arrive and to which replies go: a local socket, or another member's gateway.
+/// The side from which datagrams arrive and to which replies go: a local socket, or another
+/// member's gateway.
 pub(crate) trait Origin: Send + Sync + 'static {
     /// The key that identifies one flow.
     type Source: Copy + Eq + Hash + Send + Sync + 'static;
 
     fn client(&self, source: Self::Source) -> Client;
 
-    /// Sends a reply to `source`. If the buffer is full, the reply is lost, as on a congested network.
+    /// Sends a reply to `source`. If the buffer is full, the reply is lost, as on a congested
+    /// network.
     fn reply(&self, source: Self::Source, contents: &[u8]);
 
     /// Waits until replies can no longer be delivered.
@@ -85,7 +87,8 @@ pub(crate) struct Flows<O: Origin> {
 /// The association between one source and its backend.
 struct Flow {
     backend: FlowBackend,
-    /// A notification that the backend's kernel has refused a datagram, which means that the task has exited.
+    /// A notification that the backend's kernel has refused a datagram, which means that the task
+    /// has exited.
     refused: Notify,
     last_used: Mutex<Instant>,
     backend_guard: BackendGuard,
@@ -102,8 +105,9 @@ impl<O: Origin> Flows<O> {
         Arc::new(Self { origin, routes, connections, by_source: Mutex::default() })
     }
 
-    /// Forwards the datagrams in `joined`, which the kernel has coalesced and which are `stride` bytes long, except
-    /// for the last. Returns `false` if no backend is ready, so that the client has to retry.
+    /// Forwards the datagrams in `joined`, which the kernel has coalesced and which are `stride`
+    /// bytes long, except for the last. Returns `false` if no backend is ready, so that the client
+    /// has to retry.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         source: O::Source,
@@ -374,7 +378,8 @@ pub(crate) async fn serve(
 /// The channel that receives the replies of each flow, by the flow's number.
 type Sources = Arc<Mutex<HashMap<u32, mpsc::Sender<Bytes>>>>;
 
-/// The connection that carries the datagrams of one port to another member. It closes with its last flow.
+/// The connection that carries the datagrams of one port to another member. It closes with its last
+/// flow.
 #[derive(Debug)]
 pub(crate) struct DatagramLink {
     queue: mpsc::Sender<Vec<u8>>,
@@ -410,15 +415,16 @@ impl DatagramLink {
             if let Err(error) = run_link(&target, queued, &sources).await {
                 tracing::debug!(%error, "cannot forward datagrams to a member");
             }
-            // Closing the channels finishes the flows, so the next datagram looks for another backend.
+            // Closing the channels finishes the flows, so the next datagram looks for another
+            // backend.
             lock(&sources).clear();
         });
         link
     }
 }
 
-/// Connects to `target`, sends the queued datagrams, and dispatches the replies to their flows. Returns when the
-/// stream or its last flow closes.
+/// Connects to `target`, sends the queued datagrams, and dispatches the replies to their flows.
+/// Returns when the stream or its last flow closes.
 async fn run_link(
     target: &Target,
     queued: mpsc::Receiver<Vec<u8>>,
@@ -501,8 +507,8 @@ impl Origin for RemoteClients {
     }
 }
 
-/// Forwards the datagrams from another member's gateway to the tasks of this member. Closes the stream when no task
-/// is ready, so that the other gateway tries elsewhere.
+/// Forwards the datagrams from another member's gateway to the tasks of this member. Closes the
+/// stream when no task is ready, so that the other gateway tries elsewhere.
 pub(crate) async fn serve_member(
     stream: Stream,
     caller: CallerRole,
@@ -529,8 +535,8 @@ pub(crate) async fn serve_member(
     }
 }
 
-/// Sends the messages from `queued` to the other gateway, and passes its messages to `incoming`, until either side
-/// closes.
+/// Sends the messages from `queued` to the other gateway, and passes its messages to `incoming`,
+/// until either side closes.
 async fn exchange(
     mut stream: Stream,
     mut queued: mpsc::Receiver<Vec<u8>>,
@@ -592,8 +598,8 @@ async fn exchange(
 
 /// Passes on a `ConnectionRefused` error, and ignores all others.
 ///
-/// A refusal means that the other host has rebooted. The idle TCP connection beside the datagrams would take a
-/// minute to notice that.
+/// A refusal means that the other host has rebooted. The idle TCP connection beside the datagrams
+/// would take a minute to notice that.
 fn fail_if_refused<T>(outcome: io::Result<T>) -> io::Result<()> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Err(error),
@@ -601,14 +607,15 @@ fn fail_if_refused<T>(outcome: io::Result<T>) -> io::Result<()> {
     }
 }
 
-/// Opens a UDP socket and connects it to that of the other gateway, which does the same. The ports are exchanged
-/// over `stream`.
+/// Opens a UDP socket and connects it to that of the other gateway, which does the same. The ports
+/// are exchanged over `stream`.
 async fn open_side_socket(stream: &mut TcpStream) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((stream.local_addr()?.ip(), 0)).await?;
     stream.write_u16(socket.local_addr()?.port()).await?;
     let peer: (IpAddr, u16) = (stream.peer_addr()?.ip(), stream.read_u16().await?);
     socket.connect(peer).await?;
-    // Send an empty datagram, so that a stateful firewall treats the other gateway's datagrams as replies.
+    // Send an empty datagram, so that a stateful firewall treats the other gateway's datagrams as
+    // replies.
     socket.send(&[]).await?;
     Ok(socket)
 }

@@ -1,5 +1,5 @@
-//! Reads the architecture, version and protocols of a raptor binary. The binary is never run, because it may be
-//! for another architecture.
+//! Reads the architecture, version and protocols of a raptor binary. The binary is never run,
+//! because it may be for another architecture.
 
 use std::env::consts::ARCH;
 use std::io::{BufRead as _, Read as _};
@@ -16,8 +16,8 @@ use crate::provision::probe::elf_header;
 const VERSION_MARKER: &str =
     concat!("<raptor-version>", env!("CARGO_PKG_VERSION"), "</raptor-version>");
 
-/// The text by which a binary states its `PROTOCOL_MIN` and `PROTOCOL`. The numbers are repeated here because
-/// `concat!` cannot read constants. A test compares them.
+/// The text by which a binary states its `PROTOCOL_MIN` and `PROTOCOL`. The numbers are repeated
+/// here because `concat!` cannot read constants. A test compares them.
 const PROTOCOL_MARKER: &str = "<raptor-protocols>1-1</raptor-protocols>";
 
 const VERSION_LENGTH_MAX: usize = 64;
@@ -26,8 +26,8 @@ const ELF_MAGIC: &[u8] = b"\x7fELF";
 /// The magic numbers of macOS binaries: for a single architecture, and for universal binaries.
 const MACH_O_MAGICS: [&[u8]; 2] = [b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe"];
 
-/// Converts the name of an architecture from `uname -m`, Debian, Docker or a Rust target for Linux to raptor's
-/// name for it. Unknown names are returned unchanged.
+/// Converts the name of an architecture from `uname -m`, Debian, Docker or a Rust target for Linux
+/// to raptor's name for it. Unknown names are returned unchanged.
 pub fn normalise_architecture(name: &str) -> &str {
     let triple = name.split_once('-').filter(|(_, rest)| rest.contains("linux"));
     match triple.map_or(name, |(cpu, _)| cpu) {
@@ -39,9 +39,11 @@ pub fn normalise_architecture(name: &str) -> &str {
     }
 }
 
-/// Returns the architecture of the machines that can run the current binary, or `None` if it is not for Linux.
+/// Returns the architecture of the machines that can run the current binary, or `None` if it is not
+/// for Linux.
 ///
-/// Tests override the platform by setting `RAPTOR_TEST_PLATFORM` to a value such as `aarch64-macos`.
+/// Tests override the platform by setting `RAPTOR_TEST_PLATFORM` to a value such as
+/// `aarch64-macos`.
 pub fn own_architecture() -> Option<String> {
     let pretended = std::env::var("RAPTOR_TEST_PLATFORM").ok();
     let cpu = match pretended.as_deref() {
@@ -72,8 +74,8 @@ impl Binary {
     ///
     /// # Errors
     ///
-    /// Fails if the file is not a static raptor binary for Linux, or if it is not for the architecture
-    /// `wanted`.
+    /// Fails if the file is not a static raptor binary for Linux, or if it is not for the
+    /// architecture `wanted`.
     pub fn read(file: Vec<u8>, wanted: Option<&str>) -> Result<Self> {
         let bytes = extract_binary(&file).unwrap_or(file);
         ensure!(!is_mach_o(&bytes), "it is a macOS binary, but members run Linux");
@@ -91,8 +93,8 @@ impl Binary {
         Ok(Self { bytes, architecture: found, version })
     }
 
-    /// Returns the range of protocol versions that the binary supports, or `None` for a build from before the
-    /// first release.
+    /// Returns the range of protocol versions that the binary supports, or `None` for a build from
+    /// before the first release.
     pub fn protocols(&self) -> Option<RangeInclusive<u32>> {
         let text = find_marked_text(&self.bytes, PROTOCOL_MARKER)?;
         let (oldest, newest) = text.split_once('-')?;
@@ -100,8 +102,8 @@ impl Binary {
     }
 }
 
-/// Returns whether `file` is a raptor binary or a release archive, including one that [`Binary::read`]
-/// rejects.
+/// Returns whether `file` is a raptor binary or a release archive, including one that
+/// [`Binary::read`] rejects.
 pub fn is_raptor(file: &[u8]) -> bool {
     let is_binary = file.starts_with(ELF_MAGIC) || is_mach_o(file);
     if is_binary { version_in(file).is_some() } else { extract_binary(file).is_some() }
@@ -111,7 +113,8 @@ fn is_mach_o(file: &[u8]) -> bool {
     MACH_O_MAGICS.iter().any(|magic| file.starts_with(magic))
 }
 
-/// Extracts the file `raptor-*/raptor` from a `.tar.gz` archive. Returns `None` if it is missing or truncated.
+/// Extracts the file `raptor-*/raptor` from a `.tar.gz` archive. Returns `None` if it is missing or
+/// truncated.
 fn extract_binary(file: &[u8]) -> Option<Vec<u8>> {
     let mut archive = tar::Archive::new(GzDecoder::new(file).take(ARTEFACT_BYTES_MAX));
     let mut entry = archive.entries().ok()?.map_while(Result::ok).find(|entry| {
@@ -129,10 +132,11 @@ fn version_in(binary: &[u8]) -> Option<String> {
     find_marked_text(binary, VERSION_MARKER)
 }
 
-/// Searches `binary` for the opening tag of `marker`, and returns the text between that tag and the closing
-/// tag.
+/// Searches `binary` for the opening tag of `marker`, and returns the text between that tag and the
+/// closing tag.
 fn find_marked_text(mut binary: &[u8], marker: &str) -> Option<String> {
-    // `black_box` keeps the optimiser from dropping parts of the marker, which must stay whole in this binary.
+    // `black_box` keeps the optimiser from dropping parts of the marker, which must stay whole in
+    // this binary.
     let tag = std::hint::black_box(marker).get(1..)?.split_inclusive('>').next()?;
     while binary.skip_until(b'<').ok()? > 0 {
         let Some(rest) = binary.strip_prefix(tag.as_bytes()) else { continue };

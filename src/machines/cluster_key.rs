@@ -1,7 +1,7 @@
 //! Manages the cluster's own SSH key, which can log in to every machine that raptor has created.
 //!
-//! The private half is a cluster secret that is encrypted for the full members and the recovery key, so any
-//! full member can reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
+//! The private half is a cluster secret that is encrypted for the full members and the recovery
+//! key, so any full member can reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub use raptor_model::secret::CLUSTER_SSH_KEY_SECRET;
 /// The description of the key that `raptor secret ls` shows.
 const NOTE: &str = "logs in to all machines that raptor created; managed by the members";
 
-/// The minimum age at which a key is replaced because an evicted member knows it. Without this limit, a cluster
-/// that often loses machines would create keys all the time.
+/// The minimum age at which a key is replaced because an evicted member knows it. Without this
+/// limit, a cluster that often loses machines would create keys all the time.
 const REPLACE_AFTER: Duration = Duration::from_secs(3600);
 
 /// The reason why the cluster's SSH key could not be created.
@@ -36,8 +36,8 @@ pub enum ClusterKeyError {
     Random(#[from] RandomError),
 }
 
-/// Generates an SSH key pair, and encrypts its private half for the members in `recipients` and for the
-/// `recovery` keys. Returns a new value id and the encrypted value.
+/// Generates an SSH key pair, and encrypts its private half for the members in `recipients` and for
+/// the `recovery` keys. Returns a new value id and the encrypted value.
 ///
 /// # Errors
 ///
@@ -54,8 +54,8 @@ pub fn generate_encrypted(
     Ok((clock::random_id()?, value))
 }
 
-/// Returns the secret's record for the document, with the value id and the value from [`generate_encrypted`] as its
-/// only value.
+/// Returns the secret's record for the document, with the value id and the value from
+/// [`generate_encrypted`] as its only value.
 pub fn secret_record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
     SecretRecord {
@@ -66,29 +66,30 @@ pub fn secret_record((id, value): (String, EncryptedValue)) -> SecretRecord {
     }
 }
 
-/// Returns whether the cluster needs a new SSH key: either it has none, or an evicted member knows the key and
-/// the key is old enough.
+/// Returns whether the cluster needs a new SSH key: either it has none, or an evicted member knows
+/// the key and the key is old enough.
 pub(crate) fn is_renewal_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
     let Some((_, value)) = record.and_then(SecretRecord::current) else { return true };
     let is_exposed = record.is_some_and(|record| !record.current_value_exposures().is_empty());
     is_exposed && now.since(value.set_at) >= REPLACE_AFTER
 }
 
-/// Returns the public half of the current key as a line of `authorized_keys`, or `None` if it is missing or
-/// malformed.
+/// Returns the public half of the current key as a line of `authorized_keys`, or `None` if it is
+/// missing or malformed.
 pub fn public_key_in_record(record: &SecretRecord) -> Option<&str> {
     let (_, value) = record.current()?;
     value.public.as_deref().filter(|line| is_valid_public_key(line))
 }
 
-/// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid one.
+/// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid
+/// one.
 pub(crate) fn public_key_in_document(document: &Value) -> Option<String> {
     let record = fields::secret(CLUSTER_SSH_KEY_SECRET).get(document)?;
     public_key_in_record(&record).map(str::to_owned)
 }
 
-/// Returns the document change that stores a new SSH key, or `None` if no new key is due. If two members do
-/// this at the same time, one of the keys wins.
+/// Returns the document change that stores a new SSH key, or `None` if no new key is due. If two
+/// members do this at the same time, one of the keys wins.
 ///
 /// # Errors
 ///
@@ -108,8 +109,8 @@ pub fn renewal_change_if_due(
     }
 }
 
-/// Returns the document change that stores a new SSH key, even if none is due. The key is encrypted for all
-/// full members and the recovery keys.
+/// Returns the document change that stores a new SSH key, even if none is due. The key is encrypted
+/// for all full members and the recovery keys.
 ///
 /// # Errors
 ///
@@ -139,8 +140,8 @@ pub fn full_members(document: &Value) -> Vec<NodeId> {
 /// The maximum length of a public key line, in bytes.
 const KEY_LENGTH_MAX: usize = 512;
 
-/// Returns whether `line` is a public key as `ssh-keygen -t ed25519` writes it, without options. Nothing else
-/// may be written to `authorized_keys`.
+/// Returns whether `line` is a public key as `ssh-keygen -t ed25519` writes it, without options.
+/// Nothing else may be written to `authorized_keys`.
 pub fn is_valid_public_key(line: &str) -> bool {
     let mut words = line.split(' ');
     let is_base64 = |word: &str| {

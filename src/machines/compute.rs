@@ -1,7 +1,8 @@
-//! The compute drivers, which create and destroy machines, and the errors and catalogues that they share.
+//! The compute drivers, which create and destroy machines, and the errors and catalogues that they
+//! share.
 //!
-//! A driver labels each machine with the id of its request, so that the machine can be found again after a crash.
-//! The [`conformance`] suite tests the behaviour that all drivers must have.
+//! A driver labels each machine with the id of its request, so that the machine can be found again
+//! after a crash. The [`conformance`] suite tests the behaviour that all drivers must have.
 
 pub mod cloud;
 pub mod conformance;
@@ -48,19 +49,21 @@ pub use private_file::PrivateFileError;
 
 /// Creates, finds and destroys the machines of one compute type.
 ///
-/// Every future may be dropped at any point. Calling [`Driver::create`] again with the same request then continues
-/// the interrupted work.
+/// Every future may be dropped at any point. Calling [`Driver::create`] again with the same request
+/// then continues the interrupted work.
 #[async_trait]
 pub trait Driver: Send + Sync {
     /// Returns the name of the compute type, which may differ from the name of its driver.
     fn name(&self) -> &str;
 
-    /// Returns the name to show to users, including the driver's own choices, such as `vagrant, provider libvirt`.
+    /// Returns the name to show to users, including the driver's own choices, such as
+    /// `vagrant, provider libvirt`.
     async fn title(&self) -> String {
         self.name().to_owned()
     }
 
-    /// Creates an error that says that this compute type could not perform `step`, such as "start the container".
+    /// Creates an error that says that this compute type could not perform `step`, such as "start
+    /// the container".
     fn error(
         &self,
         machine: Option<&Name>,
@@ -70,12 +73,15 @@ pub trait Driver: Send + Sync {
         ComputeError::new(self.name(), machine, step, cause)
     }
 
-    /// Checks that this compute type can create machines, for example that its engine or API is reachable.
+    /// Checks that this compute type can create machines, for example that its engine or API is
+    /// reachable.
     async fn check(&self) -> Result<Availability, ComputeError>;
 
-    /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine.
+    /// Creates and starts the machine for `spec.request_id`. A second call returns the same
+    /// machine.
     ///
-    /// After an error, the driver removes the incomplete machine if it can. Otherwise [`Self::find`] still finds it.
+    /// After an error, the driver removes the incomplete machine if it can. Otherwise
+    /// [`Self::find`] still finds it.
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError>;
 
     /// Returns the machine that was created for `request_id`, or `None` if there is none.
@@ -86,7 +92,8 @@ pub trait Driver: Send + Sync {
 
     /// Destroys a machine and all its data, and succeeds if the machine no longer exists.
     ///
-    /// A machine with another request id or cluster is never touched. After an error the machine may still exist.
+    /// A machine with another request id or cluster is never touched. After an error the machine
+    /// may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
     /// Reads the marker files that say which data the disk of a machine holds, even if the machine
@@ -103,26 +110,29 @@ pub trait Driver: Send + Sync {
         Ok(false)
     }
 
-    /// Returns a string that identifies the account or host whose machines this compute type sees. Two members get
-    /// the same string exactly if they see the same machines.
+    /// Returns a string that identifies the account or host whose machines this compute type sees.
+    /// Two members get the same string exactly if they see the same machines.
     ///
-    /// The default is the compute type's name, because all members with the cluster's settings use the same account.
+    /// The default is the compute type's name, because all members with the cluster's settings use
+    /// the same account.
     async fn scope(&self) -> Result<String, ComputeError> {
         Ok(self.name().to_owned())
     }
 
-    /// Returns one sentence for each known problem that makes this compute type's machines unreachable, from here or
-    /// from each other. It is called to explain why a machine has failed.
+    /// Returns one sentence for each known problem that makes this compute type's machines
+    /// unreachable, from here or from each other. It is called to explain why a machine has failed.
     async fn obstacles(&self) -> Result<Vec<String>, ComputeError> {
         Ok(Vec::new())
     }
 
-    /// Returns the last lines of a machine's console output, or an empty string if this driver cannot read them.
+    /// Returns the last lines of a machine's console output, or an empty string if this driver
+    /// cannot read them.
     async fn console(&self, _machine: &Machine) -> String {
         String::new()
     }
 
-    /// Returns whether the machines are containers, which only have the privileges in [`MachineSpec::needs`].
+    /// Returns whether the machines are containers, which only have the privileges in
+    /// [`MachineSpec::needs`].
     async fn makes_containers(&self) -> bool {
         false
     }
@@ -132,8 +142,8 @@ pub trait Driver: Send + Sync {
         false
     }
 
-    /// Saves a machine's disk as an image called `image`, from which new machines can start. Returns `false` if this
-    /// driver does not support images.
+    /// Saves a machine's disk as an image called `image`, from which new machines can start.
+    /// Returns `false` if this driver does not support images.
     ///
     /// The caller must first remove everything from the disk that is specific to the machine.
     async fn create_image(&self, _machine: &Machine, _image: &str) -> Result<bool, ComputeError> {
@@ -156,7 +166,8 @@ pub struct Availability {
 /// The name of the driver whose machines are processes on this host.
 pub const LOCAL_DRIVER: &str = "local";
 
-/// The key in the settings of the `vagrant` driver under which it receives the settings of the compute type `docker`.
+/// The key in the settings of the `vagrant` driver under which it receives the settings of the
+/// compute type `docker`.
 pub(crate) const DOCKER_SETTINGS_KEY: &str = "docker";
 
 /// The names of all built-in drivers, in alphabetical order.
@@ -212,12 +223,13 @@ pub fn no_secrets() -> SecretLookup {
     Arc::new(|name| Err(SecretLookupError::NoCluster { name: name.to_owned() }))
 }
 
-/// Creates the driver for `compute_type`, without starting a process, sending a request or writing a file.
+/// Creates the driver for `compute_type`, without starting a process, sending a request or writing
+/// a file.
 ///
-/// `settings` is the compute type's part of the configuration: `driver`, which defaults to the compute type's
-/// name, and that driver's settings. `machines` is the directory of `local` machines. Its sibling directories hold
-/// the user's plug-ins (`drivers`) and Vagrant's machines (`vagrant`). `secrets` is only called when a secret is
-/// needed.
+/// `settings` is the compute type's part of the configuration: `driver`, which defaults to the
+/// compute type's name, and that driver's settings. `machines` is the directory of `local`
+/// machines. Its sibling directories hold the user's plug-ins (`drivers`) and Vagrant's machines
+/// (`vagrant`). `secrets` is only called when a secret is needed.
 ///
 /// # Errors
 ///
@@ -337,7 +349,8 @@ pub struct MachineSize {
     pub price: Option<Price>,
 }
 
-/// The price of running one machine for a month. It excludes taxes if the provider lists net prices.
+/// The price of running one machine for a month. It excludes taxes if the provider lists net
+/// prices.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Price {
     /// The amount per month, in units of `currency`.
@@ -360,11 +373,12 @@ impl Catalog {
     }
 }
 
-/// The name of the step that checks whether a machine already exists at a cloud provider, before creating it.
+/// The name of the step that checks whether a machine already exists at a cloud provider, before
+/// creating it.
 pub(crate) const FIND_EXISTING_STEP: &str = "find it";
 
-/// A failed step inside a driver. The driver adds the names of the compute type and the machine to make a
-/// [`ComputeError`].
+/// A failed step inside a driver. The driver adds the names of the compute type and the machine to
+/// make a [`ComputeError`].
 struct FailedStep {
     /// The step as a phrase that completes "could not ...".
     step: &'static str,
@@ -377,7 +391,8 @@ impl FailedStep {
     }
 }
 
-/// The failure of one step of a driver, displayed as `docker: machine web-1: could not start the container`.
+/// The failure of one step of a driver, displayed as
+/// `docker: machine web-1: could not start the container`.
 #[derive(Debug, thiserror::Error)]
 pub struct ComputeError {
     /// The name of the compute type whose driver has failed.

@@ -1,5 +1,5 @@
-//! The configuration: its layers and how they are merged, its schema and validation, the modules, and the
-//! paths in raptor's home directory.
+//! The configuration: its layers and how they are merged, its schema and validation, the modules,
+//! and the paths in raptor's home directory.
 
 pub mod artefact_directory;
 pub mod durations;

@@ -1,11 +1,11 @@
 //! Performs plans that create, add and destroy machines. The planner makes all decisions.
 //!
-//! The entry point is [`MachineExecutor`]. [`batch`] adds machines in parallel, [`create`] handles one of them,
-//! and [`destroy`] removes machines.
+//! The entry point is [`MachineExecutor`]. [`batch`] adds machines in parallel, [`create`] handles
+//! one of them, and [`destroy`] removes machines.
 //!
-//! Errors in this module are [`anyhow::Error`]s whose outermost context names the step that failed, such as
-//! `create the machine`. The causes follow in the chain. [`error_text`] and [`error_hint`] format them for
-//! users.
+//! Errors in this module are [`anyhow::Error`]s whose outermost context names the step that failed,
+//! such as `create the machine`. The causes follow in the chain. [`error_text`] and [`error_hint`]
+//! format them for users.
 
 pub mod batch;
 pub(crate) mod batching_client;
@@ -69,7 +69,8 @@ pub use pending_cluster::PendingCluster;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 
-/// The options of a [`MachineExecutor`] that depend on its caller, and not on the cluster's configuration.
+/// The options of a [`MachineExecutor`] that depend on its caller, and not on the cluster's
+/// configuration.
 #[derive(Clone)]
 pub struct ExecutorSettings {
     /// The maximum number of machines that are handled in parallel. Zero counts as one.
@@ -78,9 +79,11 @@ pub struct ExecutorSettings {
     pub identity_file: Option<PathBuf>,
     /// The source of sudo passwords for logins other than root.
     pub sudo: SudoAuth,
-    /// Whether to add machines that belong to another cluster, and to forget machines that cannot be destroyed.
+    /// Whether to add machines that belong to another cluster, and to forget machines that cannot
+    /// be destroyed.
     pub force: bool,
-    /// The callback that asks the user before a raptor binary is downloaded. `None` downloads without asking.
+    /// The callback that asks the user before a raptor binary is downloaded. `None` downloads
+    /// without asking.
     pub confirm: Option<ConfirmCallback>,
     /// The member that executes the plan; `None` for a user's command.
     pub member: Option<NodeId>,
@@ -96,8 +99,9 @@ struct Inner {
     context: ExecutorContext,
     /// The SHA-256 of the running binary in hexadecimal, computed on first use.
     binary_sha256: OnceLock<String>,
-    /// The open drivers, keyed by compute type. A command caches them, so that each driver inspects this host
-    /// only once. An agent does not, because it runs for so long that the host may change.
+    /// The open drivers, keyed by compute type. A command caches them, so that each driver inspects
+    /// this host only once. An agent does not, because it runs for so long that the host may
+    /// change.
     drivers: Mutex<BTreeMap<String, Arc<dyn Driver>>>,
 }
 
@@ -220,8 +224,8 @@ impl MachineExecutor {
             .with_login_timeout(self.config().ssh.connect_timeout())
     }
 
-    /// Returns the UDP address on which machines of a compute type listen, or `None` if there is no valid
-    /// setting for it.
+    /// Returns the UDP address on which machines of a compute type listen, or `None` if there is no
+    /// valid setting for it.
     pub fn listen_address(&self, compute_type: &str) -> Option<SocketAddr> {
         let config = self.config();
         let settings = config.compute_types.get(compute_type)?;
@@ -237,8 +241,8 @@ impl MachineExecutor {
         None
     }
 
-    /// Returns how long a new machine may take until it accepts logins. The time is zero if its driver already
-    /// waits for the boot.
+    /// Returns how long a new machine may take until it accepts logins. The time is zero if its
+    /// driver already waits for the boot.
     pub(crate) fn boot_timeout(&self, compute_type: &str) -> Duration {
         let settings = self.inner.context.config.compute_types.get(compute_type);
         let boots =
@@ -257,9 +261,11 @@ impl MachineExecutor {
         settings.is_some_and(|settings| CLOUD_DRIVERS.contains(&settings.driver.as_str()))
     }
 
-    /// Returns the SSH target for a machine that a driver has created. `title` names the machine in messages.
+    /// Returns the SSH target for a machine that a driver has created. `title` names the machine in
+    /// messages.
     ///
-    /// The host key is stored under the request id, because the address may have belonged to another machine.
+    /// The host key is stored under the request id, because the address may have belonged to
+    /// another machine.
     pub fn created_machine_target(
         &self,
         title: String,
@@ -277,8 +283,9 @@ impl MachineExecutor {
         target
     }
 
-    /// Returns the cluster's private SSH key, which can log in to machines that other members created. Returns
-    /// `None` if this process has no access to the secret, or cannot store it in a temporary file.
+    /// Returns the cluster's private SSH key, which can log in to machines that other members
+    /// created. Returns `None` if this process has no access to the secret, or cannot store it in a
+    /// temporary file.
     fn cluster_key(&self) -> Option<Arc<SecretFile>> {
         let text = (self.inner.context.secrets)(CLUSTER_SSH_KEY_SECRET).ok()?;
         let file = SecretFile::new(&text);
@@ -286,8 +293,8 @@ impl MachineExecutor {
         file.ok().map(Arc::new)
     }
 
-    /// Returns the SSH target for an existing machine that a user adds. `title` names the machine in messages.
-    /// Unless `host_keys` is empty, only those host keys are accepted.
+    /// Returns the SSH target for an existing machine that a user adds. `title` names the machine
+    /// in messages. Unless `host_keys` is empty, only those host keys are accepted.
     pub fn existing_machine_target(
         &self,
         title: String,
@@ -306,8 +313,8 @@ impl MachineExecutor {
         target
     }
 
-    /// Returns the SSH target for `destination`, with the configured SSH options and the caller's key and sudo
-    /// password.
+    /// Returns the SSH target for `destination`, with the configured SSH options and the caller's
+    /// key and sudo password.
     pub fn ssh_target(&self, destination: SshDestination) -> SshTarget {
         let mut target = self.config().ssh.ssh_target(destination, self.home().known_hosts_file());
         target.identity_file = self.settings().identity_file.clone().or(target.identity_file);
@@ -315,13 +322,14 @@ impl MachineExecutor {
         target
     }
 
-    /// Returns the path of the private SSH key for machines that were created from this home directory.
+    /// Returns the path of the private SSH key for machines that were created from this home
+    /// directory.
     pub(crate) fn own_key_file(&self) -> PathBuf {
         spawned_key_file(self.home())
     }
 
-    /// Returns this home directory's public SSH key for new machines, and creates the key on first use. Returns
-    /// `None` if the compute type does not use SSH, or has a key of its own.
+    /// Returns this home directory's public SSH key for new machines, and creates the key on first
+    /// use. Returns `None` if the compute type does not use SSH, or has a key of its own.
     async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
         let settings = self.inner.context.config.compute_types.get(compute_type);
         if settings.is_some_and(|settings| {
@@ -334,13 +342,14 @@ impl MachineExecutor {
 }
 
 impl SshConfig {
-    /// Returns the SSH target for `destination` with these settings. Host keys are recorded in the file
-    /// `known_hosts`.
+    /// Returns the SSH target for `destination` with these settings. Host keys are recorded in the
+    /// file `known_hosts`.
     pub fn ssh_target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
         self.apply_to(SshTarget::new(destination, known_hosts))
     }
 
-    /// Applies these settings to `target`. An identity file that `target` already has takes precedence.
+    /// Applies these settings to `target`. An identity file that `target` already has takes
+    /// precedence.
     pub fn apply_to(&self, target: SshTarget) -> SshTarget {
         SshTarget {
             identity_file: target.identity_file.or_else(|| self.identity_file.clone()),
@@ -359,7 +368,8 @@ impl SshConfig {
 /// The drivers, besides those for clouds, that may return a machine before it accepts logins.
 const BOOTING_DRIVERS: [&str; 2] = ["plugin", "vagrant"];
 
-/// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. Creates the key on first use.
+/// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. Creates the key on
+/// first use.
 ///
 /// # Errors
 ///
@@ -377,8 +387,8 @@ pub async fn own_public_key(home: &Home) -> Result<String> {
 
 /// Creates an SSH key pair under a file lock, so that concurrent calls get the same key.
 ///
-/// The lock is awaited on a blocking thread, because the task that holds it may need the current thread to
-/// finish.
+/// The lock is awaited on a blocking thread, because the task that holds it may need the current
+/// thread to finish.
 async fn create_key(file: &Path) -> Result<()> {
     let file = file.to_owned();
     spawn_blocking(move || create_key_blocking(&file)).await.context(KEY_STEP)?
@@ -412,8 +422,8 @@ fn create_key_blocking(file: &Path) -> Result<()> {
 
 const OPEN_STEP: &str = "open the driver";
 
-/// Returns the settings of the compute type `name` as the JSON object that its driver expects. Vagrant also
-/// gets the settings of the compute type `docker`.
+/// Returns the settings of the compute type `name` as the JSON object that its driver expects.
+/// Vagrant also gets the settings of the compute type `docker`.
 ///
 /// # Errors
 ///
@@ -448,8 +458,8 @@ const BACKUP_KEY_STEP: &str = "publish the backup signing key";
 const BACKUP_KEY_NOTE: &str = "signs backups; derived from the recovery key";
 
 impl MachineExecutor {
-    /// Stores the key that signs backups as a cluster secret. Does nothing if the secret exists, or if this
-    /// host has none of the cluster's current recovery keys.
+    /// Stores the key that signs backups as a cluster secret. Does nothing if the secret exists, or
+    /// if this host has none of the cluster's current recovery keys.
     async fn publish_backup_signing_key(
         &self,
         cluster: ClusterId,
@@ -474,8 +484,8 @@ impl MachineExecutor {
     }
 }
 
-/// Returns the document change that stores the key for signing backups. That key is derived from the recovery
-/// `key`, and encrypted for it and for all full members.
+/// Returns the document change that stores the key for signing backups. That key is derived from
+/// the recovery `key`, and encrypted for it and for all full members.
 ///
 /// # Errors
 ///
@@ -545,7 +555,8 @@ pub fn failed_step(error: &anyhow::Error) -> String {
     provisioning.map_or_else(|| error.to_string(), |error| error.step.clone())
 }
 
-/// Returns the causes of an executor's error, joined by colons and without the name of the failed step.
+/// Returns the causes of an executor's error, joined by colons and without the name of the failed
+/// step.
 pub fn error_cause(error: &anyhow::Error) -> String {
     let mut causes = Vec::new();
     for cause in error.chain().skip(1) {
@@ -581,8 +592,8 @@ pub fn error_text(error: &anyhow::Error) -> String {
     if cause.is_empty() { step } else { format!("{step}: {cause}") }
 }
 
-/// Returns the exit status and the last output lines of the provisioning step that failed. Both are empty for
-/// other errors.
+/// Returns the exit status and the last output lines of the provisioning step that failed. Both are
+/// empty for other errors.
 pub fn error_output(error: &anyhow::Error) -> (Option<i32>, &[String]) {
     let provisioning = find_cause::<ProvisionError>(error);
     provisioning.map_or((None, &[]), |error| (error.exit_status, &error.last_lines))

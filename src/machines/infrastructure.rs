@@ -1,6 +1,7 @@
 //! Abstracts how the executor opens drivers and starts the agents of local machines.
 //!
-//! [`RealInfrastructure`] is the only implementation in the binary. The simulation in `tests/sim` has a fake cloud.
+//! [`RealInfrastructure`] is the only implementation in the binary. The simulation in `tests/sim`
+//! has a fake cloud.
 
 use std::path::Path;
 
@@ -11,7 +12,8 @@ use crate::compute::{self, ComputeError, Driver, SecretLookup};
 use crate::config::Home;
 use crate::executor::create::start_local_supervisor;
 
-/// The executor's access to drivers and to the agents of local machines, which a simulation can replace.
+/// The executor's access to drivers and to the agents of local machines, which a simulation can
+/// replace.
 pub trait Infrastructure: Send + Sync {
     /// Opens the driver of a compute type. [`compute::create_driver`] describes the arguments.
     ///
@@ -26,7 +28,8 @@ pub trait Infrastructure: Send + Sync {
         secrets: SecretLookup,
     ) -> Result<Box<dyn Driver>, ComputeError>;
 
-    /// Starts the agent of a local machine. Returns the offset in its log, in bytes, at which this start begins.
+    /// Starts the agent of a local machine. Returns the offset in its log, in bytes, at which this
+    /// start begins.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
-//! Initialises a machine's home directory with its key, its name and its cluster. This implements `raptor agent
-//! init` and `raptor agent adopt`.
+//! Initialises a machine's home directory with its key, its name and its cluster. This implements
+//! `raptor agent init` and `raptor agent adopt`.
 //!
-//! A running agent owns `agent.json`. A new description (server type, labels, SSH login) therefore waits in a
-//! separate file until the agent's next start.
+//! A running agent owns `agent.json`. A new description (server type, labels, SSH login) therefore
+//! waits in a separate file until the agent's next start.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -49,7 +49,8 @@ pub struct AgentInitResponse {
     pub endpoints: Vec<SocketAddr>,
     /// The version of raptor on the machine.
     pub build: String,
-    /// The machine's signature over the request's challenge, or `None` if the request had no challenge.
+    /// The machine's signature over the request's challenge, or `None` if the request had no
+    /// challenge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
 }
@@ -103,8 +104,8 @@ pub enum HomeError {
 ///
 /// # Errors
 ///
-/// Returns [`HomeError::NotInitialised`] if either file is missing, and another error if one is unreadable or
-/// invalid.
+/// Returns [`HomeError::NotInitialised`] if either file is missing, and another error if one is
+/// unreadable or invalid.
 pub fn load_key_and_machine_file(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
     let missing = || HomeError::NotInitialised { home: home.root().display().to_string() };
     let key = identity_file::load(&home.identity_file())?.ok_or_else(missing)?;
@@ -112,8 +113,8 @@ pub fn load_key_and_machine_file(home: &Home) -> Result<(SecretKey, MachineFile)
     Ok((key, file))
 }
 
-/// Returns whether `file` was written on this hardware, as opposed to being on a copy of the disk. If `file`
-/// has no hardware fingerprint yet, the current one is saved in it.
+/// Returns whether `file` was written on this hardware, as opposed to being on a copy of the disk.
+/// If `file` has no hardware fingerprint yet, the current one is saved in it.
 pub fn is_on_original_hardware(home: &Home, file: &mut MachineFile) -> bool {
     let hardware = machine_facts::hardware_fingerprint();
     if file.hardware.is_none() && hardware.is_some() {
@@ -160,13 +161,13 @@ fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
     HomeError::Malformed { path: home.machine_file().display().to_string(), why: error.to_string() }
 }
 
-/// Creates the machine's key and `agent.json`, and bootstraps a cluster if the request asks for one. Repeating
-/// a request keeps the key and gives the same response.
+/// Creates the machine's key and `agent.json`, and bootstraps a cluster if the request asks for
+/// one. Repeating a request keeps the key and gives the same response.
 ///
 /// # Errors
 ///
-/// Fails if the machine belongs to another cluster than the one to bootstrap, if another process prevents the
-/// change by holding the lock, or if the files cannot be read or written.
+/// Fails if the machine belongs to another cluster than the one to bootstrap, if another process
+/// prevents the change by holding the lock, or if the files cannot be read or written.
 pub fn initialise(home: &Home, request: &AgentInitRequest) -> Result<AgentInitResponse, HomeError> {
     create_directory(&home.agent_directory())?;
     let _lock = match FileLock::acquire(&home.lock_file()) {
@@ -206,8 +207,8 @@ pub fn initialise(home: &Home, request: &AgentInitRequest) -> Result<AgentInitRe
     Ok(init_response(&key, &file).with_proof(&key, request))
 }
 
-/// Handles an init request while another process holds the lock on the home directory. A running agent is not
-/// interrupted: the new description is stored for its next start.
+/// Handles an init request while another process holds the lock on the home directory. A running
+/// agent is not interrupted: the new description is stored for its next start.
 ///
 /// Returns `None` if the request cannot be handled without the lock.
 fn initialise_while_locked(
@@ -235,8 +236,8 @@ fn is_founded_by(genesis: &Genesis, found: &NewCluster) -> bool {
     genesis.name == found.cluster && genesis.nonce == found.nonce
 }
 
-/// Returns the new content of `agent.json`: the requested description, and everything else from the `known`
-/// file.
+/// Returns the new content of `agent.json`: the requested description, and everything else from the
+/// `known` file.
 fn machine_file(request: &AgentInitRequest, known: Option<MachineFile>) -> MachineFile {
     MachineFile {
         version: MACHINE_FILE_VERSION,
@@ -283,8 +284,8 @@ fn other_cluster(genesis: &Genesis) -> HomeError {
     HomeError::OtherCluster { name: genesis.name.clone(), id: genesis.cluster_id() }
 }
 
-/// A generator of secret seeds, which repeatedly hashes one random value with SHA-512. Searching for a key with
-/// a suitable address needs many seeds.
+/// A generator of secret seeds, which repeatedly hashes one random value with SHA-512. Searching
+/// for a key with a suitable address needs many seeds.
 struct SeedStream([u8; 32]);
 
 impl SeedStream {
@@ -358,8 +359,8 @@ fn ignore_not_found(removed: std::io::Result<()>, path: &Path) -> Result<(), Hom
     }
 }
 
-/// Deletes the machine's document, journal and peers, and returns `file` without its cluster. Nothing of the
-/// old cluster may reach the next one.
+/// Deletes the machine's document, journal and peers, and returns `file` without its cluster.
+/// Nothing of the old cluster may reach the next one.
 fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeError> {
     remove_document(home)?;
     let journal = home.journal_directory();
@@ -377,7 +378,8 @@ fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeEr
     })
 }
 
-/// Returns the first changes to a new document: its version, the cluster, its founder and its recovery key.
+/// Returns the first changes to a new document: its version, the cluster, its founder and its
+/// recovery key.
 fn first_changes(
     key: &SecretKey,
     file: &MachineFile,
@@ -413,13 +415,13 @@ fn first_changes(
     changes
 }
 
-/// Stores the machine's cluster, its name and the members to connect to. Repeating the call is harmless. With
-/// `force`, the machine leaves a previous cluster.
+/// Stores the machine's cluster, its name and the members to connect to. Repeating the call is
+/// harmless. With `force`, the machine leaves a previous cluster.
 ///
 /// # Errors
 ///
-/// Fails if the machine is not initialised, if it still belongs to another cluster and `force` is not set, if a
-/// running agent prevents the change, or if the files cannot be written.
+/// Fails if the machine is not initialised, if it still belongs to another cluster and `force` is
+/// not set, if a running agent prevents the change, or if the files cannot be written.
 pub fn adopt(
     home: &Home,
     bootstrap: &BootstrapInfo,
@@ -443,8 +445,8 @@ pub fn adopt(
             }
             file = without_cluster(home, file)?;
         }
-        // Delete the machine's copy of the document, which still contains its eviction. The members have a
-        // newer one.
+        // Delete the machine's copy of the document, which still contains its eviction. The members
+        // have a newer one.
         Some(_) if file.evicted => {
             remove_document(home)?;
             file.joined_at = None;
@@ -462,7 +464,8 @@ pub fn adopt(
     Ok(init_response(&key, &file))
 }
 
-/// Stores the `wanted` description for the agent's next start, or removes a stored one if nothing would change.
+/// Stores the `wanted` description for the agent's next start, or removes a stored one if nothing
+/// would change.
 fn store_next_description(
     home: &Home,
     current: &MachineDescription,
@@ -488,8 +491,8 @@ fn remove_next_description(home: &Home) -> Result<(), HomeError> {
     ignore_not_found(std::fs::remove_file(&path), &path)
 }
 
-/// Applies the machine description that was stored while the previous agent ran. Errors are only logged,
-/// because a full disk must not keep the agent from starting.
+/// Applies the machine description that was stored while the previous agent ran. Errors are only
+/// logged, because a full disk must not keep the agent from starting.
 pub fn apply_next_description(home: &Home, file: &mut MachineFile) {
     let path = home.next_description_file();
     if !path.exists() {

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 /// How long the machine's `sshd` may take to send its greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the name of the operating system from `/etc/os-release`, such as `Debian GNU/Linux 13 (trixie)`.
-/// Falls back to a generic name such as `linux`.
+/// Returns the name of the operating system from `/etc/os-release`, such as
+/// `Debian GNU/Linux 13 (trixie)`. Falls back to a generic name such as `linux`.
 pub fn os_name() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     pretty_name(&text).unwrap_or_else(|| std::env::consts::OS.to_owned())
@@ -32,7 +32,8 @@ fn pretty_name(os_release: &str) -> Option<String> {
     Some(value.chars().take(100).collect())
 }
 
-/// Returns whether an SSH server sends its greeting on `port` of this machine (RFC 4253, section 4.2).
+/// Returns whether an SSH server sends its greeting on `port` of this machine (RFC 4253, section
+/// 4.2).
 async fn greets_as_ssh(port: u16) -> bool {
     let greeting = async {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.ok()?;
@@ -43,11 +44,11 @@ async fn greets_as_ssh(port: u16) -> bool {
     timeout(GREETING_TIMEOUT, greeting).await.ok().flatten().unwrap_or(false)
 }
 
-/// Returns the port on which this machine's `sshd` listens. Returns `None` if there is no `login_port`, or no
-/// server is found.
+/// Returns the port on which this machine's `sshd` listens. Returns `None` if there is no
+/// `login_port`, or no server is found.
 ///
-/// `login_port` is the port of the first login. Port 22 is tried too, because another host may have forwarded
-/// the login port.
+/// `login_port` is the port of the first login. Port 22 is tried too, because another host may have
+/// forwarded the login port.
 pub async fn listening_ssh_port(login_port: Option<u16>) -> Option<u16> {
     const DEFAULT_PORT: u16 = 22;
     let login_port = login_port?;
@@ -60,9 +61,9 @@ pub async fn listening_ssh_port(login_port: Option<u16>) -> Option<u16> {
     None
 }
 
-/// Returns a fingerprint that differs between this machine and a copy of its disk. It is a hash of the
-/// container's id, or else of the ids of the mainboard and the network cards. Returns `None` if there are no
-/// such ids.
+/// Returns a fingerprint that differs between this machine and a copy of its disk. It is a hash of
+/// the container's id, or else of the ids of the mainboard and the network cards. Returns `None` if
+/// there are no such ids.
 pub(crate) fn hardware_fingerprint() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let ids = match container_id(&mounts) {
@@ -77,8 +78,8 @@ pub(crate) fn hardware_fingerprint() -> Option<String> {
     Some(HEXLOWER.encode(&digest[..16]))
 }
 
-/// Returns the id of the Docker container with this mount table. Docker mounts files from a directory whose
-/// path contains the id.
+/// Returns the id of the Docker container with this mount table. Docker mounts files from a
+/// directory whose path contains the id.
 fn container_id(mounts: &str) -> Option<&str> {
     let id = mounts.split("/containers/").nth(1)?.split('/').next()?;
     let is_id = id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -100,8 +101,8 @@ fn mac_addresses() -> Vec<String> {
     found
 }
 
-/// Returns the CPU time, resident memory and open file descriptors of this process, under the standard names of
-/// Prometheus' client libraries. Values that cannot be read are left out.
+/// Returns the CPU time, resident memory and open file descriptors of this process, under the
+/// standard names of Prometheus' client libraries. Values that cannot be read are left out.
 pub fn process_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
     let mut add = |name: &str, kind: MetricKind, help: &str, value: Option<f64>| {

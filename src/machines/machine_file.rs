@@ -1,5 +1,5 @@
-//! Defines `agent/agent.json`, in which an agent keeps the machine's own data between runs, and the request
-//! that creates that file.
+//! Defines `agent/agent.json`, in which an agent keeps the machine's own data between runs, and the
+//! request that creates that file.
 
 use std::net::SocketAddr;
 
@@ -8,8 +8,8 @@ use raptor_model::{Challenge, Genesis, Labels, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The format version of `agent.json`. raptor rejects a home with any other version, so a change that would misread
-/// an existing document must increase this number too.
+/// The format version of `agent.json`. raptor rejects a home with any other version, so a change
+/// that would misread an existing document must increase this number too.
 pub(crate) const MACHINE_FILE_VERSION: u32 = 3;
 
 /// The properties of a machine that are chosen when it is created or added.
@@ -24,11 +24,12 @@ pub struct MachineDescription {
     /// The labels that the user or a rule has given the machine.
     #[serde(default)]
     pub labels: Labels,
-    /// The UDP address to listen on. With `None`, the system chooses a port at the first start, and the agent
-    /// keeps it.
+    /// The UDP address to listen on. With `None`, the system chooses a port at the first start, and
+    /// the agent keeps it.
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// The port of the machine's `sshd` for `raptor ssh`, or `None` if the machine has no SSH access.
+    /// The port of the machine's `sshd` for `raptor ssh`, or `None` if the machine has no SSH
+    /// access.
     #[serde(default)]
     pub ssh_port: Option<u16>,
     /// The login user for `raptor ssh`, if one is known.
@@ -70,8 +71,8 @@ pub struct MachineFile {
     /// machine stays the member. This machine's agent then does not start again.
     #[serde(default)]
     pub copied: bool,
-    /// The hardware fingerprint of the machine, once it is recorded. A copy of the disk runs on hardware with a
-    /// different fingerprint.
+    /// The hardware fingerprint of the machine, once it is recorded. A copy of the disk runs on
+    /// hardware with a different fingerprint.
     #[serde(default)]
     pub hardware: Option<String>,
     /// Unknown fields of newer versions.
@@ -91,7 +92,8 @@ pub struct AgentInitRequest {
     /// Whether to leave a previous cluster in order to bootstrap the new one.
     #[serde(default)]
     pub force: bool,
-    /// A random value that the machine signs to prove that it has its key, or `None` if no proof is needed.
+    /// A random value that the machine signs to prove that it has its key, or `None` if no proof is
+    /// needed.
     #[serde(default)]
     pub challenge: Option<Challenge>,
 }

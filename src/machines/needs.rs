@@ -1,5 +1,5 @@
-//! Decides whether the machines of a compute type can be provisioned as a server type, and which rights they
-//! need for that (`docs/decisions/0027-modules-declare-their-needs.md`).
+//! Decides whether the machines of a compute type can be provisioned as a server type, and which
+//! rights they need for that (`docs/decisions/0027-modules-declare-their-needs.md`).
 
 use std::path::PathBuf;
 
@@ -21,8 +21,8 @@ use crate::initialise;
 /// that they would miss.
 pub const BASIC_MODULE: &str = "headless";
 
-/// Returns the modules of a server type and those that they require, in order. The list is empty if the server
-/// type or a module is unknown, which is reported elsewhere.
+/// Returns the modules of a server type and those that they require, in order. The list is empty if
+/// the server type or a module is unknown, which is reported elsewhere.
 pub fn modules_of<'m>(
     config: &Config,
     modules: &'m Modules,
@@ -34,8 +34,8 @@ pub fn modules_of<'m>(
         .unwrap_or_default()
 }
 
-/// Returns the rights that a new machine of `driver` needs for `server_type`. Only containers lack any rights,
-/// so the set is empty for other machines.
+/// Returns the rights that a new machine of `driver` needs for `server_type`. Only containers lack
+/// any rights, so the set is empty for other machines.
 ///
 /// # Errors
 ///
@@ -56,8 +56,8 @@ pub async fn rights_for(
     }
 }
 
-/// Returns the rights that a container needs for the `wanted` modules. Fails if a module cannot work in a
-/// container.
+/// Returns the rights that a container needs for the `wanted` modules. Fails if a module cannot
+/// work in a container.
 fn container_rights(
     compute_type: &str,
     wanted: &[&ProvisioningModule],
@@ -81,11 +81,13 @@ fn container_rights(
     Ok(rights)
 }
 
-/// Checks that a server type would not be silently ignored on local machines, which are never provisioned.
+/// Checks that a server type would not be silently ignored on local machines, which are never
+/// provisioned.
 ///
 /// # Errors
 ///
-/// Fails if `compute_type` uses the local driver, and `server_type` has modules other than [`BASIC_MODULE`].
+/// Fails if `compute_type` uses the local driver, and `server_type` has modules other than
+/// [`BASIC_MODULE`].
 pub fn check_local_server_type(
     config: &Config,
     modules: &Modules,
@@ -149,8 +151,8 @@ impl MachineExecutor {
     ///
     /// # Errors
     ///
-    /// Fails if a module cannot work in a container, or if the machine must be a privileged container and
-    /// neither its rule nor this host allows that.
+    /// Fails if a module cannot work in a container, or if the machine must be a privileged
+    /// container and neither its rule nor this host allows that.
     pub async fn rights_to_grant(
         &self,
         driver: &dyn Driver,
@@ -176,7 +178,8 @@ impl MachineExecutor {
         own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local())
     }
 
-    /// Returns the directory with one file for each cluster that may create privileged containers on this host.
+    /// Returns the directory with one file for each cluster that may create privileged containers
+    /// on this host.
     fn consents_directory(&self) -> PathBuf {
         self.home().root().join("nesting")
     }

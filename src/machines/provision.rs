@@ -1,10 +1,10 @@
-//! Provisions a machine: checks it, applies the modules of its server type, and installs the agent as a
-//! service.
+//! Provisions a machine: checks it, applies the modules of its server type, and installs the agent
+//! as a service.
 //!
-//! This file defines the input ([`ProvisionSpec`]), the result and the errors. [`ProvisionRun`] performs the
-//! whole sequence on a [`Host`]. The other modules do no I/O, except [`repair`]: `probe` decides whether a
-//! machine can be used, [`service`] and [`install`] generate shell code, and `script` combines that code into
-//! one script for each SSH session.
+//! This file defines the input ([`ProvisionSpec`]), the result and the errors. [`ProvisionRun`]
+//! performs the whole sequence on a [`Host`]. The other modules do no I/O, except [`repair`]:
+//! `probe` decides whether a machine can be used, [`service`] and [`install`] generate shell code,
+//! and `script` combines that code into one script for each SSH session.
 
 pub mod install;
 pub(crate) mod probe;
@@ -31,11 +31,12 @@ pub use probe::Requirements;
 pub use runner::ProvisionRun;
 pub use service::NOT_INSTALLED_MESSAGE;
 
-/// How long a newly started agent may take to respond, unless the caller has a reason to choose otherwise.
+/// How long a newly started agent may take to respond, unless the caller has a reason to choose
+/// otherwise.
 pub const HEALTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// A raptor binary on this host that can be uploaded to machines. The default value stands for a binary that
-/// has not been chosen yet.
+/// A raptor binary on this host that can be uploaded to machines. The default value stands for a
+/// binary that has not been chosen yet.
 #[derive(Debug, Clone, Default)]
 pub struct RaptorBinary {
     /// The path of the binary on this host.
@@ -65,7 +66,8 @@ pub struct ProvisionSpec {
 }
 
 impl ProvisionSpec {
-    /// Replaces the binary with one that is known to fit the machine, and drops the architecture check.
+    /// Replaces the binary with one that is known to fit the machine, and drops the architecture
+    /// check.
     pub(crate) fn with_binary(mut self, binary: RaptorBinary) -> Self {
         self.requirements.architecture = None;
         if let Some(join) = &mut self.join {
@@ -80,8 +82,8 @@ impl ProvisionSpec {
 pub struct AgentSpec {
     /// The raptor binary to upload.
     pub binary: RaptorBinary,
-    /// The JSON input of `raptor agent init`. Without `name`, the machine is named after its hostname.
-    /// Provisioning adds `found` for the machine that bootstraps the cluster.
+    /// The JSON input of `raptor agent init`. Without `name`, the machine is named after its
+    /// hostname. Provisioning adds `found` for the machine that bootstraps the cluster.
     pub init: Map<String, Value>,
     /// How long the started agent may take to respond before provisioning fails.
     pub health_timeout: Duration,
@@ -121,28 +123,32 @@ pub struct Provisioned {
     pub changes: String,
 }
 
-/// A provisioning module with its scripts loaded, its variables resolved and its templates rendered.
+/// A provisioning module with its scripts loaded, its variables resolved and its templates
+/// rendered.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ModuleInput {
     /// The name by which server types refer to the module.
     pub name: String,
     /// The version in the module's manifest, or `0` if it has none.
     pub version: String,
-    /// A script that succeeds if the whole module is installed. The steps of an unchanged module are then
-    /// skipped.
+    /// A script that succeeds if the whole module is installed. The steps of an unchanged module
+    /// are then skipped.
     pub check: Option<String>,
-    /// Whether the module could lock the operator out, so that a new SSH login must succeed after its steps.
+    /// Whether the module could lock the operator out, so that a new SSH login must succeed after
+    /// its steps.
     pub reconnect: bool,
-    /// The environment variables of the module's scripts, as names and values. Values contain no NUL bytes.
+    /// The environment variables of the module's scripts, as names and values. Values contain no
+    /// NUL bytes.
     pub variables: Vec<(String, String)>,
     /// The module's steps, in the order in which they run.
     pub steps: Vec<StepSpec>,
-    /// The files that the module's scripts find in `$RAPTOR_MODULE`, as relative paths and contents.
+    /// The files that the module's scripts find in `$RAPTOR_MODULE`, as relative paths and
+    /// contents.
     pub files: Vec<(String, Vec<u8>)>,
 }
 
-/// One step of a module. Packages are installed first, then files, then `apply` runs. Scripts are POSIX shell
-/// and run with `sh -eu` as root.
+/// One step of a module. Packages are installed first, then files, then `apply` runs. Scripts are
+/// POSIX shell and run with `sh -eu` as root.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StepSpec {
     /// The name of the step within its module. Messages show it as `module/name`.
@@ -159,8 +165,8 @@ pub struct StepSpec {
     pub undo: Option<String>,
     /// How long each script of the step may run.
     pub timeout: Duration,
-    /// The kinds of machine that need the step: an `ID` or `ID_LIKE` of os-release, an init system, a package
-    /// manager or an architecture. One match is enough. An empty list means all machines.
+    /// The kinds of machine that need the step: an `ID` or `ID_LIKE` of os-release, an init system,
+    /// a package manager or an architecture. One match is enough. An empty list means all machines.
     pub when: Vec<String>,
 }
 
@@ -257,8 +263,8 @@ impl ProvisionError {
         }
     }
 
-    /// Returns the machine's architecture if the failure is that the raptor binary was built for a different
-    /// one.
+    /// Returns the machine's architecture if the failure is that the raptor binary was built for a
+    /// different one.
     pub(crate) fn mismatched_architecture(&self) -> Option<&str> {
         let ProvisionCause::UnmetRequirements(problems) = &self.cause else { return None };
         problems.iter().find_map(|problem| match problem {

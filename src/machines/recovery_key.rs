@@ -1,8 +1,8 @@
 //! Stores the recovery keys of clusters in raptor's home directory.
 //!
-//! A recovery key is created with its cluster, and only the operator has it. It decrypts secrets and backups
-//! when no member is left. The file has the format of `age-keygen`, so `age --decrypt --identity` accepts it
-//! too.
+//! A recovery key is created with its cluster, and only the operator has it. It decrypts secrets
+//! and backups when no member is left. The file has the format of `age-keygen`, so
+//! `age --decrypt --identity` accepts it too.
 
 use std::path::{Path, PathBuf};
 
@@ -95,8 +95,8 @@ pub fn ensure(
     }
 }
 
-/// Creates a new recovery key for a cluster, and returns its public half. An old key is kept under another
-/// name, because it decrypts older backups.
+/// Creates a new recovery key for a cluster, and returns its public half. An old key is kept under
+/// another name, because it decrypts older backups.
 ///
 /// # Errors
 ///
@@ -111,8 +111,8 @@ pub fn create(
     Ok(identity.recipient())
 }
 
-/// Stores `identity` as the cluster's recovery key in `home`, unless it is already there. A different key is
-/// kept under another name.
+/// Stores `identity` as the cluster's recovery key in `home`, unless it is already there. A
+/// different key is kept under another name.
 ///
 /// # Errors
 ///
@@ -152,7 +152,8 @@ fn write(
     Ok(write_atomic(&path, text.as_bytes())?)
 }
 
-/// Deletes the recovery key of a cluster that was never created, or that was destroyed without a backup.
+/// Deletes the recovery key of a cluster that was never created, or that was destroyed without a
+/// backup.
 pub fn forget(home: &Home, cluster: ClusterId) {
     // A leftover file is harmless, because the key decrypts nothing.
     let path = home.recovery_key_file(cluster);
@@ -170,8 +171,8 @@ pub struct StoredRecoveryKey {
     pub key: AgeIdentity,
 }
 
-/// Returns all recovery keys in `home`, including replaced ones, which decrypt older backups. Invalid files are
-/// skipped.
+/// Returns all recovery keys in `home`, including replaced ones, which decrypt older backups.
+/// Invalid files are skipped.
 pub fn load_all(home: &Home) -> Vec<StoredRecoveryKey> {
     let entries = std::fs::read_dir(home.recovery_keys_directory()).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();

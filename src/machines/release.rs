@@ -35,8 +35,8 @@ pub struct Release {
 }
 
 impl Release {
-    /// Returns the release of `version`. The URL and the key come from `config`, or else from the build of this
-    /// binary. Returns `None` if either is missing.
+    /// Returns the release of `version`. The URL and the key come from `config`, or else from the
+    /// build of this binary. Returns `None` if either is missing.
     pub fn of(version: &str, config: &ReleaseConfig) -> Option<Self> {
         let given = |own: &str, built: Option<&str>| {
             let choices = [own, built.unwrap_or_default()].map(str::trim);
@@ -50,13 +50,13 @@ impl Release {
         })
     }
 
-    /// Downloads and verifies the Linux binary for `architecture`. The download is reported to `progress` under
-    /// the name `machine`.
+    /// Downloads and verifies the Linux binary for `architecture`. The download is reported to
+    /// `progress` under the name `machine`.
     ///
     /// # Errors
     ///
-    /// Fails if a download fails, if the signature or the checksum is wrong, or if the release has no binary of
-    /// this version and architecture.
+    /// Fails if a download fails, if the signature or the checksum is wrong, or if the release has
+    /// no binary of this version and architecture.
     pub async fn download_binary(
         &self,
         architecture: &str,
@@ -96,8 +96,8 @@ impl Release {
         Ok(binary)
     }
 
-    /// Downloads the release's file `name`. Calls `report` with the bytes received so far, and the total if it
-    /// is known.
+    /// Downloads the release's file `name`. Calls `report` with the bytes received so far, and the
+    /// total if it is known.
     async fn download(
         &self,
         name: &str,
@@ -110,7 +110,8 @@ impl Release {
             |error: anyhow::Error| anyhow!("cannot download {address}: {}", error.root_cause());
         let work = async {
             let url = reqwest::Url::parse(&address)?;
-            // A redirect can do no harm, because no request has credentials and every download is verified.
+            // A redirect can do no harm, because no request has credentials and every download is
+            // verified.
             let client = http::client_builder(http::is_loopback(&url))?
                 .redirect(Policy::limited(REDIRECTS_MAX));
             let client = client.read_timeout(STALL_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
@@ -184,8 +185,8 @@ mod tests {
         assert!(run.unwrap().status.success(), "{arguments:?}");
     }
 
-    /// Writes the release 2.0.0 to `directory`, with a checksum list that names `version` and is signed with
-    /// `key`.
+    /// Writes the release 2.0.0 to `directory`, with a checksum list that names `version` and is
+    /// signed with `key`.
     fn publish(directory: &Path, content: &[u8], version: &str, key: &str) {
         let directory = directory.join("v2.0.0");
         let packed = archive("raptor-aarch64-linux/raptor", content);

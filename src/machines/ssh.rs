@@ -1,8 +1,9 @@
 //! Runs commands on hosts and copies files to them, either through OpenSSH or on the local host.
 //!
-//! [`Host`] is the interface. [`OpenSshHost`] implements it for the remote host that an [`SshTarget`]
-//! describes, and [`LocalHost`] implements it for the host on which raptor runs. Both share the logic in
-//! `session_runner`, and the shell code in [`shell`] that runs on the other side. Tests use `mock_host`.
+//! [`Host`] is the interface. [`OpenSshHost`] implements it for the remote host that an
+//! [`SshTarget`] describes, and [`LocalHost`] implements it for the host on which raptor runs. Both
+//! share the logic in `session_runner`, and the shell code in [`shell`] that runs on the other
+//! side. Tests use `mock_host`.
 
 pub(crate) mod error;
 pub(crate) mod host;

@@ -1,10 +1,11 @@
-//! Finds members whose addresses have changed. After a power cut machines may have swapped addresses, or the whole
-//! cluster may have moved to another network. Then every known address is wrong.
+//! Finds members whose addresses have changed. After a power cut machines may have swapped
+//! addresses, or the whole cluster may have moved to another network. Then every known address is
+//! wrong.
 //!
-//! Two mechanisms help. First, an unreachable member is also dialled at the known addresses of other unreachable
-//! members. Second, a machine that cannot reach some members broadcasts its own addresses to its local networks.
-//! These announcements are signed, and encrypted for members of the cluster. They get no response: a receiver only
-//! dials the announced addresses.
+//! Two mechanisms help. First, an unreachable member is also dialled at the known addresses of
+//! other unreachable members. Second, a machine that cannot reach some members broadcasts its own
+//! addresses to its local networks. These announcements are signed, and encrypted for members of
+//! the cluster. They get no response: a receiver only dials the announced addresses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,15 +27,18 @@ use crate::rate_limit::SourceRateLimit;
 use crate::timers::Timer;
 use crate::wire::write_announcement;
 
-/// The destination that an announcement is signed for: the IPv6 all-nodes multicast address (RFC 4291).
+/// The destination that an announcement is signed for: the IPv6 all-nodes multicast address (RFC
+/// 4291).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The delay before the first announcement. The delay doubles after each announcement.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest delay between announcements while this machine has no link at all.
 const PAUSE_MAX_ALONE: Duration = Duration::from_secs(30);
-/// The longest delay between announcements while this machine has links but cannot reach some member.
+/// The longest delay between announcements while this machine has links but cannot reach some
+/// member.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The maximum number of addresses in an announcement. Every receiver that acts on it dials all of them.
+/// The maximum number of addresses in an announcement. Every receiver that acts on it dials all of
+/// them.
 const ADDRESSES_MAX: usize = 4;
 /// On average, this many members respond to an announcement by dialling its sender, in addition to
 /// the sender's neighbours.
@@ -43,12 +47,15 @@ const EXPECTED_DIALLERS: f64 = 8.0;
 const PORTS_MAX: usize = 4;
 /// The maximum number of other unreachable members' addresses that one dial attempt tries.
 const SWAPPED_ADDRESSES_MAX: usize = 8;
-/// How many addresses of each other unreachable member are tried. The first addresses are the most useful.
+/// How many addresses of each other unreachable member are tried. The first addresses are the most
+/// useful.
 const SWAPPED_ADDRESSES_PER_MEMBER: usize = 2;
 
-/// The state for broadcasting this machine's addresses, and for searching members at other members' addresses.
+/// The state for broadcasting this machine's addresses, and for searching members at other members'
+/// addresses.
 pub(super) struct AddressDiscovery {
-    /// The number of announcements sent since a member became unreachable or this machine's address changed.
+    /// The number of announcements sent since a member became unreachable or this machine's address
+    /// changed.
     announcement_count: u32,
     was_alone: bool,
     announced_at: Option<Moment>,
@@ -56,7 +63,8 @@ pub(super) struct AddressDiscovery {
     rate_limit: SourceRateLimit,
     /// Former addresses of this machine: another member may have them today.
     past: Vec<SocketAddr>,
-    /// The last member whose addresses were tried for another member. The next search continues after it.
+    /// The last member whose addresses were tried for another member. The next search continues
+    /// after it.
     last_borrowed_from: Ipv6Addr,
 }
 
@@ -100,13 +108,15 @@ impl Mesh {
         self.schedule.set_if_earlier(Timer::Discover, due);
     }
 
-    /// Restarts the announcements after this machine has moved: missing members may be in the new network.
+    /// Restarts the announcements after this machine has moved: missing members may be in the new
+    /// network.
     pub(super) fn restart_discovery(&mut self, now: Moment) {
         self.discovery.announcement_count = 0;
         self.schedule_discovery(now);
     }
 
-    /// Broadcasts this machine's addresses to its local networks, and schedules the next announcement.
+    /// Broadcasts this machine's addresses to its local networks, and schedules the next
+    /// announcement.
     pub(super) fn announce(&mut self, now: Moment) {
         self.discovery.announcement_count = self.discovery.announcement_count.saturating_add(1);
         let jitter = self.jitter();
@@ -154,8 +164,8 @@ impl Mesh {
         ports.into_iter().map(|(port, _)| port).take(PORTS_MAX).collect()
     }
 
-    /// Handles an announcement from this machine's network. If the sender is a member without a route, this
-    /// machine dials the announced addresses.
+    /// Handles an announcement from this machine's network. If the sender is a member without a
+    /// route, this machine dials the announced addresses.
     pub(super) fn receive_announcement(&mut self, now: Moment, salt: &[u8; 16], sealed: &[u8]) {
         let Some((source, message)) = open(self.cluster, salt, sealed) else { return };
         let peer = source.address();
@@ -184,8 +194,9 @@ impl Mesh {
         }
     }
 
-    /// Returns addresses where `peer` may be if machines have swapped addresses: former addresses of this machine,
-    /// and the addresses of other unreachable members. Successive calls rotate through those members.
+    /// Returns addresses where `peer` may be if machines have swapped addresses: former addresses
+    /// of this machine, and the addresses of other unreachable members. Successive calls rotate
+    /// through those members.
     pub(super) fn swapped_address_candidates(&mut self, peer: Ipv6Addr) -> Vec<SocketAddr> {
         let after = (Bound::Excluded(self.discovery.last_borrowed_from), Bound::Unbounded);
         let up_to = (Bound::Unbounded, Bound::Included(self.discovery.last_borrowed_from));
@@ -221,8 +232,8 @@ fn seal(cluster: ClusterId, salt: &[u8; 16], source: NodeId, message: &[u8]) -> 
     Some(text)
 }
 
-/// Decrypts the output of [`seal`], and returns the claimed sender and the message. The sender is not yet
-/// verified.
+/// Decrypts the output of [`seal`], and returns the claimed sender and the message. The sender is
+/// not yet verified.
 fn open(cluster: ClusterId, salt: &[u8; 16], sealed: &[u8]) -> Option<(NodeId, Vec<u8>)> {
     let mut sealed = sealed.to_vec();
     let text = key(cluster, salt)?.open_in_place(nonce(0), aead::Aad::empty(), &mut sealed).ok()?;
@@ -230,8 +241,8 @@ fn open(cluster: ClusterId, salt: &[u8; 16], sealed: &[u8]) -> Option<(NodeId, V
     Some((NodeId::from_bytes(source).ok()?, message.to_vec()))
 }
 
-/// Derives the key for one announcement. Outsiders see neither who sent an announcement nor whether two
-/// announcements are from the same cluster.
+/// Derives the key for one announcement. Outsiders see neither who sent an announcement nor whether
+/// two announcements are from the same cluster.
 fn key(cluster: ClusterId, salt: &[u8; 16]) -> Option<aead::LessSafeKey> {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 announcement\0");

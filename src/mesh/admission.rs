@@ -1,8 +1,8 @@
-//! Join requests. A joining machine performs a handshake with the key of its ticket, sends one request and gets
-//! one response. The ticket's key allows nothing else.
+//! Join requests. A joining machine performs a handshake with the key of its ticket, sends one
+//! request and gets one response. The ticket's key allows nothing else.
 //!
-//! Request and response are sent in chunks, in order. The receiver acknowledges how many bytes it has, and the
-//! sender repeats everything after that (go-back-n).
+//! Request and response are sent in chunks, in order. The receiver acknowledges how many bytes it
+//! has, and the sender repeats everything after that (go-back-n).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -118,13 +118,14 @@ pub(super) struct JoinServer {
 }
 
 impl JoinServer {
-    /// Returns the ticket key whose X25519 form is `static_key`, or `None` if there is no such ticket.
+    /// Returns the ticket key whose X25519 form is `static_key`, or `None` if there is no such
+    /// ticket.
     pub(super) fn invitation(&self, static_key: &[u8; 32]) -> Option<NodeId> {
         self.invitations.get(static_key).copied()
     }
 
-    /// Evicts the oldest unconfirmed request if the table is full, and returns its session index. Returns `Err` if
-    /// the table is full of confirmed requests.
+    /// Evicts the oldest unconfirmed request if the table is full, and returns its session index.
+    /// Returns `Err` if the table is full of confirmed requests.
     fn evict_if_full(&mut self) -> Result<Option<u32>, ()> {
         if self.pending.len() < PENDING_JOINS_MAX {
             return Ok(None);
@@ -153,8 +154,8 @@ pub(super) struct JoinClient {
 
 impl Mesh {
     /// Sends a join request to `host` with a ticket's key, and repeats it until the host responds
-    /// ([`MeshOutput::JoinResponseReceived`]). A new request cancels the previous request. Requests over 64 KiB are
-    /// never accepted.
+    /// ([`MeshOutput::JoinResponseReceived`]). A new request cancels the previous request. Requests
+    /// over 64 KiB are never accepted.
     pub fn request_join(
         &mut self,
         now: Moment,
@@ -190,7 +191,8 @@ impl Mesh {
         self.indices.release_all(SessionIndexOwner::Joining);
     }
 
-    /// Sets the ticket keys that may request to join, and drops the pending requests of all other keys.
+    /// Sets the ticket keys that may request to join, and drops the pending requests of all other
+    /// keys.
     pub fn set_invitations(&mut self, keys: BTreeSet<NodeId>) {
         let JoinServer { invitations, pending } = &mut self.join_server;
         let uninvited = pending.extract_if(.., |_, pending| !keys.contains(&pending.invitation));
@@ -198,8 +200,9 @@ impl Mesh {
         *invitations = keys.into_iter().map(|id| (id.to_x25519(), id)).collect();
     }
 
-    /// Sends the response to a join request. Responses over 64 KiB are never accepted. If the joining machine's
-    /// session has expired, the response is dropped, and that machine will repeat its request.
+    /// Sends the response to a join request. Responses over 64 KiB are never accepted. If the
+    /// joining machine's session has expired, the response is dropped, and that machine will repeat
+    /// its request.
     pub fn respond_to_join(&mut self, now: Moment, join_request: JoinRequestId, response: Vec<u8>) {
         let Some(pending) = self.join_server.pending.get_mut(&join_request.0) else { return };
         pending.join_session.outgoing = Some(OutgoingTransfer::new(response, now));
@@ -338,8 +341,8 @@ impl Mesh {
         }
     }
 
-    /// Advances this machine's own join request: dials the host, sends the chunks that are due, and pings the
-    /// host.
+    /// Advances this machine's own join request: dials the host, sends the chunks that are due, and
+    /// pings the host.
     pub(super) fn continue_join(&mut self, now: Moment) {
         let Some(join_client) = &mut self.join_client else { return };
         let settings = &self.settings;
@@ -435,7 +438,8 @@ const TRANSFER_RETRY: Duration = Duration::from_millis(300);
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     bytes: Vec<u8>,
-    /// The number of bytes that the receiver has acknowledged, or `None` before the first acknowledgement.
+    /// The number of bytes that the receiver has acknowledged, or `None` before the first
+    /// acknowledgement.
     acknowledged: Option<usize>,
     due: Moment,
 }
@@ -489,7 +493,8 @@ impl OutgoingTransfer {
 
         let window_end = self.acknowledged.unwrap_or(0) + TRANSFER_WINDOW * JOIN_CHUNK_LENGTH;
         self.acknowledged = Some(acknowledged);
-        // The whole window has arrived, so send the next one at once. Otherwise the rest is still on its way.
+        // The whole window has arrived, so send the next one at once. Otherwise the rest is still
+        // on its way.
         if acknowledged >= window_end {
             self.due = now;
         }

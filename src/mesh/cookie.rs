@@ -1,9 +1,10 @@
-//! Protects against floods of handshake initiations. Under load, a sender has to prove its address before this
-//! machine does any curve arithmetic.
+//! Protects against floods of handshake initiations. Under load, a sender has to prove its address
+//! before this machine does any curve arithmetic.
 //!
-//! The mechanism is that of `WireGuard` (section 5.4.7 of its paper). Under load, the response to an initiation is
-//! an encrypted cookie, which is shorter than the initiation. The sender repeats the initiation with a MAC keyed
-//! by the cookie. A sender with a forged address never receives its cookie.
+//! The mechanism is that of `WireGuard` (section 5.4.7 of its paper). Under load, the response to
+//! an initiation is an encrypted cookie, which is shorter than the initiation. The sender repeats
+//! the initiation with a MAC keyed by the cookie. A sender with a forged address never receives its
+//! cookie.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -36,7 +37,8 @@ const RATE_PER_SOURCE: Rate = Rate { burst: 16, per_second: 8 };
 /// How often the secret from which cookies are derived is rotated. The previous secret stays valid.
 const SECRET_LIFETIME: Duration = Duration::from_secs(120);
 
-/// A value with which the sender of an initiation proves that it receives datagrams at its source address.
+/// A value with which the sender of an initiation proves that it receives datagrams at its source
+/// address.
 pub type Cookie = [u8; COOKIE_LENGTH];
 
 /// The decision about an incoming handshake initiation.
@@ -70,7 +72,8 @@ impl CookieChecker {
         }
     }
 
-    /// Decides what to do with an initiation from `source`. `proof` is its second MAC, over `covered`.
+    /// Decides what to do with an initiation from `source`. `proof` is its second MAC, over
+    /// `covered`.
     pub fn admit(
         &mut self,
         now: Moment,
@@ -133,13 +136,14 @@ fn network(address: IpAddr) -> Ipv6Addr {
     }
 }
 
-/// Returns the second MAC of an initiation: HMAC-SHA-256 under the cookie over all bytes before it, truncated.
+/// Returns the second MAC of an initiation: HMAC-SHA-256 under the cookie over all bytes before it,
+/// truncated.
 pub fn cookie_mac(cookie: &Cookie, covered: &[u8]) -> [u8; MAC_LENGTH] {
     mac(&hmac::Key::new(hmac::HMAC_SHA256, cookie), covered)
 }
 
-/// Encrypts a cookie from `responder` for the sender of the initiation with this first MAC. Never use a
-/// `salt` twice.
+/// Encrypts a cookie from `responder` for the sender of the initiation with this first MAC. Never
+/// use a `salt` twice.
 pub fn seal(
     responder: &NodeId,
     cluster: ClusterId,
@@ -171,8 +175,9 @@ pub fn open(
     Cookie::try_from(&*opened).ok()
 }
 
-/// Derives the key that encrypts one cookie: HMAC-SHA-256 over the salt and the first MAC, under a hash of the
-/// cluster ID and the responder's key. Without knowing both, nobody can make a member send anything.
+/// Derives the key that encrypts one cookie: HMAC-SHA-256 over the salt and the first MAC, under a
+/// hash of the cluster ID and the responder's key. Without knowing both, nobody can make a member
+/// send anything.
 fn key(
     responder: &NodeId,
     cluster: ClusterId,
@@ -192,10 +197,12 @@ fn key(
     Some(aead::LessSafeKey::new(key))
 }
 
-/// The maximum number of cookies accepted during one dial attempt. Each makes this machine send one datagram.
+/// The maximum number of cookies accepted during one dial attempt. Each makes this machine send one
+/// datagram.
 const CHALLENGES_MAX: u8 = 4;
 
-/// Encodes an initiation with its first MAC. The second MAC stays zero until the responder sends a cookie.
+/// Encodes an initiation with its first MAC. The second MAC stays zero until the responder sends a
+/// cookie.
 pub(super) fn write_initiation(index: u32, noise: &[u8], mac_key: &hmac::Key) -> Vec<u8> {
     let mut datagram = wire::write_initiation(index, noise);
     let mac = mac(mac_key, &datagram);
@@ -224,7 +231,8 @@ impl InitiationFilter {
 }
 
 impl Mesh {
-    /// Returns whether to process an initiation. Sends a cookie if the sender has to prove its address first.
+    /// Returns whether to process an initiation. Sends a cookie if the sender has to prove its
+    /// address first.
     pub(super) fn admit_initiation(
         &mut self,
         now: Moment,
@@ -264,7 +272,8 @@ impl Mesh {
         false
     }
 
-    /// Handles a responder's request for an address proof: sends the same initiation again, with the proof.
+    /// Handles a responder's request for an address proof: sends the same initiation again, with
+    /// the proof.
     pub(super) fn receive_challenge(
         &mut self,
         now: Moment,

@@ -1,5 +1,6 @@
-//! The state of one machine's mesh, and its send path. A payload is encrypted and sent, or queued until there is a
-//! session. This module also publishes keys and endpoints to the data plane, and handles the data plane's events.
+//! The state of one machine's mesh, and its send path. A payload is encrypted and sent, or queued
+//! until there is a session. This module also publishes keys and endpoints to the data plane, and
+//! handles the data plane's events.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -40,8 +41,8 @@ const QUEUED_DESTINATIONS_MAX: usize = 256;
 
 /// The state machine for one machine's links, routes and end-to-end sessions. It does no I/O.
 ///
-/// Pass it datagrams with [`Mesh::handle_datagram`] and payloads with [`Mesh::send`]. After every call, drain
-/// [`Mesh::poll_output`] and set a timer for [`Mesh::poll_timeout`].
+/// Pass it datagrams with [`Mesh::handle_datagram`] and payloads with [`Mesh::send`]. After every
+/// call, drain [`Mesh::poll_output`] and set a timer for [`Mesh::poll_timeout`].
 pub struct Mesh {
     // The state of each sub-protocol is changed only by the file that defines its type.
     pub(super) key: SecretKey,
@@ -57,8 +58,8 @@ pub struct Mesh {
     /// A random number that identifies this run of the agent, so that peers notice a restart.
     pub(super) boot: u64,
     pub(super) clock: HandshakeClock,
-    /// Performs link handshakes. `None` only if the crypto library lacks the Noise pattern, which rules out all
-    /// links.
+    /// Performs link handshakes. `None` only if the crypto library lacks the Noise pattern, which
+    /// rules out all links.
     pub(super) handshaker: Option<Handshaker>,
     pub(super) initiations: InitiationFilter,
     pub(super) links: Links,
@@ -95,8 +96,8 @@ pub(super) enum SessionIndexOwner {
 }
 
 impl Mesh {
-    /// Creates the mesh of the machine with `key` in `cluster`. All randomness comes from `seed`, so never use a
-    /// seed twice. `wall` is the wall clock time at `now`.
+    /// Creates the mesh of the machine with `key` in `cluster`. All randomness comes from `seed`,
+    /// so never use a seed twice. `wall` is the wall clock time at `now`.
     pub fn new(
         key: SecretKey,
         cluster: ClusterId,
@@ -144,8 +145,9 @@ impl Mesh {
         }
     }
 
-    /// Mixes fresh bytes from `entropy` into the keys of each handshake. Without them, a copy of the process's
-    /// memory would predict future keys, and a machine that resumes from a snapshot would repeat keys.
+    /// Mixes fresh bytes from `entropy` into the keys of each handshake. Without them, a copy of
+    /// the process's memory would predict future keys, and a machine that resumes from a snapshot
+    /// would repeat keys.
     pub fn with_entropy(self, entropy: fn() -> Option<[u8; 32]>) -> Self {
         Self { entropy, ..self }
     }
@@ -194,8 +196,8 @@ impl Mesh {
         self.refresh_routes(now);
     }
 
-    /// Sets the notice that each evicted machine gets when it dials this machine. The notice arrives there as
-    /// [`MeshOutput::Evicted`].
+    /// Sets the notice that each evicted machine gets when it dials this machine. The notice
+    /// arrives there as [`MeshOutput::Evicted`].
     ///
     /// Keep a notice below 110 bytes, so that the response is shorter than the initiation.
     pub fn set_eviction_notices(&mut self, notices: BTreeMap<NodeId, Vec<u8>>) {
@@ -218,7 +220,8 @@ impl Mesh {
         self.routes.invalidate();
     }
 
-    /// Returns the data plane, through which other threads can encrypt, decrypt and forward packets.
+    /// Returns the data plane, through which other threads can encrypt, decrypt and forward
+    /// packets.
     pub fn plane(&self) -> Arc<DataPlane> {
         Arc::clone(&self.plane)
     }
@@ -238,9 +241,9 @@ impl Mesh {
         self.links.active(node.address()).map(|live| live.endpoint.remote)
     }
 
-    /// Closes all links and sessions, and reseeds the random number generator. Call this after the machine has
-    /// resumed from a memory snapshot, because it would otherwise use the same keys and counters twice. Call
-    /// [`Mesh::set_peers`] afterwards.
+    /// Closes all links and sessions, and reseeds the random number generator. Call this after the
+    /// machine has resumed from a memory snapshot, because it would otherwise use the same keys and
+    /// counters twice. Call [`Mesh::set_peers`] afterwards.
     pub fn reset_sessions_and_reseed(&mut self, now: Moment, seed: [u8; 32]) {
         self.random = StdRng::from_seed(seed);
         self.boot = self.random.next_u64();
@@ -271,8 +274,8 @@ impl Mesh {
         f64::from(self.random.next_u32()) / f64::from(u32::MAX)
     }
 
-    /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. Like any datagram, the payload
-    /// can be lost.
+    /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. Like any
+    /// datagram, the payload can be lost.
     ///
     /// # Errors
     ///
@@ -294,12 +297,13 @@ impl Mesh {
         self.send_payload(now, destination, protocol.into(), payload)
     }
 
-    /// Sends a payload of any type to a member. If there is no session yet, the payload is queued briefly.
+    /// Sends a payload of any type to a member. If there is no session yet, the payload is queued
+    /// briefly.
     ///
     /// # Errors
     ///
-    /// Fails if the payload is longer than [`SEND_LENGTH_MAX`], if `destination` is not a member or is
-    /// unreachable, or if the queue is full.
+    /// Fails if the payload is longer than [`SEND_LENGTH_MAX`], if `destination` is not a member or
+    /// is unreachable, or if the queue is full.
     pub fn send_payload(
         &mut self,
         now: Moment,
@@ -390,8 +394,8 @@ impl Mesh {
         true
     }
 
-    /// Sends the queued packets whose destination has a session, requests sessions for the others, and drops
-    /// packets that are too old.
+    /// Sends the queued packets whose destination has a session, requests sessions for the others,
+    /// and drops packets that are too old.
     pub(super) fn flush_queue(&mut self, now: Moment) {
         let mut waiting = std::mem::take(&mut self.queue.0);
         for (destination, queue) in &mut waiting {
@@ -400,7 +404,8 @@ impl Mesh {
             while queue.front().is_some_and(|packet| packet.expires_at <= now)
                 && let Some(packet) = queue.pop_front()
             {
-                // While a link is being established, the sending process's next attempt can succeed.
+                // While a link is being established, the sending process's next attempt can
+                // succeed.
                 if is_unreachable && packet.protocol.is_ip_packet() {
                     self.outputs.push_back(MeshOutput::Unreachable { packet: packet.payload });
                 }
@@ -423,8 +428,8 @@ impl Mesh {
         self.handle_plane_events(now);
     }
 
-    /// Updates the data plane's entry for a neighbour. Call it after every change of its sessions or
-    /// endpoint, and when the link comes up or goes down.
+    /// Updates the data plane's entry for a neighbour. Call it after every change of its sessions
+    /// or endpoint, and when the link comes up or goes down.
     pub(super) fn publish_link(&self, peer: Ipv6Addr) {
         let Some(link) = self.links.get(&peer) else {
             self.plane.set_link(peer, None, []);
@@ -443,7 +448,8 @@ impl Mesh {
         self.plane.set_link(peer, outbound, inbound);
     }
 
-    /// Handles the data plane's pending events. Call this whenever [`DataPlane::has_events`] returns `true`.
+    /// Handles the data plane's pending events. Call this whenever [`DataPlane::has_events`]
+    /// returns `true`.
     pub fn handle_plane_events(&mut self, now: Moment) {
         for event in self.plane.take_events() {
             match event {
@@ -468,8 +474,8 @@ impl Mesh {
         }
     }
 
-    /// Records that packets use the link to `peer`, so that the link is pinged soon unless a pong has just
-    /// arrived.
+    /// Records that packets use the link to `peer`, so that the link is pinged soon unless a pong
+    /// has just arrived.
     pub(super) fn record_link_use(&mut self, now: Moment, peer: Ipv6Addr) {
         let live = self.links.active_mut(peer);
         if let Some(live) = live

@@ -1,9 +1,9 @@
-//! The data plane, which encrypts, forwards and decrypts payloads. The mesh publishes keys and routes to the data
-//! plane, and the threads that move packets read them.
+//! The data plane, which encrypts, forwards and decrypts payloads. The mesh publishes keys and
+//! routes to the data plane, and the threads that move packets read them.
 //!
-//! Every payload is encrypted once, from end to end ([`e2e_session`]). Every hop adds and checks a MAC over the
-//! headers and the encryption tag (`hop_mac.rs`). So nobody outside the cluster can send a member even a valid
-//! header, and members on the path do not encrypt again.
+//! Every payload is encrypted once, from end to end ([`e2e_session`]). Every hop adds and checks a
+//! MAC over the headers and the encryption tag (`hop_mac.rs`). So nobody outside the cluster can
+//! send a member even a valid header, and members on the path do not encrypt again.
 //!
 //! This module does no I/O. The time is an argument, and only short locks can block.
 

@@ -1,5 +1,5 @@
-//! Schedules handshake initiations to one machine. An attempt tries each endpoint in turn, and failed attempts
-//! back off exponentially.
+//! Schedules handshake initiations to one machine. An attempt tries each endpoint in turn, and
+//! failed attempts back off exponentially.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -34,7 +34,8 @@ pub struct DialAttempt {
 #[derive(Default)]
 pub struct DialState {
     attempt: Option<DialAttempt>,
-    /// Whether the attempt has timed out. A late response is accepted until the next attempt begins.
+    /// Whether the attempt has timed out. A late response is accepted until the next attempt
+    /// begins.
     has_timed_out: bool,
     failures: u32,
     next_at: Option<Moment>,
@@ -54,7 +55,8 @@ pub enum DialStep {
 }
 
 impl DialState {
-    /// Returns when to call [`DialState::step`] next. Before the first step this is [`Moment::START`].
+    /// Returns when to call [`DialState::step`] next. Before the first step this is
+    /// [`Moment::START`].
     pub fn due(&self) -> Moment {
         self.next_at.unwrap_or(Moment::START)
     }
@@ -86,8 +88,8 @@ impl DialState {
         }
     }
 
-    /// Replaces the remaining endpoints of the running attempt with `waves`, and makes the first wave due now. A wave
-    /// is a group of endpoints that are tried together.
+    /// Replaces the remaining endpoints of the running attempt with `waves`, and makes the first
+    /// wave due now. A wave is a group of endpoints that are tried together.
     ///
     /// If no attempt is running, this ignores `waves` and makes the next attempt due.
     pub fn try_now(&mut self, now: Moment, waves: Vec<Vec<SocketAddr>>) {
@@ -104,7 +106,8 @@ impl DialState {
         self.next_at = Some(time);
     }
 
-    /// Stops dialling. Returns the session index of the cancelled attempt, for the caller to release.
+    /// Stops dialling. Returns the session index of the cancelled attempt, for the caller to
+    /// release.
     pub fn stop(&mut self) -> Option<u32> {
         let index = self.attempt.take().map(|attempt| attempt.index);
         *self = Self::default();
@@ -133,8 +136,8 @@ impl DialState {
         DialStep::Failed
     }
 
-    /// Begins an attempt that tries `waves` one after the other. Returns the endpoints of the first wave, and the
-    /// session index of the previous attempt, for the caller to release.
+    /// Begins an attempt that tries `waves` one after the other. Returns the endpoints of the first
+    /// wave, and the session index of the previous attempt, for the caller to release.
     pub fn begin(
         &mut self,
         now: Moment,

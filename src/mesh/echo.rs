@@ -1,9 +1,9 @@
-//! Echo requests, like those of ICMP. The response comes from the destination, or from the member on the path
-//! where the request's time to live expires. `raptor net ping` and `raptor net trace` use echoes to measure a path
-//! and to list its hops.
+//! Echo requests, like those of ICMP. The response comes from the destination, or from the member
+//! on the path where the request's time to live expires. `raptor net ping` and `raptor net trace`
+//! use echoes to measure a path and to list its hops.
 //!
-//! Each response carries a MAC under a key that only the requester and the responder can compute. `docs/internals/mesh.md`
-//! describes the message.
+//! Each response carries a MAC under a key that only the requester and the responder can compute.
+//! `docs/internals/mesh.md` describes the message.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -25,8 +25,8 @@ use crate::wire::{Reader, RoutedPayload};
 pub(crate) const PROTOCOL_ECHO: u8 = 4;
 /// The time to live for an echo request that should reach its destination on any path.
 pub const ECHO_TTL_MAX: u8 = 32;
-/// The rate limit for responses to all members together. A response costs two hashes, plus a scalar multiplication
-/// if the key shared with the requester is not cached.
+/// The rate limit for responses to all members together. A response costs two hashes, plus a scalar
+/// multiplication if the key shared with the requester is not cached.
 const RESPONSE_RATE: Rate = Rate { burst: 200, per_second: 200 };
 const PENDING_MAX: usize = 1_024;
 /// The age at which an echo request without a response is forgotten.
@@ -39,14 +39,16 @@ const KIND_REQUEST: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
 const KIND_EXPIRED: u8 = 3;
 
-/// Identifies an echo request, so that the caller can match a [`MeshOutput::EchoReplyReceived`] to it.
+/// Identifies an echo request, so that the caller can match a [`MeshOutput::EchoReplyReceived`] to
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EchoToken(u64);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EchoMessage {
     kind: u8,
-    /// The request's time to live: the initial value in a request, or the value on arrival in a response.
+    /// The request's time to live: the initial value in a request, or the value on arrival in a
+    /// response.
     ttl: u8,
     token: EchoToken,
     mac: [u8; MAC_LENGTH],
@@ -140,7 +142,8 @@ impl EchoMessage {
     }
 }
 
-/// Returns the key that only `own` and `other` can compute, derived from the X25519 product of their keys.
+/// Returns the key that only `own` and `other` can compute, derived from the X25519 product of
+/// their keys.
 fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut shared = MontgomeryPoint(other.to_x25519()).mul_clamped(*own.to_x25519());
     let mut digest = Sha256::new();
@@ -152,13 +155,14 @@ fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key 
 }
 
 impl Mesh {
-    /// Sends an echo request to `destination`. If the path is longer than `ttl` hops, the member at that distance
-    /// responds instead. The response arrives as a [`MeshOutput::EchoReplyReceived`], unless a datagram is lost.
+    /// Sends an echo request to `destination`. If the path is longer than `ttl` hops, the member at
+    /// that distance responds instead. The response arrives as a [`MeshOutput::EchoReplyReceived`],
+    /// unless a datagram is lost.
     ///
     /// # Errors
     ///
-    /// Fails if `destination` is this machine, is not a member or has no route, or if too many requests are
-    /// pending.
+    /// Fails if `destination` is this machine, is not a member or has no route, or if too many
+    /// requests are pending.
     pub fn send_echo_request(
         &mut self,
         now: Moment,
@@ -208,7 +212,8 @@ impl Mesh {
         Some(key)
     }
 
-    /// Handles an echo message that is addressed to this machine, or whose time to live expires here.
+    /// Handles an echo message that is addressed to this machine, or whose time to live expires
+    /// here.
     pub(super) fn receive_echo(&mut self, now: Moment, routed: &RoutedPayload<'_>) {
         let Some(message) = EchoMessage::read(routed.payload) else { return };
         match message.kind {
@@ -235,7 +240,8 @@ impl Mesh {
             }
             KIND_RESPONSE
         } else {
-            // Only the destination can verify the request's MAC. The neighbours know who sent the request.
+            // Only the destination can verify the request's MAC. The neighbours know who sent the
+            // request.
             KIND_EXPIRED
         };
 

@@ -1,9 +1,9 @@
 //! Cluster membership, failure detection and the distribution of the members' facts, without I/O.
 //!
-//! [`Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come out. The foca
-//! crate implements the SWIM protocol (`swim.rs`). This module adds the member list from the document
-//! (`member_list.rs`), other broadcasts (`broadcast.rs`), and push-pull exchanges that recover updates from lost
-//! packets (`push_pull.rs`).
+//! [`Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come
+//! out. The foca crate implements the SWIM protocol (`swim.rs`). This module adds the member list
+//! from the document (`member_list.rs`), other broadcasts (`broadcast.rs`), and push-pull exchanges
+//! that recover updates from lost packets (`push_pull.rs`).
 
 mod broadcast;
 mod core;
@@ -24,28 +24,30 @@ use crate::gossip::packet::SWIM_SIZE_MAX;
 
 pub use self::core::{Gossip, GossipOutput};
 
-/// The number of members that are asked for an indirect probe (the `k` of the SWIM paper, section 4.1).
+/// The number of members that are asked for an indirect probe (the `k` of the SWIM paper, section
+/// 4.1).
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
 /// The intervals and timeouts of failure detection and gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipSettings {
-    /// How often this member probes another member. The target is suspected if it has not responded, directly or
-    /// through others, by the end of the period.
+    /// How often this member probes another member. The target is suspected if it has not
+    /// responded, directly or through others, by the end of the period.
     pub probe_period: Duration,
     /// How long to wait for a direct response before other members are asked to probe the target.
     pub probe_timeout: Duration,
-    /// How long a suspected member has to refute the suspicion, in a cluster of up to about thirty members.
-    /// Larger clusters wait longer.
+    /// How long a suspected member has to refute the suspicion, in a cluster of up to about thirty
+    /// members. Larger clusters wait longer.
     pub suspicion: Duration,
     /// How often pending updates are sent.
     pub gossip_interval: Duration,
     /// The number of members that receive the pending updates in each interval.
     pub gossip_fanout: usize,
-    /// How often the state is compared with another member's state while the comparisons find differences.
+    /// How often the state is compared with another member's state while the comparisons find
+    /// differences.
     pub exchange_interval: Duration,
-    /// The longest interval between state comparisons. The interval grows to this value while no differences are
-    /// found.
+    /// The longest interval between state comparisons. The interval grows to this value while no
+    /// differences are found.
     pub exchange_interval_max: Duration,
 }
 
@@ -79,9 +81,9 @@ impl GossipSettings {
 
     /// Returns foca's configuration for a cluster of `members`.
     ///
-    /// Foca's own periodic announcements are disabled. They stop when no member is alive, which is when they are
-    /// needed, so [`Gossip`] sends them instead. Dead members are remembered for as long as the document lists
-    /// them.
+    /// Foca's own periodic announcements are disabled. They stop when no member is alive, which is
+    /// when they are needed, so [`Gossip`] sends them instead. Dead members are remembered for as
+    /// long as the document lists them.
     fn foca(&self, members: usize) -> Config {
         Config {
             probe_period: self.probe_period,
@@ -102,8 +104,8 @@ impl GossipSettings {
     }
 }
 
-/// Returns how many times each member forwards an update: 4 log10(n + 1), as in memberlist. The minimum is 6, so
-/// that updates also reach every member of a small cluster on a lossy network.
+/// Returns how many times each member forwards an update: 4 log10(n + 1), as in memberlist. The
+/// minimum is 6, so that updates also reach every member of a small cluster on a lossy network.
 fn transmissions(members: usize) -> NonZeroU8 {
     let wanted =
         (1..=u8::MAX).take_while(|count| f64::from(*count) < 4.0 * log_size(members)).last();

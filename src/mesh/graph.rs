@@ -14,8 +14,8 @@ use crate::ring_topology::position;
 pub struct GraphReport {
     /// The members, in the order of ring 0.
     pub members: Vec<NodeId>,
-    /// The links. Each has the indices of its ends in `members`, the lower first, and the worse of the ends'
-    /// metrics.
+    /// The links. Each has the indices of its ends in `members`, the lower first, and the worse of
+    /// the ends' metrics.
     pub links: Vec<(usize, usize, Metric)>,
 }
 

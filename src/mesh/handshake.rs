@@ -1,9 +1,10 @@
-//! The Noise IK handshake. After one message in each direction, both sides have a key for each direction.
+//! The Noise IK handshake. After one message in each direction, both sides have a key for each
+//! direction.
 //!
-//! The first message carries a timestamp, so that replays can be rejected. If a machine restarts with its clock
-//! set back, its initiations look like replays. To tell the two apart, the receiver starts a handshake of its own
-//! towards the sender's address. Only the owner of the key can respond to that handshake, and a router that let
-//! the initiation out also lets the handshake in.
+//! The first message carries a timestamp, so that replays can be rejected. If a machine restarts
+//! with its clock set back, its initiations look like replays. To tell the two apart, the receiver
+//! starts a handshake of its own towards the sender's address. Only the owner of the key can
+//! respond to that handshake, and a router that let the initiation out also lets the handshake in.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
@@ -27,7 +28,8 @@ use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
-/// The start of a handshake response that carries an eviction notice: zeros instead of the boot number and cipher.
+/// The start of a handshake response that carries an eviction notice: zeros instead of the boot
+/// number and cipher.
 const EVICTION_PREFIX: [u8; 9] = [0; 9];
 
 pub(crate) const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
@@ -103,8 +105,8 @@ pub struct ResponderState {
 }
 
 impl Handshaker {
-    /// Creates a handshaker for `key` in `cluster` that offers the ciphers in `suites`. Returns `None` if the
-    /// crypto library does not support the Noise pattern.
+    /// Creates a handshaker for `key` in `cluster` that offers the ciphers in `suites`. Returns
+    /// `None` if the crypto library does not support the Noise pattern.
     pub fn new(
         key: &SecretKey,
         cluster: ClusterId,
@@ -120,7 +122,8 @@ impl Handshaker {
         })
     }
 
-    /// Starts a handshake with the owner of the X25519 key `remote`. Returns the state and the message to send.
+    /// Starts a handshake with the owner of the X25519 key `remote`. Returns the state and the
+    /// message to send.
     pub(crate) fn initiate(
         &self,
         remote: &[u8; 32],
@@ -142,8 +145,8 @@ impl Handshaker {
         Some((InitiatorState { state: Box::new(state), offered: self.suites }, message))
     }
 
-    /// Authenticates an initiation, or returns `None` if it is invalid. The caller decides whether the initiator
-    /// may connect.
+    /// Authenticates an initiation, or returns `None` if it is invalid. The caller decides whether
+    /// the initiator may connect.
     pub fn accept(&self, message: &[u8], seed: [u8; 32]) -> Option<ResponderState> {
         let mut state = self.builder(seed)?.build_responder().ok()?;
         let payload = read(&mut state, message)?;
@@ -210,8 +213,9 @@ impl ResponderState {
 }
 
 impl InitiatorState {
-    /// Reads the handshake response and returns the keys. Returns `None` for an eviction notice, for a cipher that
-    /// was not offered, and for a forged message. A forged message leaves the handshake's state unchanged.
+    /// Reads the handshake response and returns the keys. Returns `None` for an eviction notice,
+    /// for a cipher that was not offered, and for a forged message. A forged message leaves the
+    /// handshake's state unchanged.
     pub fn finish(&mut self, message: &[u8]) -> Option<(DirectionKeys, ResponsePayload)> {
         match self.read_response(message)? {
             HandshakeResponse::Accepted { keys, welcome } => Some((keys, welcome)),
@@ -256,8 +260,9 @@ fn read(state: &mut HandshakeState, message: &[u8]) -> Option<Vec<u8>> {
     Some(payload)
 }
 
-/// Returns the key for the MAC of initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id key). A scanner
-/// that does not know the cluster ID and the key costs one hash and gets no response.
+/// Returns the key for the MAC of initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id
+/// key). A scanner that does not know the cluster ID and the key costs one hash and gets no
+/// response.
 pub(crate) fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 mac\0");
@@ -287,8 +292,8 @@ impl Random for SeededRandom {
 }
 
 impl CryptoResolver for SeededCryptoResolver {
-    /// Returns a generator on the first call only, because a second generator from the same seed would repeat the
-    /// keys.
+    /// Returns a generator on the first call only, because a second generator from the same seed
+    /// would repeat the keys.
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
         let seed = self.0.lock().ok()?.take()?;
         Some(Box::new(SeededRandom(StdRng::from_seed(seed))))
@@ -336,15 +341,15 @@ impl HandshakeClock {
 }
 
 impl Mesh {
-    /// Records that the wall clock reads `wall` at `now`. Handshake timestamps keep increasing even if the clock
-    /// was set back.
+    /// Records that the wall clock reads `wall` at `now`. Handshake timestamps keep increasing even
+    /// if the clock was set back.
     pub fn set_clock(&mut self, now: Moment, wall: Timestamp) {
         let last = self.clock.last;
         self.clock = HandshakeClock { last, ..HandshakeClock::new(wall, now) };
     }
 
-    /// Returns the current wall clock time of each neighbour that has reported its clock and that `include`
-    /// accepts.
+    /// Returns the current wall clock time of each neighbour that has reported its clock and that
+    /// `include` accepts.
     pub fn neighbours_clocks(
         &self,
         now: Moment,
@@ -357,9 +362,10 @@ impl Mesh {
         self.links.live().iter().filter(|peer| include(**peer)).filter_map(clock).collect()
     }
 
-    /// Handles an initiation from `source` whose `timestamp` is not newer than the last one from `peer`. Either
-    /// the initiation is a replay, or the clock of `peer` was set back. Starts one handshake in the other
-    /// direction, with a datagram that is no longer than the received datagram.
+    /// Handles an initiation from `source` whose `timestamp` is not newer than the last one from
+    /// `peer`. Either the initiation is a replay, or the clock of `peer` was set back. Starts one
+    /// handshake in the other direction, with a datagram that is no longer than the received
+    /// datagram.
     pub(super) fn handle_stale_initiation(
         &mut self,
         now: Moment,
@@ -432,7 +438,8 @@ mod tests {
         assert!(side(2, 0).accept(&first, [2; 32]).is_none());
     }
 
-    /// A downgrade needs a changed offer or a changed choice, so no bit of either may be changeable.
+    /// A downgrade needs a changed offer or a changed choice, so no bit of either may be
+    /// changeable.
     #[test]
     fn altered_handshake_messages_are_rejected() {
         let one = side(0, 0);

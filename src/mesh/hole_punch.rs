@@ -1,9 +1,9 @@
 //! Hole punching, which connects two machines that are both behind NAT routers.
 //!
-//! If a machine cannot be dialled but is reachable through other members, each side sends the other a signed list
-//! of its possible addresses. Both sides then send to all of those addresses several times. An outgoing datagram
-//! opens the router for incoming datagrams (RFC 5128, section 3.3). Until the link is up, traffic goes through
-//! other members.
+//! If a machine cannot be dialled but is reachable through other members, each side sends the other
+//! a signed list of its possible addresses. Both sides then send to all of those addresses several
+//! times. An outgoing datagram opens the router for incoming datagrams (RFC 5128, section 3.3).
+//! Until the link is up, traffic goes through other members.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -22,18 +22,19 @@ const PUNCH_DURATION: Duration = Duration::from_secs(5);
 const WAVES: usize = 4;
 /// The delay before the second hole-punch request. The delay doubles up to [`REQUEST_PAUSE_MAX`].
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// The longest delay between two hole-punch requests. It also applies if no request is likely to help.
+/// The longest delay between two hole-punch requests. It also applies if no request is likely to
+/// help.
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The shortest time between two requests accepted from one machine. Each request causes datagrams to the
-/// addresses that it lists.
+/// The shortest time between two requests accepted from one machine. Each request causes datagrams
+/// to the addresses that it lists.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest time between two accepted requests with old timestamps, in place of
 /// [`ACCEPT_INTERVAL`]. Such requests may be replays, or come from a clock that was set back.
 const ACCEPT_OLD_INTERVAL: Duration = Duration::from_secs(20);
 
 const VERSION: u8 = 1;
-/// The maximum number of addresses in one message. This also limits how many datagrams a message can cause at
-/// once.
+/// The maximum number of addresses in one message. This also limits how many datagrams a message
+/// can cause at once.
 pub const CANDIDATES_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +51,8 @@ pub struct HolePunchMessage {
     pub purpose: HolePunchKind,
     /// The kind of NAT that the sender is behind.
     pub kind: NatKind,
-    /// A timestamp that increases with every message of one sender, so that replays can be rejected.
+    /// A timestamp that increases with every message of one sender, so that replays can be
+    /// rejected.
     pub timestamp: u64,
     /// The addresses at which the sender may be reachable.
     pub candidates: Vec<SocketAddr>,
@@ -77,8 +79,8 @@ impl HolePunchMessage {
         bytes
     }
 
-    /// Reads a message from `source` to `destination`. Returns `None` unless `source` has signed it for exactly
-    /// this destination; the signature is checked first.
+    /// Reads a message from `source` to `destination`. Returns `None` unless `source` has signed it
+    /// for exactly this destination; the signature is checked first.
     pub fn read(
         bytes: &[u8],
         cluster: ClusterId,
@@ -112,7 +114,8 @@ impl HolePunchMessage {
     }
 }
 
-/// Returns the bytes to sign. They include both addresses, so that the message is invalid between other machines.
+/// Returns the bytes to sign. They include both addresses, so that the message is invalid between
+/// other machines.
 fn signed(cluster: ClusterId, source: Ipv6Addr, destination: Ipv6Addr, body: &[u8]) -> Vec<u8> {
     [cluster.as_bytes().as_slice(), &source.octets(), &destination.octets(), body].concat()
 }
@@ -156,15 +159,15 @@ impl HolePunch {
         self.next_request_at = None;
     }
 
-    /// Returns whether a request may be sent now. If so, starts the delay before the next request, which `jitter`
-    /// in 0.0..1.0 varies by up to a quarter.
+    /// Returns whether a request may be sent now. If so, starts the delay before the next request,
+    /// which `jitter` in 0.0..1.0 varies by up to a quarter.
     fn try_begin_request(&mut self, now: Moment, own: NatKind, jitter: f64) -> bool {
         if self.next_request_at.is_some_and(|at| now < at) {
             return false;
         }
 
-        // With symmetric NAT on both sides, neither can name a port for the other. Only a shared network
-        // could help, and only after a change.
+        // With symmetric NAT on both sides, neither can name a port for the other. Only a shared
+        // network could help, and only after a change.
         let both_symmetric = own == NatKind::Symmetric && self.kind == NatKind::Symmetric;
         let pause = backoff(REQUEST_PAUSE_MIN, REQUEST_PAUSE_MAX, self.requests);
         let pause = if both_symmetric { REQUEST_PAUSE_MAX } else { pause };
@@ -173,8 +176,8 @@ impl HolePunch {
         true
     }
 
-    /// Records a message from the peer. Returns `false` if the message came too soon after the previous one and
-    /// must be ignored.
+    /// Records a message from the peer. Returns `false` if the message came too soon after the
+    /// previous one and must be ignored.
     pub(super) fn try_record_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
         let is_old = message.timestamp <= self.last_timestamp;
         let interval = if is_old { ACCEPT_OLD_INTERVAL } else { ACCEPT_INTERVAL };
@@ -199,8 +202,8 @@ pub(crate) fn repeated_dial_waves(candidates: Vec<SocketAddr>) -> Vec<Vec<Socket
 }
 
 impl Mesh {
-    /// Sends a hole-punch request to a machine that has not responded to dialling, if other members can reach it
-    /// and the backoff has expired.
+    /// Sends a hole-punch request to a machine that has not responded to dialling, if other members
+    /// can reach it and the backoff has expired.
     pub(super) fn request_hole_punch(&mut self, now: Moment, peer: Ipv6Addr) {
         if !self.routes.contains_key(&peer) {
             return;
@@ -276,8 +279,8 @@ impl Mesh {
         self.schedule.set_if_earlier(Timer::Link(source), now);
     }
 
-    /// Allows new requests after this machine's address has changed: members that were unreachable may be
-    /// reachable.
+    /// Allows new requests after this machine's address has changed: members that were unreachable
+    /// may be reachable.
     pub(super) fn restart_hole_punching(&mut self, now: Moment) {
         let peers: Vec<Ipv6Addr> = self.links.keys().copied().collect();
         for peer in peers {
@@ -360,7 +363,8 @@ mod tests {
         }
     }
 
-    /// The bytes in `docs/internals/mesh.md`, written out so that encoder and decoder cannot be wrong together.
+    /// The bytes in `docs/internals/mesh.md`, written out so that encoder and decoder cannot be
+    /// wrong together.
     #[test]
     fn rendezvous_message_has_the_documented_format() {
         let to = key(1).node_id().address();

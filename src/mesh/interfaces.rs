@@ -1,5 +1,5 @@
-//! Finds the addresses at which other members can dial this machine, and watches for changes to them
-//! (rtnetlink(7)).
+//! Finds the addresses at which other members can dial this machine, and watches for changes to
+//! them (rtnetlink(7)).
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -24,8 +24,8 @@ pub struct InterfacesError {
 pub struct LocalEndpoints {
     /// The addresses that other machines can reach, the best first.
     pub main: Vec<SocketAddr>,
-    /// The addresses in networks for this machine's own containers and virtual machines. Other machines often have
-    /// the same addresses.
+    /// The addresses in networks for this machine's own containers and virtual machines. Other
+    /// machines often have the same addresses.
     pub inner: Vec<SocketAddr>,
 }
 
@@ -37,8 +37,9 @@ impl LocalEndpoints {
     }
 }
 
-/// Returns the UDP addresses at which others can dial a socket bound to `bound`. Addresses that share a network
-/// with one of the `members` come first, together with the source addresses of the default routes.
+/// Returns the UDP addresses at which others can dial a socket bound to `bound`. Addresses that
+/// share a network with one of the `members` come first, together with the source addresses of the
+/// default routes.
 ///
 /// # Errors
 ///
@@ -63,7 +64,8 @@ pub fn local_endpoints(
     Ok(sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound))
 }
 
-/// Returns each address of this machine, and the whole networks of its containers and virtual machines.
+/// Returns each address of this machine, and the whole networks of its containers and virtual
+/// machines.
 ///
 /// # Errors
 ///
@@ -73,7 +75,8 @@ pub fn own_networks() -> Result<Vec<RangeInclusive<IpAddr>>, InterfacesError> {
     Ok(interfaces.iter().map(own_network).collect())
 }
 
-/// Returns the whole network of a container or VM interface, or only the address of any other interface.
+/// Returns the whole network of a container or VM interface, or only the address of any other
+/// interface.
 fn own_network(interface: &if_addrs::Interface) -> RangeInclusive<IpAddr> {
     if !INNER_INTERFACE_PREFIXES.iter().any(|name| interface.name.starts_with(name)) {
         return interface.ip()..=interface.ip();
@@ -85,8 +88,8 @@ fn own_network(interface: &if_addrs::Interface) -> RangeInclusive<IpAddr> {
     }
 }
 
-/// Returns the names of the bridges that Docker has created. The prefix `br-` is not enough to recognise them:
-/// `br-lan` is a router's network.
+/// Returns the names of the bridges that Docker has created. The prefix `br-` is not enough to
+/// recognise them: `br-lan` is a router's network.
 pub fn docker_bridges() -> BTreeSet<String> {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     let names =
@@ -113,8 +116,8 @@ impl InterfaceAddress {
         self.prefix > 0 && members.iter().any(is_in_network)
     }
 
-    /// Returns whether this machine created the network: the interface is named like a container or VM interface,
-    /// or the machine has the network's first address, as a router does.
+    /// Returns whether this machine created the network: the interface is named like a container or
+    /// VM interface, or the machine has the network's first address, as a router does.
     fn is_inner(&self) -> bool {
         let is_gateway = match self.address {
             IpAddr::V4(address) if address.is_private() && self.prefix < 31 => {
@@ -127,7 +130,8 @@ impl InterfaceAddress {
     }
 }
 
-/// An address with the properties that rank it. The fields are compared in order, and lower is better.
+/// An address with the properties that rank it. The fields are compared in order, and lower is
+/// better.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankedAddress {
     is_inner: bool,
@@ -175,8 +179,8 @@ fn scope_rank(address: IpAddr) -> u8 {
     }
 }
 
-/// Returns the local addresses of the default routes. Asks the kernel for routes to documentation addresses (RFC
-/// 5737, RFC 3849) and sends nothing.
+/// Returns the local addresses of the default routes. Asks the kernel for routes to documentation
+/// addresses (RFC 5737, RFC 3849) and sends nothing.
 fn default_sources() -> Vec<IpAddr> {
     let source_towards = |from: IpAddr, to: IpAddr| {
         let socket = UdpSocket::bind((from, 0)).ok()?;
@@ -203,8 +207,8 @@ fn prefix(interface: &if_addrs::Interface) -> u32 {
 /// The maximum number of networks that an announcement is broadcast to.
 const ANNOUNCED_MAX: usize = 16;
 
-/// Returns the destinations of an announcement: the broadcast address of each IPv4 network, and all nodes
-/// (`ff02::1`) on each interface with IPv6.
+/// Returns the destinations of an announcement: the broadcast address of each IPv4 network, and all
+/// nodes (`ff02::1`) on each interface with IPv6.
 pub fn broadcast_destinations(ports: &[u16]) -> Vec<SocketAddr> {
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
@@ -235,12 +239,13 @@ pub fn broadcast_destinations(ports: &[u16]) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Returns the endpoints among `addresses` at which others can dial a socket bound to `bound`, in the same order.
+/// Returns the endpoints among `addresses` at which others can dial a socket bound to `bound`, in
+/// the same order.
 ///
-/// A socket bound to one address can only be reached there, even if that address is loopback. A socket bound to
-/// all addresses can be reached at every address of its family, and IPv6 includes IPv4. The exceptions are
-/// addresses that mean something else on other machines (loopback and link-local), and the mesh's own `fc00::/8`,
-/// which would tunnel links through themselves.
+/// A socket bound to one address can only be reached there, even if that address is loopback. A
+/// socket bound to all addresses can be reached at every address of its family, and IPv6 includes
+/// IPv4. The exceptions are addresses that mean something else on other machines (loopback and
+/// link-local), and the mesh's own `fc00::/8`, which would tunnel links through themselves.
 pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
     let bound = without_mapping(bound);
     if !bound.ip().is_unspecified() {
@@ -257,8 +262,8 @@ pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Returns this machine's first address on the interface named `network`, or within the range `network` (such as
-/// `200::/7`). Link-local addresses are ignored.
+/// Returns this machine's first address on the interface named `network`, or within the range
+/// `network` (such as `200::/7`). Link-local addresses are ignored.
 ///
 /// # Errors
 ///
@@ -306,8 +311,8 @@ fn is_within(address: IpAddr, base: IpAddr, prefix: u32) -> bool {
     difference.checked_shr(bits - prefix).unwrap_or_default() == 0
 }
 
-/// Returns whether another machine could dial `endpoint`: it has a port, and a unicast address that is not
-/// loopback, link-local or inside the mesh.
+/// Returns whether another machine could dial `endpoint`: it has a port, and a unicast address that
+/// is not loopback, link-local or inside the mesh.
 pub fn is_dialable(endpoint: &SocketAddr) -> bool {
     endpoint.port() != 0 && is_routable_unicast(&endpoint.ip().to_canonical())
 }
@@ -327,8 +332,8 @@ fn is_routable_unicast(address: &IpAddr) -> bool {
 /// First byte of every mesh address (`NodeId::address`).
 const MESH_PREFIX: u8 = 0xfc;
 
-/// Notifies when a network interface or an address appears or disappears. If the kernel provides no notifications,
-/// the watch never fires, and callers must poll for changes.
+/// Notifies when a network interface or an address appears or disappears. If the kernel provides no
+/// notifications, the watch never fires, and callers must poll for changes.
 #[derive(Debug)]
 pub struct AddressWatch(Option<UnixDatagram>);
 
@@ -343,7 +348,8 @@ impl AddressWatch {
         self.0.is_some()
     }
 
-    /// Waits until an interface or an address changes. Never completes if notifications are unavailable.
+    /// Waits until an interface or an address changes. Never completes if notifications are
+    /// unavailable.
     pub async fn changed(&self) {
         let Some(socket) = &self.0 else { return std::future::pending().await };
         loop {
@@ -446,8 +452,8 @@ mod tests {
         assert_eq!(own_address_in_network("no-such-one").unwrap(), None);
     }
 
-    /// A host with every kind of container network. Some are recognised by name, others by the gateway's
-    /// address.
+    /// A host with every kind of container network. Some are recognised by name, others by the
+    /// gateway's address.
     #[test]
     fn endpoints_in_shared_networks_come_first_and_container_ones_last() {
         let own = |interface: &str, address: &str, prefix| InterfaceAddress {

@@ -1,30 +1,34 @@
-//! The encrypted network between the members of a cluster: links, routes, gossip, streams and the network interface.
+//! The encrypted network between the members of a cluster: links, routes, gossip, streams and the
+//! network interface.
 //!
 //! # A tour, from the bottom up
 //!
-//! 1. **Socket.** All traffic of a member goes through one UDP socket, the [`MeshSocket`]. [`interfaces`] finds the
-//!    addresses at which other members can dial that socket.
-//! 2. **Links.** A link is a direct, authenticated connection to another member, which is then a *neighbour*. Each
-//!    member chooses a few neighbours with a [`RingTopology`], dials them (`dial.rs`, `hole_punch.rs`), performs a
-//!    Noise handshake (`handshake.rs`), and measures each link with pings (`quality.rs`, `path_mtu.rs`).
-//! 3. **Routes.** Each member floods a signed [`Advertisement`] of its links, and computes shortest paths from the
-//!    advertisements of all members ([`route`]).
-//! 4. **Sessions.** Any two members can set up an end-to-end session (`peer_sessions.rs`). The [`DataPlane`] encrypts
-//!    each payload once with the session's key, and the members on the path only authenticate and forward it.
-//! 5. **Payloads.** Sessions carry [`gossip`] (failure detection and the members' facts), QUIC [`stream`]s between
-//!    agents, and the IP packets of local processes ([`tun`]).
+//! 1. **Socket.** All traffic of a member goes through one UDP socket, the [`MeshSocket`].
+//!    [`interfaces`] finds the addresses at which other members can dial that socket.
+//! 2. **Links.** A link is a direct, authenticated connection to another member, which is then
+//!    a *neighbour*. Each member chooses a few neighbours with a [`RingTopology`], dials them
+//!    (`dial.rs`, `hole_punch.rs`), performs a Noise handshake (`handshake.rs`), and measures each
+//!    link with pings (`quality.rs`, `path_mtu.rs`).
+//! 3. **Routes.** Each member floods a signed [`Advertisement`] of its links, and computes shortest
+//!    paths from the advertisements of all members ([`route`]).
+//! 4. **Sessions.** Any two members can set up an end-to-end session (`peer_sessions.rs`). The
+//!    [`DataPlane`] encrypts each payload once with the session's key, and the members on the path
+//!    only authenticate and forward it.
+//! 5. **Payloads.** Sessions carry [`gossip`] (failure detection and the members' facts), QUIC
+//!    [`stream`]s between agents, and the IP packets of local processes ([`tun`]).
 //!
 //! # Where to start
 //!
-//! [`Mesh`] is the state machine for layers 2 to 4. The caller passes in datagrams, payloads and the time, and polls
-//! for [`MeshOutput`]s. `core.rs` defines the state, `receive.rs` dispatches packets and `timers.rs` dispatches
-//! timers. Every other file with an `impl Mesh` is one sub-protocol. `docs/internals/mesh.md` describes the protocols.
+//! [`Mesh`] is the state machine for layers 2 to 4. The caller passes in datagrams, payloads and
+//! the time, and polls for [`MeshOutput`]s. `core.rs` defines the state, `receive.rs` dispatches
+//! packets and `timers.rs` dispatches timers. Every other file with an `impl Mesh` is one
+//! sub-protocol. `docs/internals/mesh.md` describes the protocols.
 //!
-//! The protocols must not do I/O or read a clock, so that they can be simulated. Only [`socket`], [`interfaces`],
-//! [`stream`] and [`tun`] touch the operating system.
+//! The protocols must not do I/O or read a clock, so that they can be simulated. Only [`socket`],
+//! [`interfaces`], [`stream`] and [`tun`] touch the operating system.
 //!
-//! [`token_ring`] and [`simulator`] demonstrate the ring topology. Nothing else in the crate depends on them.
-//! `stream` and `tun` touch the system.
+//! [`token_ring`] and [`simulator`] demonstrate the ring topology. Nothing else in the crate
+//! depends on them.
 
 mod address_discovery;
 mod admission;

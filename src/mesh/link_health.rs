@@ -1,8 +1,8 @@
 //! Tells a slow member from a dead member by the state of its links (decisions 68 and 69).
 //!
-//! Neighbours ping each other directly. They advertise a link as suspect if its pings go unanswered for about half a
-//! second, and close it only after four seconds of silence. An overloaded member responds late, so its links may be
-//! suspect, but they stay open.
+//! Neighbours ping each other directly. They advertise a link as suspect if its pings go unanswered
+//! for about half a second, and close it only after four seconds of silence. An overloaded member
+//! responds late, so its links may be suspect, but they stay open.
 
 use std::net::Ipv6Addr;
 
@@ -14,8 +14,8 @@ use crate::metric::SUSPECT_COST_US;
 pub enum LinkHealth {
     /// The member has no route, or at least half of its links are closed.
     Closed,
-    /// Most of the member's links are open, but its route or at least half of its links are suspect. It is slow, or has
-    /// died in the last few seconds.
+    /// Most of the member's links are open, but its route or at least half of its links are
+    /// suspect. It is slow, or has died in the last few seconds.
     Suspect,
     /// Most of the member's links work, and packets to the member take one hop.
     Direct,
@@ -24,8 +24,8 @@ pub enum LinkHealth {
 }
 
 impl Mesh {
-    /// Returns the health of the links of the member at `address`. A link counts only if its other end is this member,
-    /// or a member that `is_trusted` accepts.
+    /// Returns the health of the links of the member at `address`. A link counts only if its other
+    /// end is this member, or a member that `is_trusted` accepts.
     pub fn link_health(
         &self,
         address: Ipv6Addr,
@@ -35,7 +35,8 @@ impl Mesh {
         let Some(state) = states.get(address) else { return LinkHealth::Closed };
         let Some(route) = self.routes.get(&address) else { return LinkHealth::Closed };
 
-        // A dead member's last advertisement names all of its links, so only their other ends count.
+        // A dead member's last advertisement names all of its links, so only their other ends
+        // count.
         let mut link_count = 0;
         let mut open_count = 0;
         let mut working_count = 0;

@@ -1,8 +1,8 @@
-//! The link state: each member's signed and numbered list of its links. Only the newest advertisement of each
-//! known member is kept.
+//! The link state: each member's signed and numbered list of its links. Only the newest
+//! advertisement of each known member is kept.
 //!
-//! Changes are flooded: batched, sent to every neighbour that may not have them, and repeated until the neighbour
-//! acknowledges them.
+//! Changes are flooded: batched, sent to every neighbour that may not have them, and repeated until
+//! the neighbour acknowledges them.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -21,7 +21,8 @@ use crate::wire::{ACK_ENTRIES_MAX, FRAME_LENGTH_MAX, Frame, Reader};
 
 pub const NEIGHBOURS_MAX: usize = 64;
 
-/// The highest sequence number that is accepted. A key that has signed it cannot advertise anything new.
+/// The highest sequence number that is accepted. A key that has signed it cannot advertise anything
+/// new.
 pub(crate) const SEQUENCE_MAX: u64 = u64::MAX - 1;
 
 const VERSION: u8 = 1;
@@ -65,8 +66,8 @@ impl Advertisement {
         Self { origin, sequence, neighbours, bytes }
     }
 
-    /// Returns the origin and the sequence number without verifying the signature, so that known advertisements
-    /// can be skipped cheaply.
+    /// Returns the origin and the sequence number without verifying the signature, so that known
+    /// advertisements can be skipped cheaply.
     pub fn peek(bytes: &[u8]) -> Option<(Ipv6Addr, u64)> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != VERSION {
@@ -81,7 +82,8 @@ impl Advertisement {
         Some((origin, sequence))
     }
 
-    /// Verifies the signature of `origin` and decodes the advertisement. Returns `None` if anything is invalid.
+    /// Verifies the signature of `origin` and decodes the advertisement. Returns `None` if anything
+    /// is invalid.
     pub fn verify_and_decode(bytes: &[u8], origin: NodeId, cluster: ClusterId) -> Option<Self> {
         let (body, signature) = bytes.split_last_chunk::<{ Signature::LENGTH }>()?;
         let mut reader = Reader::new(body);
@@ -177,18 +179,19 @@ impl LinkStateDb {
     }
 }
 
-/// The maximum number of datagrams of one kind that a neighbour gets in one batch. The rest follows in the next
-/// batch.
+/// The maximum number of datagrams of one kind that a neighbour gets in one batch. The rest follows
+/// in the next batch.
 const BATCH_DATAGRAMS_MAX: usize = 32;
 const PENDING_ACKS_MAX: usize = 8_192;
 /// The rate limit for this machine's own advertisements.
 const OWN_ADVERTISEMENT_RATE: Rate = Rate { burst: 8, per_second: 2 };
-/// The rate limit for accepting advertisements of one origin. It is higher than the limit for sending, because
-/// delayed advertisements can arrive together.
+/// The rate limit for accepting advertisements of one origin. It is higher than the limit for
+/// sending, because delayed advertisements can arrive together.
 pub(super) const ADVERTISEMENT_RATE: Rate = Rate { burst: 32, per_second: 4 };
 /// Rate limit for checking signatures of advertisements from one neighbour.
 pub(super) const SIGNATURE_CHECK_RATE: Rate = Rate { burst: 2_048, per_second: 256 };
-/// How long a new neighbour has to list the advertisements that it holds, before it is sent all others.
+/// How long a new neighbour has to list the advertisements that it holds, before it is sent all
+/// others.
 const EXCHANGE_DELAY: Duration = Duration::from_millis(200);
 
 /// The link state of all members, and what this machine advertises about its own links.
@@ -228,8 +231,8 @@ impl LinkStateFlooding {
 }
 
 impl Mesh {
-    /// Tells a new neighbour which advertisements this machine holds, and schedules sending those that the
-    /// neighbour lacks.
+    /// Tells a new neighbour which advertisements this machine holds, and schedules sending those
+    /// that the neighbour lacks.
     pub(super) fn sync_link_state(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(live) = self.links.active_mut(peer) else { return };
         live.pending_acks =
@@ -265,7 +268,8 @@ impl Mesh {
             let Some((origin, sequence)) = Advertisement::peek(bytes) else { continue };
             self.link_state.counts.received += 1;
             if self.known_sequence(origin).is_none_or(|held| held < sequence) {
-                // A rate-limited advertisement is not acknowledged, so the neighbour will repeat it.
+                // A rate-limited advertisement is not acknowledged, so the neighbour will repeat
+                // it.
                 let Some(new_change) = self.receive_new_advertisement(now, peer, origin, bytes)
                 else {
                     continue;
@@ -280,8 +284,8 @@ impl Mesh {
             } else {
                 live.pending.remove(&origin);
             }
-            // Confirm advertisements of unknown origin too, or the neighbour would repeat them for ever. When
-            // the origin becomes known, this machine asks for them.
+            // Confirm advertisements of unknown origin too, or the neighbour would repeat them for
+            // ever. When the origin becomes known, this machine asks for them.
             if live.pending_acks.len() < PENDING_ACKS_MAX {
                 live.pending_acks.insert(origin, sequence);
             }
@@ -303,8 +307,9 @@ impl Mesh {
         }
     }
 
-    /// Handles an advertisement that is newer than the stored one. Returns `None` if its origin or the
-    /// neighbour exceeds its rate limit: checking costs a signature here, and forwarding costs every member.
+    /// Handles an advertisement that is newer than the stored one. Returns `None` if its origin or
+    /// the neighbour exceeds its rate limit: checking costs a signature here, and forwarding costs
+    /// every member.
     fn receive_new_advertisement(
         &mut self,
         now: Moment,
@@ -326,8 +331,8 @@ impl Mesh {
         };
 
         let Some(link) = self.links.get_mut(&origin) else {
-            // The advertisement is from before this machine restarted. The next own one needs a higher
-            // sequence.
+            // The advertisement is from before this machine restarted. The next own one needs a
+            // higher sequence.
             self.link_state.own_sequence = advertisement.sequence;
             self.schedule_own_advertisement(now + self.settings.flood_delay);
             return Some(LinkStateChange::None);
@@ -359,8 +364,8 @@ impl Mesh {
         });
     }
 
-    /// Handles a neighbour's list of the advertisements that it holds. Stops repeating those, and queues any newer
-    /// versions.
+    /// Handles a neighbour's list of the advertisements that it holds. Stops repeating those, and
+    /// queues any newer versions.
     pub(super) fn receive_state_acks(
         &mut self,
         now: Moment,
@@ -379,8 +384,8 @@ impl Mesh {
         }
     }
 
-    /// Handles the flood timer: recomputes stale routes, and sends the advertisements and acknowledgements that
-    /// are due.
+    /// Handles the flood timer: recomputes stale routes, and sends the advertisements and
+    /// acknowledgements that are due.
     pub(super) fn handle_flood_timer(&mut self, now: Moment) {
         let mut next = self.refresh_stale_routes(now);
         if let Some(due) = self.link_state.own_due {
@@ -420,8 +425,8 @@ impl Mesh {
             neighbours.push((degree, *peer, live.metric()));
         }
 
-        // There may be more links than fit into an advertisement. Members with few other links depend most on this
-        // machine, so they come first.
+        // There may be more links than fit into an advertisement. Members with few other links
+        // depend most on this machine, so they come first.
         neighbours.sort_unstable_by_key(|(degree, peer, _)| (*degree, *peer));
         let neighbours = neighbours
             .into_iter()
@@ -435,7 +440,8 @@ impl Mesh {
         self.queue_for_neighbours(now, self.own, None);
     }
 
-    /// Sends pending acknowledgements to `peer`. Returns `false` if some may be left for the next batch.
+    /// Sends pending acknowledgements to `peer`. Returns `false` if some may be left for the next
+    /// batch.
     fn send_acks(&mut self, peer: Ipv6Addr) -> bool {
         for _ in 0..BATCH_DATAGRAMS_MAX {
             let Some(live) = self.links.active_mut(peer) else { return true };
@@ -510,8 +516,8 @@ impl Mesh {
         self.schedule_own_advertisement(now + self.settings.flood_delay);
     }
 
-    /// Handles the first measurement of a new link. If the link has not been advertised yet, the measurement goes
-    /// out with that advertisement.
+    /// Handles the first measurement of a new link. If the link has not been advertised yet, the
+    /// measurement goes out with that advertisement.
     pub(super) fn own_link_measured(&mut self, now: Moment) {
         self.routes.invalidate();
         let soon = now + self.settings.flood_delay;
@@ -532,14 +538,16 @@ fn earliest(first: Option<Moment>, second: Option<Moment>) -> Option<Moment> {
     [first, second].into_iter().flatten().min()
 }
 
-/// The target interval between cost advertisements in the whole cluster, while all costs keep changing.
+/// The target interval between cost advertisements in the whole cluster, while all costs keep
+/// changing.
 const CLUSTER_COST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits how often a member advertises new costs when nothing else about its links has changed.
 ///
-/// Every advertisement goes to all members, so the limit for one member depends on the size of the cluster.
-/// When many machines are busy at once, for example while a hundred members start, all costs change for a
-/// short time. The limit does not apply to links that come, go, become suspect or lose packets.
+/// Every advertisement goes to all members, so the limit for one member depends on the size of the
+/// cluster. When many machines are busy at once, for example while a hundred members start, all
+/// costs change for a short time. The limit does not apply to links that come, go, become suspect
+/// or lose packets.
 #[derive(Debug)]
 pub struct MetricDamping {
     advertised_at: Moment,
@@ -552,8 +560,8 @@ impl MetricDamping {
         Self { advertised_at: now, doublings: 0 }
     }
 
-    /// Returns whether costs may be advertised now in a cluster of this many members. If so, doubles the next
-    /// delay, or resets it if four delays have passed without a change.
+    /// Returns whether costs may be advertised now in a cluster of this many members. If so,
+    /// doubles the next delay, or resets it if four delays have passed without a change.
     pub fn try_advertise(&mut self, now: Moment, settings: &MeshSettings, members: usize) -> bool {
         let min_pause = settings.ping_interval * METRIC_INTERVALS;
         let members = u32::try_from(members).unwrap_or(u32::MAX);

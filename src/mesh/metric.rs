@@ -1,10 +1,12 @@
 //! The metric of a link, in four bytes, and the cost that routes compute from it.
 
-/// The fixed cost of every hop, in microseconds. Of two equally fast paths the one with fewer hops wins, and
-/// differences of a few hundred microseconds change nothing. No member can advertise a link for less.
+/// The fixed cost of every hop, in microseconds. Of two equally fast paths the one with fewer hops
+/// wins, and differences of a few hundred microseconds change nothing. No member can advertise a
+/// link for less.
 pub const HOP_COST_US: u32 = 1_000;
 
-/// The extra cost of a suspect link in microseconds, so that routes use the link only if there is no other.
+/// The extra cost of a suspect link in microseconds, so that routes use the link only if there is
+/// no other.
 pub const SUSPECT_COST_US: u32 = 10_000_000;
 
 /// Cost of one lost packet: the minimum retransmission timeout of TCP on Linux.
@@ -27,7 +29,8 @@ pub struct Metric {
 }
 
 impl Metric {
-    /// Creates the metric of a link with this round-trip time that loses `loss` of every 65,536 packets.
+    /// Creates the metric of a link with this round-trip time that loses `loss` of every 65,536
+    /// packets.
     pub fn new(rtt_us: u32, loss: u32) -> Self {
         let loss = u8::try_from((loss + 128) / 256).unwrap_or(LOSS_MAX).min(LOSS_MAX);
         Self { rtt: (rtt_us / RTT_UNIT_US).min(RTT_MAX), loss }
@@ -55,8 +58,8 @@ impl Metric {
         self.rtt * RTT_UNIT_US
     }
 
-    /// Returns the fraction of packets lost, from 0.0 to 1.0. Returns 0.0 for a suspect link, whose loss is
-    /// unknown.
+    /// Returns the fraction of packets lost, from 0.0 to 1.0. Returns 0.0 for a suspect link, whose
+    /// loss is unknown.
     pub fn loss(self) -> f64 {
         if self.is_suspect() { 0.0 } else { f64::from(self.loss) / 256.0 }
     }
@@ -66,8 +69,9 @@ impl Metric {
         self.loss == LOSS_SUSPECT
     }
 
-    /// Returns the cost of loss in microseconds: the expected number of retransmissions times the cost of each
-    /// (after De Couto and others, "A high-throughput path metric for multi-hop wireless routing", 2003).
+    /// Returns the cost of loss in microseconds: the expected number of retransmissions times the
+    /// cost of each (after De Couto and others, "A high-throughput path metric for multi-hop
+    /// wireless routing", 2003).
     pub fn loss_cost_us(self) -> u32 {
         match self.loss {
             LOSS_SUSPECT => SUSPECT_COST_US,
@@ -75,13 +79,14 @@ impl Metric {
         }
     }
 
-    /// Returns the routing cost in microseconds: a fixed cost per hop, plus the round-trip time and the cost of
-    /// loss.
+    /// Returns the routing cost in microseconds: a fixed cost per hop, plus the round-trip time and
+    /// the cost of loss.
     pub fn cost_us(self) -> u32 {
         HOP_COST_US + self.rtt_us() + self.loss_cost_us()
     }
 
-    /// Returns whichever metric costs more. Routing rates a link by the end that measures it as worse.
+    /// Returns whichever metric costs more. Routing rates a link by the end that measures it as
+    /// worse.
     pub fn worse(self, other: Self) -> Self {
         if other.cost_us() > self.cost_us() { other } else { self }
     }

@@ -21,12 +21,14 @@ pub struct AddressObservation {
     pub seen: SocketAddr,
 }
 
-/// The kind of NAT in front of this machine, and the external addresses at which its neighbours see it.
+/// The kind of NAT in front of this machine, and the external addresses at which its neighbours see
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NatReport {
     /// How the NAT maps ports, as far as the observations show.
     pub kind: NatKind,
-    /// External addresses at which others can try to dial this machine, those with the most observers first.
+    /// External addresses at which others can try to dial this machine, those with the most
+    /// observers first.
     pub external: Vec<SocketAddr>,
     /// The external addresses at which each neighbour sees a different port, as behind a symmetric
     /// NAT. Others cannot open a connection to these ports, but a firewall that checks only
@@ -34,12 +36,13 @@ pub struct NatReport {
     pub per_observer: Vec<SocketAddr>,
 }
 
-/// Determines the kind of NAT of a machine with the `local` addresses from its neighbours' observations.
+/// Determines the kind of NAT of a machine with the `local` addresses from its neighbours'
+/// observations.
 ///
-/// Observations are grouped by external address, because a machine behind two routers (a carrier's and its
-/// own) has another address between them. If more than half of at least two observers in a group see the same
-/// port, that is the router's mapping. Otherwise every observer has its own mapping. So a single observer
-/// that lies or is outdated changes nothing.
+/// Observations are grouped by external address, because a machine behind two routers (a carrier's
+/// and its own) has another address between them. If more than half of at least two observers in a
+/// group see the same port, that is the router's mapping. Otherwise every observer has its own
+/// mapping. So a single observer that lies or is outdated changes nothing.
 pub fn classify_nat(local: &[SocketAddr], observations: &[AddressObservation]) -> NatReport {
     let usable = |seen: &SocketAddr| {
         let ip = seen.ip();
@@ -124,8 +127,9 @@ impl OwnAddresses {
         self.nat_kind
     }
 
-    /// Returns the source address for a dial attempt after this many `failures`. Every second attempt uses the
-    /// local addresses in turn. The other attempts get `None`, which lets the operating system choose.
+    /// Returns the source address for a dial attempt after this many `failures`. Every second
+    /// attempt uses the local addresses in turn. The other attempts get `None`, which lets the
+    /// operating system choose.
     pub(super) fn source_for_attempt(&self, remote: SocketAddr, failures: u32) -> Option<IpAddr> {
         if failures.is_multiple_of(2) {
             return None;
@@ -139,9 +143,9 @@ impl OwnAddresses {
 }
 
 impl Mesh {
-    /// Sets the addresses at which this machine can be reached, including port mappings on the router. When
-    /// they change, all neighbours get a ping at once, so that they learn the new address before they miss
-    /// this machine.
+    /// Sets the addresses at which this machine can be reached, including port mappings on the
+    /// router. When they change, all neighbours get a ping at once, so that they learn the new
+    /// address before they miss this machine.
     pub fn set_local_endpoints(&mut self, now: Moment, mut local: Vec<SocketAddr>) {
         local.truncate(LOCAL_MAX);
         if local == self.addresses.local {
@@ -166,7 +170,8 @@ impl Mesh {
     pub fn ping_neighbours(&mut self, now: Moment) {
         for peer in self.links.live().clone() {
             self.ping(now, peer);
-            // Send one ping from the address that the neighbour knows, and one from the system's choice.
+            // Send one ping from the address that the neighbour knows, and one from the system's
+            // choice.
             let live = self.links.active(peer);
             if live.is_some_and(|live| live.endpoint.local.is_some()) {
                 self.ping(now, peer);

@@ -1,5 +1,5 @@
-//! The state that this machine keeps for every other member: how to dial it, the link's sessions, and the link
-//! itself while it is up.
+//! The state that this machine keeps for every other member: how to dial it, the link's sessions,
+//! and the link itself while it is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -43,13 +43,14 @@ pub struct Neighbour {
     /// Whether to dial this machine once to look for a path to it, although it is not selected as a
     /// neighbour.
     pub wants_exploratory_dial: bool,
-    /// The highest timestamp of a handshake that the neighbour initiated. Older timestamps are rejected as
-    /// replays.
+    /// The highest timestamp of a handshake that the neighbour initiated. Older timestamps are
+    /// rejected as replays.
     pub timestamp: Option<u64>,
-    /// The neighbour's clock in its latest ping or response, in milliseconds since 1970, and when that arrived.
+    /// The neighbour's clock in its latest ping or response, in milliseconds since 1970, and when
+    /// that arrived.
     pub clock: Option<(u64, Moment)>,
-    /// The source address and arrival time of an initiation that may be a replay. This machine responds with an
-    /// initiation of its own.
+    /// The source address and arrival time of an initiation that may be a replay. This machine
+    /// responds with an initiation of its own.
     pub dial_back_source: Option<(SocketAddr, Moment)>,
     /// The source address of the neighbour's last authenticated packet.
     pub last_endpoint: Option<SocketAddr>,
@@ -89,14 +90,15 @@ impl Neighbour {
         }
     }
 
-    /// Returns whether this machine is dialling the neighbour back after a recent initiation with an old
-    /// timestamp.
+    /// Returns whether this machine is dialling the neighbour back after a recent initiation with
+    /// an old timestamp.
     pub fn is_dialling_back(&self, now: Moment) -> bool {
         self.dial_back_source.is_some_and(|(_, at)| now.since(at) < DIAL_BACK_DURATION)
     }
 
-    /// Returns the endpoints to dial, in this order: the source of a recent initiation with an old timestamp, the
-    /// addresses from hole punching, the last endpoint that worked, and the addresses in the document.
+    /// Returns the endpoints to dial, in this order: the source of a recent initiation with an old
+    /// timestamp, the addresses from hole punching, the last endpoint that worked, and the
+    /// addresses in the document.
     pub fn dial_candidates(&self, now: Moment) -> Vec<SocketAddr> {
         let mut candidates = match self.dial_back_source {
             Some((source, _)) if self.is_dialling_back(now) => vec![source],
@@ -113,7 +115,8 @@ impl Neighbour {
         candidates
     }
 
-    /// Returns whether a link to the neighbour is being established, so that packets to it can be queued.
+    /// Returns whether a link to the neighbour is being established, so that packets to it can be
+    /// queued.
     pub fn is_connecting(&self) -> bool {
         self.live.is_none() && (self.dial.is_in_progress() || self.sessions.next.is_some())
     }
@@ -138,8 +141,8 @@ impl Neighbour {
         self.sessions.current.as_ref()?.hop.sender.fragment(datagram, datagram_max)
     }
 
-    /// Returns when this machine should replace the current key with a new handshake. The responder of the session
-    /// waits a twelfth longer, so that usually only one side initiates.
+    /// Returns when this machine should replace the current key with a new handshake. The responder
+    /// of the session waits a twelfth longer, so that usually only one side initiates.
     pub fn rekey_at(&self, settings: &MeshSettings) -> Option<Moment> {
         let session = self.sessions.current.as_ref()?;
         if session.needs_rekey() {
@@ -184,8 +187,9 @@ impl LinkSessions {
         self.next.as_ref().is_some_and(|next| next.0.local_index == index)
     }
 
-    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns whether the
-    /// neighbour has restarted, and the index of the displaced session, for the caller to release.
+    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns
+    /// whether the neighbour has restarted, and the index of the displaced session, for the caller
+    /// to release.
     pub fn install(
         &mut self,
         session: Session,
@@ -202,7 +206,8 @@ impl LinkSessions {
         (restarted, dropped.map(|session| session.local_index))
     }
 
-    /// Deletes sessions older than `reject_after`. Returns their indices, for the caller to release.
+    /// Deletes sessions older than `reject_after`. Returns their indices, for the caller to
+    /// release.
     pub fn expire(&mut self, now: Moment, settings: &MeshSettings) -> Vec<u32> {
         let is_expired = |session: &Session| now.since(session.created_at) >= settings.reject_after;
         let current = self.current.take_if(|session| is_expired(session));
@@ -226,7 +231,8 @@ impl LinkSessions {
 /// A link that is up, with its measurements and the state of flooding over it.
 #[derive(Debug)]
 pub struct ActiveLink {
-    /// The source address of the neighbour's last packet, and the local address that it was sent to.
+    /// The source address of the neighbour's last packet, and the local address that it was sent
+    /// to.
     pub endpoint: Endpoint,
     pub mtu: PathMtu,
     /// The number of padded pings (path MTU probes) that this machine has sent.
@@ -238,7 +244,8 @@ pub struct ActiveLink {
     pub quality: LinkQuality,
     /// Whether the neighbour has selected this machine, and so wants to keep the link.
     pub wanted_by_peer: bool,
-    /// Whether the neighbour has advertised the link. If it stops doing so, it considers the link dead.
+    /// Whether the neighbour has advertised the link. If it stops doing so, it considers the link
+    /// dead.
     pub was_advertised: bool,
     /// When both sides stopped needing the link, or `None` while a side needs it.
     pub unwanted_since: Option<Moment>,
@@ -261,8 +268,8 @@ pub struct ActiveLink {
 }
 
 impl ActiveLink {
-    /// Creates a link that inherits the suspicion `past` from the previous link. `mtu` limits the length of IP
-    /// packets.
+    /// Creates a link that inherits the suspicion `past` from the previous link. `mtu` limits the
+    /// length of IP packets.
     pub fn new(endpoint: Endpoint, now: Moment, past: Suspicion, mtu: usize) -> Self {
         Self {
             endpoint,
@@ -288,8 +295,8 @@ impl ActiveLink {
         }
     }
 
-    /// Updates the quality from the data packets: they show that the neighbour is alive, and how many were
-    /// lost.
+    /// Updates the quality from the data packets: they show that the neighbour is alive, and how
+    /// many were lost.
     pub fn update_from_traffic(&mut self) {
         let counts = self.traffic.counts();
         let before = std::mem::replace(&mut self.counted, counts);
@@ -302,7 +309,8 @@ impl ActiveLink {
         self.quality.record_traffic(total_packets(counts).saturating_sub(total_packets(before)));
     }
 
-    /// Records how many padded pings the neighbour has sent. Their loss does not count as loss of the link.
+    /// Records how many padded pings the neighbour has sent. Their loss does not count as loss of
+    /// the link.
     pub fn record_padded_pings(&mut self, sent: u32) {
         let before = std::mem::replace(&mut self.padded_by_peer, sent);
         self.quality.exclude_from_loss(sent.saturating_sub(before).into());
@@ -312,8 +320,8 @@ impl ActiveLink {
         Endpoint { offload: self.mtu.outcome().offload, ..self.endpoint }
     }
 
-    /// Records that the neighbour's newest packet came from `source`. Returns whether the neighbour has
-    /// moved.
+    /// Records that the neighbour's newest packet came from `source`. Returns whether the neighbour
+    /// has moved.
     pub fn update_endpoint(&mut self, now: Moment, source: Endpoint) -> bool {
         let has_moved = !self.endpoint.has_same_addresses(&source);
         if self.endpoint.remote != source.remote {
@@ -406,7 +414,8 @@ impl Links {
         self.live.insert(peer)
     }
 
-    /// Marks the link to a neighbour as down. Returns the neighbour, or `None` if the link was already down.
+    /// Marks the link to a neighbour as down. Returns the neighbour, or `None` if the link was
+    /// already down.
     pub(super) fn take_down(&mut self, peer: Ipv6Addr) -> Option<&mut Neighbour> {
         let neighbour = self.neighbours.get_mut(&peer)?;
         neighbour.suspicion = neighbour.live.take()?.quality.suspicion();

@@ -1,8 +1,9 @@
 //! Selects the neighbours of this machine, and dials members that it cannot reach.
 //!
-//! Members with the link modes `outbound` and `leaf` are not dialled, and dial fewer members than others do. They
-//! are not on the rings, so the links among full members keep the mesh connected. An outbound member dials its
-//! neighbours on rings that contain itself and all full members. A leaf dials only its parent.
+//! Members with the link modes `outbound` and `leaf` are not dialled, and dial fewer members than
+//! others do. They are not on the rings, so the links among full members keep the mesh connected.
+//! An outbound member dials its neighbours on rings that contain itself and all full members. A
+//! leaf dials only its parent.
 //!
 //! In addition, this machine keeps a direct link to any member to which it sends a lot of traffic.
 
@@ -21,8 +22,8 @@ use crate::timers::Timer;
 /// The number of failed dial attempts after which the next member on the ring is selected as well.
 pub(super) const FAILURES_BEFORE_SKIP: u32 = 2;
 
-/// The maximum number of links kept because of traffic. A thousand members that all talk to each other must not
-/// create a million links.
+/// The maximum number of links kept because of traffic. A thousand members that all talk to each
+/// other must not create a million links.
 const DEMANDED_MAX: usize = 16;
 
 /// The members to which this machine wants a link, grouped by reason.
@@ -73,7 +74,8 @@ impl NeighbourSelection {
         self.parent == Some(peer)
     }
 
-    /// Records whether the traffic to `peer` justifies a direct link. Returns whether the selection has changed.
+    /// Records whether the traffic to `peer` justifies a direct link. Returns whether the selection
+    /// has changed.
     pub(super) fn set_traffic_demand(&mut self, peer: Ipv6Addr, is_demanded: bool) -> bool {
         if is_demanded && self.demanded.len() < DEMANDED_MAX {
             self.demanded.insert(peer)
@@ -87,8 +89,9 @@ impl NeighbourSelection {
         self.demanded.retain(has_traffic);
     }
 
-    /// Selects the next reachable member in each direction of each ring. Also selects the failed members before
-    /// it, so that this machine notices their return. Returns the members that were added or removed.
+    /// Selects the next reachable member in each direction of each ring. Also selects the failed
+    /// members before it, so that this machine notices their return. Returns the members that were
+    /// added or removed.
     fn choose(&mut self, own: Ipv6Addr, links: &Links) -> Vec<Ipv6Addr> {
         let is_reachable = |peer: Ipv6Addr| {
             let link = links.get(&peer);
@@ -115,8 +118,8 @@ impl NeighbourSelection {
     }
 }
 
-/// The number of packets to one member within [`DEMAND_WINDOW`] that justifies a direct link. This is more than
-/// gossip and document sync send, and less than a transfer that a user waits for.
+/// The number of packets to one member within [`DEMAND_WINDOW`] that justifies a direct link. This
+/// is more than gossip and document sync send, and less than a transfer that a user waits for.
 const DEMAND_PACKETS: u64 = 64;
 /// The interval over which the packets to each member are counted.
 pub(super) const DEMAND_WINDOW: Duration = Duration::from_secs(5);
@@ -132,8 +135,8 @@ pub struct TrafficMeter {
 }
 
 impl TrafficMeter {
-    /// Records the total number of packets sent in the session with the index `session`. Returns whether the
-    /// traffic justifies a direct link.
+    /// Records the total number of packets sent in the session with the index `session`. Returns
+    /// whether the traffic justifies a direct link.
     fn count(&mut self, now: Moment, session: u32, packets: u64) -> bool {
         let before = if session == self.session { self.packets } else { 0 };
         self.session = session;
@@ -146,8 +149,8 @@ impl TrafficMeter {
 }
 
 impl Mesh {
-    /// Sets the parent of a leaf. Until the parent is known, a leaf behaves like an outbound member: it needs
-    /// a link to learn who its parent is.
+    /// Sets the parent of a leaf. Until the parent is known, a leaf behaves like an outbound
+    /// member: it needs a link to learn who its parent is.
     pub fn set_parent(&mut self, now: Moment, parent: Option<NodeId>) {
         let is_leaf = self.settings.link_mode == LinkMode::Leaf;
         let parent = if is_leaf { parent.map(|id| id.address()) } else { None };
@@ -166,7 +169,8 @@ impl Mesh {
         wanted.contains(&peer) || failed_neighbours.contains(&peer) || demanded.contains(&peer)
     }
 
-    /// Selects the neighbours again, and schedules a check of the links whose selection has changed.
+    /// Selects the neighbours again, and schedules a check of the links whose selection has
+    /// changed.
     pub(super) fn reselect_neighbours(&mut self, now: Moment) {
         for peer in self.selection.choose(self.own, &self.links) {
             self.schedule.set_if_earlier(Timer::Link(peer), now);
@@ -215,8 +219,8 @@ impl Mesh {
         }
     }
 
-    /// Dials the next unreachable member, living ones first. A machine without any link tries all known
-    /// members.
+    /// Dials the next unreachable member, living ones first. A machine without any link tries all
+    /// known members.
     pub(super) fn dial_next_unreachable(&mut self, now: Moment) {
         let is_alone = self.links.live().is_empty();
         let is_candidate = |peer: &Ipv6Addr| {
@@ -270,7 +274,8 @@ impl Mesh {
         }
     }
 
-    /// Schedules the next [`Self::dial_next_unreachable`], or cancels it if all members are reachable.
+    /// Schedules the next [`Self::dial_next_unreachable`], or cancels it if all members are
+    /// reachable.
     pub(super) fn schedule_unreachable_dial(&mut self, now: Moment) {
         let is_alone = self.links.live().is_empty();
         let missing = self
@@ -285,7 +290,8 @@ impl Mesh {
         }
     }
 
-    /// Finds the members that were sent many packets since the last check, and gives each a direct link.
+    /// Finds the members that were sent many packets since the last check, and gives each a direct
+    /// link.
     pub(super) fn select_high_traffic_peers(&mut self, now: Moment) {
         self.schedule.set(Timer::Demand, Some(now + DEMAND_WINDOW));
         for (peer, sessions) in self.peer_sessions.iter() {

@@ -40,7 +40,8 @@ impl From<AgentProtocol> for PayloadType {
     }
 }
 
-/// Identifies an incoming join request until [`Mesh::respond_to_join`](crate::Mesh::respond_to_join) responds to it.
+/// Identifies an incoming join request until
+/// [`Mesh::respond_to_join`](crate::Mesh::respond_to_join) responds to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JoinRequestId(pub(super) u32);
 
@@ -92,12 +93,13 @@ pub enum MeshOutput {
         /// The content of the response, which the mesh does not interpret.
         response: Bytes,
     },
-    /// A member has responded to a handshake with an eviction notice. The sender is authenticated, but the
-    /// caller decides whether to believe the notice.
+    /// A member has responded to a handshake with an eviction notice. The sender is authenticated,
+    /// but the caller decides whether to believe the notice.
     Evicted {
         /// The member that sent the notice.
         sender: NodeId,
-        /// The notice that the sender set with [`Mesh::set_eviction_notices`](crate::Mesh::set_eviction_notices).
+        /// The notice that the sender set with
+        /// [`Mesh::set_eviction_notices`](crate::Mesh::set_eviction_notices).
         notice: Vec<u8>,
     },
     /// A direct link to this member has been established.
@@ -110,7 +112,8 @@ pub enum MeshOutput {
     MtuChanged,
     /// A neighbour has reported a new address at which it sees this machine.
     ObservedAddress(SocketAddr),
-    /// The response to an echo request has arrived. See [`Mesh::send_echo_request`](crate::Mesh::send_echo_request).
+    /// The response to an echo request has arrived. See
+    /// [`Mesh::send_echo_request`](crate::Mesh::send_echo_request).
     EchoReplyReceived {
         /// The token that was returned when the request was sent.
         token: EchoToken,
@@ -155,15 +158,17 @@ pub enum SendError {
 pub struct Endpoint {
     /// The neighbour's UDP address.
     pub remote: SocketAddr,
-    /// The local address that the neighbour sends to. Routers and firewalls on the path may drop datagrams from
-    /// any other address. `None` lets the operating system choose.
+    /// The local address that the neighbour sends to. Routers and firewalls on the path may drop
+    /// datagrams from any other address. `None` lets the operating system choose.
     pub local: Option<IpAddr>,
-    /// Whether several datagrams may be passed to the kernel in one buffer (generic segmentation offload).
+    /// Whether several datagrams may be passed to the kernel in one buffer (generic segmentation
+    /// offload).
     pub offload: bool,
 }
 
 impl Endpoint {
-    /// Creates an endpoint with offload enabled. IPv4-mapped IPv6 addresses are converted to plain IPv4.
+    /// Creates an endpoint with offload enabled. IPv4-mapped IPv6 addresses are converted to plain
+    /// IPv4.
     pub fn new(remote: SocketAddr, local: Option<IpAddr>) -> Self {
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Self { remote, local: local.map(|local| local.to_canonical()), offload: true }

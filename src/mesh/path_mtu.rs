@@ -1,9 +1,9 @@
-//! Finds the path MTU of a link. The search uses padded pings, because many paths drop long packets without an
-//! error (RFC 8899, "Packetization Layer Path MTU Discovery").
+//! Finds the path MTU of a link. The search uses padded pings, because many paths drop long packets
+//! without an error (RFC 8899, "Packetization Layer Path MTU Discovery").
 //!
-//! A search begins at a length that works nearly everywhere, and then tries longer packets. While long datagrams
-//! are being sent, the current length is checked every second. If short pings get a pong and long pings do not,
-//! the path has changed, and the search starts again at once.
+//! A search begins at a length that works nearly everywhere, and then tries longer packets. While
+//! long datagrams are being sent, the current length is checked every second. If short pings get a
+//! pong and long pings do not, the path has changed, and the search starts again at once.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -49,8 +49,8 @@ pub struct PathProbe {
     pub token: u32,
     /// The length of the probe's IP packet in bytes.
     pub mtu: usize,
-    /// Whether to pass two probes to the kernel in one buffer. This tests generic segmentation offload, which
-    /// fails on some paths.
+    /// Whether to pass two probes to the kernel in one buffer. This tests generic segmentation
+    /// offload, which fails on some paths.
     pub is_pair: bool,
 }
 
@@ -150,8 +150,8 @@ impl PathMtu {
         self.due = now;
     }
 
-    /// Returns the probe to send now, if any. A new probe uses `token`. `wait` is the timeout for a pong, and
-    /// `acknowledged_ping_at` is when the last ping that got a pong was sent.
+    /// Returns the probe to send now, if any. A new probe uses `token`. `wait` is the timeout for a
+    /// pong, and `acknowledged_ping_at` is when the last ping that got a pong was sent.
     pub fn step(
         &mut self,
         now: Moment,
@@ -251,8 +251,8 @@ impl PathMtu {
         }
     }
 
-    /// Returns the index of the next length to try and whether to send a pair, or `None` if the search is
-    /// complete.
+    /// Returns the index of the next length to try and whether to send a pair, or `None` if the
+    /// search is complete.
     fn next(&self) -> Option<(usize, bool)> {
         let top = self.max_index();
         if self.needs_check {

@@ -1,8 +1,8 @@
-//! End-to-end sessions between members. A session is created when there is something to send, renewed before
-//! it expires and deleted when it is unused.
+//! End-to-end sessions between members. A session is created when there is something to send,
+//! renewed before it expires and deleted when it is unused.
 //!
-//! The handshakes travel in routed frames over authenticated links, so only members can send them. Rate
-//! limits bound how much work a member can cause.
+//! The handshakes travel in routed frames over authenticated links, so only members can send them.
+//! Rate limits bound how much work a member can cause.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -29,7 +29,8 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an expired session still decrypts packets that were already on their way.
 const DECRYPT_GRACE: Duration = Duration::from_secs(10);
-/// Session expiry is rounded up to a multiple of this time, so that one wake-up deletes many sessions.
+/// Session expiry is rounded up to a multiple of this time, so that one wake-up deletes many
+/// sessions.
 const EXPIRY_STEP: Duration = Duration::from_secs(10);
 /// The minimum age of a session before a packet for an unknown session triggers a new handshake.
 /// After this time, such a packet means that the peer uses keys that this machine has lost.
@@ -60,9 +61,11 @@ pub(super) struct PeerSession {
     /// The random number that identifies the run of the peer's agent in the current session. It
     /// changes with each restart.
     pub(super) boot: Option<u64>,
-    /// The highest timestamp of a handshake that the peer initiated. Older timestamps are rejected as replays.
+    /// The highest timestamp of a handshake that the peer initiated. Older timestamps are rejected
+    /// as replays.
     pub(super) timestamp: Option<u64>,
-    /// The neighbour that delivered the peer's last message. Responses go through it while there is no route.
+    /// The neighbour that delivered the peer's last message. Responses go through it while there is
+    /// no route.
     pub(super) via: Option<Ipv6Addr>,
     pub(super) attempt: Option<PendingHandshake>,
     tries: u32,
@@ -106,8 +109,8 @@ impl PeerSessions {
 }
 
 impl PeerSession {
-    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns the index of the
-    /// displaced session, for the caller to release.
+    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns
+    /// the index of the displaced session, for the caller to release.
     pub(super) fn install(
         &mut self,
         session: Arc<E2eSession>,
@@ -124,23 +127,24 @@ impl PeerSession {
         dropped.map(|session| session.local_index)
     }
 
-    /// Records that a handshake has succeeded, so that the next handshake can begin at any time. Returns the index
-    /// of this machine's pending attempt, which is no longer needed.
+    /// Records that a handshake has succeeded, so that the next handshake can begin at any time.
+    /// Returns the index of this machine's pending attempt, which is no longer needed.
     pub(super) fn complete_handshake(&mut self) -> Option<u32> {
         self.tries = 0;
         self.retry_at = Moment::START;
         self.attempt.take().map(|attempt| attempt.index)
     }
 
-    /// Postpones this machine's next handshake, to give the peer time to use the session that was just accepted.
+    /// Postpones this machine's next handshake, to give the peer time to use the session that was
+    /// just accepted.
     pub(super) fn defer_retry(&mut self, until: Moment) {
         if self.attempt.is_none() {
             self.retry_at = self.retry_at.max(until);
         }
     }
 
-    /// Deletes the sessions that have expired at `now`, or all sessions if `now` is `None`. Returns their indices,
-    /// for the caller to release.
+    /// Deletes the sessions that have expired at `now`, or all sessions if `now` is `None`. Returns
+    /// their indices, for the caller to release.
     fn forget(&mut self, now: Option<Moment>, reject_after: Duration) -> Vec<u32> {
         let keep = reject_after + DECRYPT_GRACE;
         let is_expired =
@@ -156,7 +160,8 @@ impl PeerSession {
         [self.current.as_ref(), self.previous.as_ref(), next].into_iter().flatten()
     }
 
-    /// Returns when the oldest session must be deleted or the pending handshake repeated, whichever is earlier.
+    /// Returns when the oldest session must be deleted or the pending handshake repeated, whichever
+    /// is earlier.
     fn due(&self, reject_after: Duration) -> Option<Moment> {
         let oldest = self.iter().map(|session| session.created_at).min();
         let step = EXPIRY_STEP.as_secs().max(1);
@@ -227,8 +232,8 @@ impl<'a> SessionMessage<'a> {
 }
 
 impl Mesh {
-    /// Starts or schedules a handshake with `peer`, because there is something to send and the session is missing
-    /// or old.
+    /// Starts or schedules a handshake with `peer`, because there is something to send and the
+    /// session is missing or old.
     pub(super) fn request_session(&mut self, now: Moment, peer: Ipv6Addr) {
         if peer == self.own || !self.links.contains_key(&peer) {
             return;
@@ -303,8 +308,8 @@ impl Mesh {
         }
     }
 
-    /// Handles a packet for an unknown session from the unverified sender `source`. Either this machine or the
-    /// sender has restarted or lost its keys.
+    /// Handles a packet for an unknown session from the unverified sender `source`. Either this
+    /// machine or the sender has restarted or lost its keys.
     pub(super) fn handle_unknown_session(
         &mut self,
         now: Moment,
@@ -381,7 +386,8 @@ impl Mesh {
         self.schedule.set(Timer::Sessions(peer), due);
     }
 
-    /// Publishes the sessions with `peer` to the data plane, and releases the session indices in `removed`.
+    /// Publishes the sessions with `peer` to the data plane, and releases the session indices in
+    /// `removed`.
     pub(super) fn publish_sessions(
         &mut self,
         peer: Ipv6Addr,
@@ -440,8 +446,9 @@ impl Mesh {
 
         let sessions = self.peer_sessions.by_address.entry(source).or_default();
         if sessions.timestamp.is_some_and(|latest| hello.timestamp <= latest) {
-            // Either this is a replay, or the peer's clock was set back. In the second case the peer will respond
-            // to a handshake from this machine. A restarted peer cannot decrypt the current session.
+            // Either this is a replay, or the peer's clock was set back. In the second case the
+            // peer will respond to a handshake from this machine. A restarted peer cannot decrypt
+            // the current session.
             if sessions.current.is_none() || sessions.boot != Some(hello.boot) {
                 self.request_session(now, source);
             }
@@ -474,8 +481,8 @@ impl Mesh {
         sessions.defer_retry(now + self.settings.session_retry);
 
         if restarted {
-            // The peer has lost its keys, and its timestamp is new. Packets under the old keys would be lost,
-            // so the new keys are used at once.
+            // The peer has lost its keys, and its timestamp is new. Packets under the old keys
+            // would be lost, so the new keys are used at once.
             sessions.next = None;
             sessions.install(session, boot, false);
         }
@@ -527,9 +534,9 @@ impl Mesh {
         self.flush_queue(now);
     }
 
-    /// Handles the first packet of a session that this machine has accepted. If both sides initiated a handshake
-    /// at the same time, there are two sessions. Both sides then use the session that the higher address
-    /// initiated.
+    /// Handles the first packet of a session that this machine has accepted. If both sides
+    /// initiated a handshake at the same time, there are two sessions. Both sides then use the
+    /// session that the higher address initiated.
     pub(crate) fn handle_first_session_packet(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
         let own_is_higher = self.own > peer;
         let simultaneous_window = self.settings.link_timeout;

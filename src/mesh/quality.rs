@@ -1,8 +1,9 @@
 //! Measures the quality of one link: its round-trip time, its loss, and whether it is suspect.
 //!
-//! Only a pong proves that a link works, because other incoming packets say nothing about the outgoing direction.
-//! While packets are being sent, the last proof may be half a second old. A ping without a pong is repeated
-//! quickly. If no pong arrives, the link is suspect: routes avoid it at once, and it is closed later.
+//! Only a pong proves that a link works, because other incoming packets say nothing about the
+//! outgoing direction. While packets are being sent, the last proof may be half a second old. A
+//! ping without a pong is repeated quickly. If no pong arrives, the link is suspect: routes avoid
+//! it at once, and it is closed later.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,8 +27,8 @@ const RTT_UNKNOWN_US: u32 = 5_000;
 const RTT_NOISE_US: u32 = 500;
 /// Changes of the cost of loss up to this many microseconds are not advertised.
 const LOSS_NOISE_US: u32 = 2_000;
-/// A link is busy if it carries this many packets between two pongs. A long round trip may then be caused by the
-/// link's own queue.
+/// A link is busy if it carries this many packets between two pongs. A long round trip may then be
+/// caused by the link's own queue.
 const BUSY_PACKETS: u64 = 32;
 /// The lower limit of the timeout after which a ping is repeated.
 const PONG_TIMEOUT_MIN: Duration = Duration::from_millis(50);
@@ -38,8 +39,8 @@ const PONG_TIMEOUT_INITIAL: Duration = Duration::from_millis(250);
 const SUSPECT_AFTER_MIN: Duration = Duration::from_millis(400);
 /// How much longer than the pong timeout a link must be without a pong before it is suspect.
 const SUSPECT_MARGIN: Duration = Duration::from_millis(350);
-/// The number of lost pings after which a link is suspect. With a loss of 5 % each way, all of them are lost by
-/// chance once in a hundred million times. A link with more loss gets more pings.
+/// The number of lost pings after which a link is suspect. With a loss of 5 % each way, all of them
+/// are lost by chance once in a hundred million times. A link with more loss gets more pings.
 const LOST_PINGS_MIN: u32 = 8;
 const LOST_PINGS_MAX: u32 = 16;
 /// The number of consecutive pongs that are needed to end a suspicion.
@@ -93,8 +94,8 @@ pub enum PongEffect {
     Nothing,
     /// The link has been measured for the first time.
     First,
-    /// The cost differs from the advertised one. Call [`LinkQuality::advertise_if_changed`] when costs may be
-    /// advertised again.
+    /// The cost differs from the advertised one. Call [`LinkQuality::advertise_if_changed`] when
+    /// costs may be advertised again.
     CostDiffers,
     /// The metric has changed, and must be advertised at once.
     Changed,
@@ -133,8 +134,8 @@ impl Suspicion {
         ended
     }
 
-    /// Returns the initial suspicion of a link that replaces a closed link. A flapping link is not trusted until
-    /// it has stayed up for a while.
+    /// Returns the initial suspicion of a link that replaces a closed link. A flapping link is not
+    /// trusted until it has stayed up for a while.
     fn carried_over(mut self, now: Moment) -> Self {
         if self.since.is_some() {
             self.ended_at = now;
@@ -173,8 +174,8 @@ impl LinkQuality {
         self.rtt.map(|(_, deviation)| deviation)
     }
 
-    /// Returns the fraction of the neighbour's packets that is lost, or `None` until enough packets have been
-    /// counted.
+    /// Returns the fraction of the neighbour's packets that is lost, or `None` until enough packets
+    /// have been counted.
     pub fn loss(&self) -> Option<f64> {
         self.loss_tracker.loss().map(|loss| f64::from(loss) / 65_536.0)
     }
@@ -236,8 +237,8 @@ impl LinkQuality {
         Duration::from_micros(wait).clamp(PONG_TIMEOUT_MIN, PONG_TIMEOUT_MAX)
     }
 
-    /// Records an outgoing packet. Returns whether it is the first since the last pong, in which case
-    /// [`LinkQuality::ping_due`] may have changed.
+    /// Records an outgoing packet. Returns whether it is the first since the last pong, in which
+    /// case [`LinkQuality::ping_due`] may have changed.
     pub fn record_use(&mut self, now: Moment) -> bool {
         if self.used_at.is_some() {
             return false;
@@ -261,8 +262,8 @@ impl LinkQuality {
         };
     }
 
-    /// Marks the link as suspect if enough pings have been lost. Returns whether it has just become suspect. Call
-    /// this before each ping.
+    /// Marks the link as suspect if enough pings have been lost. Returns whether it has just become
+    /// suspect. Call this before each ping.
     pub fn update_suspicion(&mut self, now: Moment) -> bool {
         let Some(pings) = self.outstanding else { return false };
         let extra_pings = self.loss_tracker.loss().map_or(0, |loss| loss * 100 / 65_536) / 3;
@@ -277,8 +278,8 @@ impl LinkQuality {
         true
     }
 
-    /// Returns whether pongs have been missing for so long that the link must be closed, even if other packets
-    /// arrive.
+    /// Returns whether pongs have been missing for so long that the link must be closed, even if
+    /// other packets arrive.
     pub fn is_one_way(&self, now: Moment, settings: &MeshSettings) -> bool {
         self.suspicion.since.is_some()
             && self.outstanding.is_some_and(|pings| {
@@ -321,7 +322,8 @@ impl LinkQuality {
             return if recovered { PongEffect::Changed } else { PongEffect::First };
         }
 
-        // A busy host has longer round trips but rarely loses packets, so loss is a property of the path.
+        // A busy host has longer round trips but rarely loses packets, so loss is a property of the
+        // path.
         if self.is_significant(self.loss_cost_difference_us(), LOSS_NOISE_US)
             && self.advertise_if_changed(now, settings)
         {
@@ -344,7 +346,8 @@ impl LinkQuality {
             || self.is_significant(self.loss_cost_difference_us(), LOSS_NOISE_US)
     }
 
-    /// Returns the difference between the measured and the advertised cost of loss, in microseconds.
+    /// Returns the difference between the measured and the advertised cost of loss, in
+    /// microseconds.
     fn loss_cost_difference_us(&self) -> u32 {
         self.measured().loss_cost_us().abs_diff(self.advertised.loss_cost_us())
     }
@@ -361,8 +364,8 @@ impl LinkQuality {
         settings.ping_interval * METRIC_INTERVALS * (1 << self.changes)
     }
 
-    /// Updates the advertised metric if the measured cost differs enough and the last update is not too recent.
-    /// Returns whether the metric has changed.
+    /// Updates the advertised metric if the measured cost differs enough and the last update is not
+    /// too recent. Returns whether the metric has changed.
     pub fn advertise_if_changed(&mut self, now: Moment, settings: &MeshSettings) -> bool {
         self.differs() && self.may_advertise(now, settings) && self.advertise(now, settings, false)
     }
@@ -402,8 +405,8 @@ const LEAST_RTT_WINDOW: Duration = Duration::from_secs(60);
 /// is longer because queueing delay can last for minutes, and another path would have it too.
 const LEAST_RTT_WINDOW_BUSY: Duration = Duration::from_secs(600);
 
-/// The lowest recent round-trip time of a link. It shows the length of the path without the queues that
-/// traffic creates.
+/// The lowest recent round-trip time of a link. It shows the length of the path without the queues
+/// that traffic creates.
 #[derive(Debug, Default)]
 pub struct LeastRtt {
     /// The minimum in microseconds, and when its window began.
@@ -448,8 +451,8 @@ const LOSS_WEIGHT: i32 = 4;
 pub struct LossTracker {
     expected: u64,
     received: u64,
-    /// Lost packets of 65,536, smoothed. The value is negative while more packets arrive late than are lost.
-    /// Cutting it at zero would count reordered packets as lost for ever.
+    /// Lost packets of 65,536, smoothed. The value is negative while more packets arrive late than
+    /// are lost. Cutting it at zero would count reordered packets as lost for ever.
     loss: Option<i32>,
 }
 
@@ -479,7 +482,8 @@ impl LossTracker {
         self.received = 0;
     }
 
-    /// Returns how many of 65,536 packets are lost, or `None` until enough packets have been counted.
+    /// Returns how many of 65,536 packets are lost, or `None` until enough packets have been
+    /// counted.
     pub fn loss(&self) -> Option<u32> {
         self.loss.map(|loss| u32::try_from(loss).unwrap_or(0))
     }

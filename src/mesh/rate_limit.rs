@@ -71,8 +71,8 @@ impl SourceBuckets {
         Self { rate, buckets: BTreeMap::new() }
     }
 
-    /// Takes a token from the bucket of `source`. Returns `false` if that bucket is empty, or if too many other
-    /// sources are active.
+    /// Takes a token from the bucket of `source`. Returns `false` if that bucket is empty, or if
+    /// too many other sources are active.
     pub(super) fn take(&mut self, now: Moment, source: Ipv6Addr) -> bool {
         if !self.buckets.contains_key(&source) && self.buckets.len() >= SOURCES_MAX {
             self.buckets.retain(|_, bucket| !bucket.is_full(now));
@@ -102,8 +102,8 @@ impl SourceRateLimit {
         Self { total: TokenBucket::new(TOTAL, now), neighbours: BTreeMap::new() }
     }
 
-    /// Returns whether to process a message from `source` that `neighbour` has delivered. The narrowest limit is
-    /// checked first, so that one source cannot use up the others' share.
+    /// Returns whether to process a message from `source` that `neighbour` has delivered. The
+    /// narrowest limit is checked first, so that one source cannot use up the others' share.
     pub(super) fn take(&mut self, now: Moment, neighbour: Ipv6Addr, source: Ipv6Addr) -> bool {
         let (bucket, sources) = self.neighbours.entry(neighbour).or_insert_with(|| {
             (TokenBucket::new(PER_NEIGHBOUR, now), SourceBuckets::new(PER_SOURCE))

@@ -20,8 +20,8 @@ use crate::wire::{
 };
 
 impl Mesh {
-    /// Handles a datagram from the socket and decrypts it in place. `source` is the sender's address, with
-    /// the local address it was sent to if that is known.
+    /// Handles a datagram from the socket and decrypts it in place. `source` is the sender's
+    /// address, with the local address it was sent to if that is known.
     pub fn handle_datagram(
         &mut self,
         now: Moment,
@@ -60,7 +60,8 @@ impl Mesh {
         self.handle_plane_events(now);
     }
 
-    /// Handles a datagram that is not a data packet: a handshake message, a link frame or an announcement.
+    /// Handles a datagram that is not a data packet: a handshake message, a link frame or an
+    /// announcement.
     fn receive_control(&mut self, now: Moment, source: Endpoint, datagram: &mut [u8]) {
         if datagram.len() > DATAGRAM_MAX {
             return;
@@ -145,7 +146,8 @@ impl Mesh {
         self.publish_link(peer);
     }
 
-    /// Responds to an initiator that has proved an evicted key. No session or other state is created.
+    /// Responds to an initiator that has proved an evicted key. No session or other state is
+    /// created.
     fn notify_if_evicted(&mut self, source: Endpoint, sender: u32, accepted: ResponderState) {
         let Ok(node) = NodeId::from_bytes(&accepted.hello.id) else { return };
         let Some(notice) = self.eviction_notices.get(&node) else { return };
@@ -265,7 +267,8 @@ impl Mesh {
         self.reschedule_link_timer(now, peer);
     }
 
-    /// Brings the link to `peer` up, or refreshes it, after a session has proved to work in both directions.
+    /// Brings the link to `peer` up, or refreshes it, after a session has proved to work in both
+    /// directions.
     fn on_session_established(
         &mut self,
         now: Moment,
@@ -290,9 +293,9 @@ impl Mesh {
         }
     }
 
-    /// Activates a session that this machine has accepted, after its first packet has arrived. If both sides
-    /// dialled at the same time, there are two sessions. Both sides then use the session that the higher address
-    /// initiated.
+    /// Activates a session that this machine has accepted, after its first packet has arrived. If
+    /// both sides dialled at the same time, there are two sessions. Both sides then use the session
+    /// that the higher address initiated.
     pub(super) fn activate_next_session(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint) {
         let own_is_higher = self.own > peer;
         let simultaneous_window = self.settings.link_timeout;
@@ -453,8 +456,8 @@ impl Mesh {
         self.outputs.push_back(MeshOutput::Deliver { source, protocol, payload });
     }
 
-    /// Handles a neighbour's close frame. If the link is still needed, this machine dials again after a delay,
-    /// which gives the neighbour time to shut down.
+    /// Handles a neighbour's close frame. If the link is still needed, this machine dials again
+    /// after a delay, which gives the neighbour time to shut down.
     fn receive_close(&mut self, now: Moment, peer: Ipv6Addr) {
         self.take_link_down(now, peer);
         if let Some(link) = self.links.get_mut(&peer) {

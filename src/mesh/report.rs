@@ -68,7 +68,8 @@ pub struct LinkReport {
     pub rtt_ms: Option<f64>,
     /// Mean deviation of the round-trip time in milliseconds.
     pub deviation_ms: Option<f64>,
-    /// The fraction of the neighbour's packets that is lost, or `None` until enough packets have been counted.
+    /// The fraction of the neighbour's packets that is lost, or `None` until enough packets have
+    /// been counted.
     pub loss: Option<f64>,
     /// The cost that routing assigns to the link.
     pub cost: CostReport,
@@ -147,13 +148,14 @@ pub struct AlternativeReport {
     pub path: Vec<NodeId>,
     /// Whether this is the route that packets currently take.
     pub is_chosen: bool,
-    /// Whether the first hop is closer to the destination than this machine. Otherwise packets could loop back, so
-    /// the route cannot be used.
+    /// Whether the first hop is closer to the destination than this machine. Otherwise packets
+    /// could loop back, so the route cannot be used.
     pub is_nearer: bool,
 }
 
 impl Mesh {
-    /// Returns the members with a working link to this member. This is much cheaper than [`Self::report`].
+    /// Returns the members with a working link to this member. This is much cheaper than
+    /// [`Self::report`].
     pub fn neighbours(&self) -> impl Iterator<Item = NodeId> {
         self.links.live().iter().filter_map(|peer| Some(self.links.get(peer)?.id))
     }

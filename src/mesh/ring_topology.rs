@@ -1,17 +1,17 @@
-//! Selects the links of each member without coordination. All members are on k rings, each in a different
-//! order, and have a link to both neighbours on every ring.
+//! Selects the links of each member without coordination. All members are on k rings, each in a
+//! different order, and have a link to both neighbours on every ring.
 //!
-//! The union of k random Hamiltonian cycles is connected, has degree 2k at most and is an expander with high
-//! probability (Law and Siu, "Distributed construction of random expander networks", 2003). One member more
-//! or less changes at most k pairs besides its own.
+//! The union of k random Hamiltonian cycles is connected, has degree 2k at most and is an expander
+//! with high probability (Law and Siu, "Distributed construction of random expander networks",
+//! 2003). One member more or less changes at most k pairs besides its own.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
 use sha2::{Digest, Sha256};
 
-/// The maximum number of members that are selected in one direction of one ring while skipping unreachable
-/// members.
+/// The maximum number of members that are selected in one direction of one ring while skipping
+/// unreachable members.
 const WALK_MAX: usize = 8;
 
 /// The order of the members on several hash rings, which determines their neighbours.
@@ -45,8 +45,8 @@ impl RingTopology {
         self.members = members;
     }
 
-    /// Returns the members that `own` keeps links to: in each direction of each ring, all members up to and
-    /// including the first for which `is_reachable` returns `true`.
+    /// Returns the members that `own` keeps links to: in each direction of each ring, all members
+    /// up to and including the first for which `is_reachable` returns `true`.
     pub fn neighbours(
         &self,
         own: Ipv6Addr,
@@ -64,8 +64,8 @@ impl RingTopology {
         wanted
     }
 
-    /// Returns the failed members that `own` keeps dialling: those between `own` and the next living member, in
-    /// each direction of each ring.
+    /// Returns the failed members that `own` keeps dialling: those between `own` and the next
+    /// living member, in each direction of each ring.
     pub fn failed_neighbours(
         &self,
         own: Ipv6Addr,
@@ -78,8 +78,8 @@ impl RingTopology {
         failed_neighbours
     }
 
-    /// Returns an iterator for each direction of each ring, which yields the other members beginning next to
-    /// `own`.
+    /// Returns an iterator for each direction of each ring, which yields the other members
+    /// beginning next to `own`.
     fn walks(
         &self,
         own: Ipv6Addr,
@@ -99,8 +99,8 @@ impl RingTopology {
     }
 }
 
-/// Returns a member's position on a ring: the first eight bytes, big-endian, of SHA-256("raptor/1 ring" 0 ring
-/// address).
+/// Returns a member's position on a ring: the first eight bytes, big-endian, of SHA-256("raptor/1
+/// ring" 0 ring address).
 pub fn position(ring: u8, member: Ipv6Addr) -> u64 {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 ring\0");

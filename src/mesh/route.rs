@@ -1,5 +1,5 @@
-//! Computes this machine's routes as shortest paths over the advertised links. Hysteresis keeps the first hops
-//! from flapping, and a backoff limits how often routes are recomputed.
+//! Computes this machine's routes as shortest paths over the advertised links. Hysteresis keeps the
+//! first hops from flapping, and a backoff limits how often routes are recomputed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -19,8 +19,9 @@ const SWITCH_SAVING_MIN_US: u64 = 2_000;
 /// The minimum relative saving for which a route switches to a cheaper path, as a divisor of that
 /// path's cost.
 const SWITCH_SAVING_DIVISOR: u64 = 8;
-/// How much cheaper a path through other members must be to replace the direct link, in microseconds. A detour
-/// costs the other members work, and the direct link usually seems worse only because it is busy.
+/// How much cheaper a path through other members must be to replace the direct link, in
+/// microseconds. A detour costs the other members work, and the direct link usually seems worse
+/// only because it is busy.
 const DETOUR_SAVING_MIN_US: u64 = 5_000;
 
 /// The chosen path to one member.
@@ -39,12 +40,13 @@ pub struct Route {
 /// The route to each reachable member, keyed by its mesh address.
 pub type Routes = BTreeMap<Ipv6Addr, Route>;
 
-/// Computes the routes of the member `own`, whose own links are `links`. A link between two other members counts
-/// if both advertise it, with the worse of their metrics.
+/// Computes the routes of the member `own`, whose own links are `links`. A link between two other
+/// members counts if both advertise it, with the worse of their metrics.
 ///
-/// A destination keeps its first hop from `before` unless the best path is better by over an eighth and 2 ms (5 ms
-/// to leave the direct link, nothing for fewer hops). The old first hop is kept only if it is closer to the
-/// destination than `own`, so members that see the same links never send a packet back and forth.
+/// A destination keeps its first hop from `before` unless the best path is better by over an eighth
+/// and 2 ms (5 ms to leave the direct link, nothing for fewer hops). The old first hop is kept only
+/// if it is closer to the destination than `own`, so members that see the same links never send a
+/// packet back and forth.
 pub fn compute(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,
@@ -125,7 +127,8 @@ fn paths_from_kept_hops(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AlternativeRoute {
     pub route: Route,
-    /// Whether the first hop is closer to the destination than the start is. Otherwise the route cannot be used.
+    /// Whether the first hop is closer to the destination than the start is. Otherwise the route
+    /// cannot be used.
     pub is_nearer: bool,
     /// The members on the path, including the destination.
     pub path: Vec<Ipv6Addr>,
@@ -143,7 +146,8 @@ pub(crate) fn alternatives(
         return Vec::new();
     };
 
-    // A link costs the same in both directions, so one search from the destination serves all first hops.
+    // A link costs the same in both directions, so one search from the destination serves all first
+    // hops.
     let paths = graph.paths(end, u64::MAX);
     let mut found: Vec<AlternativeRoute> = links
         .iter()
@@ -215,8 +219,8 @@ impl RouteTable {
 }
 
 impl Mesh {
-    /// Returns the metrics of this machine's links: for each the worse of its two ends, so that both ends use the
-    /// same value.
+    /// Returns the metrics of this machine's links: for each the worse of its two ends, so that
+    /// both ends use the same value.
     pub(super) fn link_metrics(&self) -> BTreeMap<Ipv6Addr, Metric> {
         let mut metrics = BTreeMap::new();
         for peer in self.links.live() {
@@ -235,12 +239,13 @@ impl Mesh {
         metrics
     }
 
-    /// Recomputes the routes at once, and publishes them to the data plane if a first hop has changed.
+    /// Recomputes the routes at once, and publishes them to the data plane if a first hop has
+    /// changed.
     pub(super) fn refresh_routes(&mut self, now: Moment) {
         let links = self.link_metrics();
         let mut routes = compute(self.own, &links, self.link_state.db(), &self.routes);
-        // Another member may advertise a neighbour that this machine does not know yet. There is no route to
-        // it.
+        // Another member may advertise a neighbour that this machine does not know yet. There is no
+        // route to it.
         routes.retain(|destination, _| self.links.contains_key(destination));
 
         if self.routes.replace(routes) {
@@ -257,8 +262,8 @@ impl Mesh {
         self.schedule_discovery(now);
     }
 
-    /// Recomputes the routes if they are stale, with a backoff while the links keep changing. Returns when to call
-    /// again if the recomputation has to wait.
+    /// Recomputes the routes if they are stale, with a backoff while the links keep changing.
+    /// Returns when to call again if the recomputation has to wait.
     pub(super) fn refresh_stale_routes(&mut self, now: Moment) -> Option<Moment> {
         if !self.routes.is_stale {
             return None;
@@ -290,8 +295,8 @@ struct ShortestPath {
     last: usize,
 }
 
-/// The usable links as dense arrays. Members are identified by their index in the sorted list of addresses.
-/// For a thousand members a search takes well under a millisecond.
+/// The usable links as dense arrays. Members are identified by their index in the sorted list of
+/// addresses. For a thousand members a search takes well under a millisecond.
 struct Graph {
     addresses: Vec<Ipv6Addr>,
     /// Where the links of each member begin in `links`, with one extra entry at the end.
@@ -300,8 +305,8 @@ struct Graph {
 }
 
 impl Graph {
-    /// Builds the graph as the member `own` sees it, whose own links are `links`. A link between two other members
-    /// counts if both advertise it, with the worse of their metrics.
+    /// Builds the graph as the member `own` sees it, whose own links are `links`. A link between
+    /// two other members counts if both advertise it, with the worse of their metrics.
     fn new(own: Ipv6Addr, links: &BTreeMap<Ipv6Addr, Metric>, states: &LinkStateDb) -> Self {
         let mut addresses: Vec<Ipv6Addr> = states.iter().map(|state| state.origin).collect();
         addresses.extend(links.keys().filter(|peer| states.get(**peer).is_none()));
@@ -371,8 +376,9 @@ impl Graph {
         &self.addresses
     }
 
-    /// Returns the shortest path from `start` to each member (Dijkstra), or `None` where no path costs less than
-    /// `limit_us`. On a tie the path with fewer hops wins, then the path with the lower first member.
+    /// Returns the shortest path from `start` to each member (Dijkstra), or `None` where no path
+    /// costs less than `limit_us`. On a tie the path with fewer hops wins, then the path with the
+    /// lower first member.
     fn paths(&self, start: usize, limit_us: u64) -> Vec<Option<ShortestPath>> {
         let mut paths: Vec<Option<ShortestPath>> = vec![None; self.addresses.len()];
         let mut done = vec![false; self.addresses.len()];

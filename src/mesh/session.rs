@@ -1,5 +1,5 @@
-//! The session that a link's handshake creates: its counters, in-place encryption, the replay window, and the
-//! random index that identifies the session in packets.
+//! The session that a link's handshake creates: its counters, in-place encryption, the replay
+//! window, and the random index that identifies the session in packets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,8 +48,8 @@ pub struct DecryptedFrame<'a> {
 }
 
 impl Session {
-    /// Creates a session from the handshake's keys. Returns `None` only if the cipher rejects a key of the correct
-    /// length.
+    /// Creates a session from the handshake's keys. Returns `None` only if the cipher rejects a key
+    /// of the correct length.
     pub fn new(
         keys: &DirectionKeys,
         local_index: u32,
@@ -85,8 +85,8 @@ impl Session {
     /// Encrypts `frame` into a datagram of at least `length` bytes, padded with zeros.
     pub fn seal_padded(&mut self, frame: &Frame<'_>, length: usize) -> Option<Vec<u8>> {
         let counter = self.counter;
-        // This is far above the count at which the session is replaced. It ensures that no nonce is used
-        // twice.
+        // This is far above the count at which the session is replaced. It ensures that no nonce is
+        // used twice.
         if counter >= u64::MAX - 1 {
             return None;
         }
@@ -107,7 +107,8 @@ impl Session {
         Some(datagram)
     }
 
-    /// Authenticates and decrypts a transport packet in place. Returns `None` for a forged or repeated packet.
+    /// Authenticates and decrypts a transport packet in place. Returns `None` for a forged or
+    /// repeated packet.
     pub fn open<'a>(&mut self, counter: u64, datagram: &'a mut [u8]) -> Option<DecryptedFrame<'a>> {
         if datagram.len() < TRANSPORT_HEADER_LENGTH + TAG_LENGTH || !self.window.is_fresh(counter) {
             return None;
@@ -124,15 +125,16 @@ impl Session {
     }
 }
 
-/// The number of recent counters that the replay window covers. RFC 6479 uses the same ring of blocks.
+/// The number of recent counters that the replay window covers. RFC 6479 uses the same ring of
+/// blocks.
 pub const WINDOW_LENGTH: u64 = BLOCK_BITS * (BLOCK_COUNT - 1);
 
 const BLOCK_BITS: u64 = 64;
 const BLOCK_COUNT: u64 = SLOTS as u64;
 const SLOTS: usize = 128;
 
-/// A sliding window over packet counters. Each counter is accepted once; late ones are accepted while they
-/// are within the window.
+/// A sliding window over packet counters. Each counter is accepted once; late ones are accepted
+/// while they are within the window.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     /// One above the highest accepted counter.
@@ -147,8 +149,8 @@ impl Default for ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Returns whether `counter` is new and not too old, without recording it. Call this before authenticating the
-    /// packet, and [`ReplayWindow::accept`] afterwards.
+    /// Returns whether `counter` is new and not too old, without recording it. Call this before
+    /// authenticating the packet, and [`ReplayWindow::accept`] afterwards.
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return counter != u64::MAX;
@@ -166,8 +168,8 @@ impl ReplayWindow {
         if counter >= self.next {
             let newest = counter / BLOCK_BITS;
             let oldest_known = self.next.checked_sub(1).map_or(0, |last| last / BLOCK_BITS + 1);
-            // Clear the blocks between the old and the new end of the window; after BLOCK_COUNT blocks all
-            // are clear.
+            // Clear the blocks between the old and the new end of the window; after BLOCK_COUNT
+            // blocks all are clear.
             for block in oldest_known.max(newest.saturating_sub(BLOCK_COUNT - 1))..=newest {
                 self.blocks[Self::slot(block)] = 0;
             }
@@ -183,8 +185,8 @@ impl ReplayWindow {
         counter >= self.next
     }
 
-    /// Returns how far `counter` is above the highest accepted counter: 1 for the next packet in order, 0 for a
-    /// late packet.
+    /// Returns how far `counter` is above the highest accepted counter: 1 for the next packet in
+    /// order, 0 for a late packet.
     pub fn distance_ahead(&self, counter: u64) -> u64 {
         counter.saturating_add(1).saturating_sub(self.next)
     }
@@ -200,7 +202,8 @@ impl ReplayWindow {
     }
 }
 
-/// The session indices in use, each with its owner. Packets carry an index to identify their session.
+/// The session indices in use, each with its owner. Packets carry an index to identify their
+/// session.
 pub(super) struct SessionIndices<Owner>(BTreeMap<u32, Owner>);
 
 impl<Owner> Default for SessionIndices<Owner> {

@@ -21,9 +21,11 @@ pub struct MeshSettings {
     pub proof_interval: Duration,
     /// How long a link may go without receiving a packet before it is closed.
     pub link_timeout: Duration,
-    /// How long to wait for a handshake response from one endpoint before the next endpoint is dialled too.
+    /// How long to wait for a handshake response from one endpoint before the next endpoint is
+    /// dialled too.
     pub candidate_interval: Duration,
-    /// How long to wait for a handshake response after the last endpoint, before the dial attempt fails.
+    /// How long to wait for a handshake response after the last endpoint, before the dial attempt
+    /// fails.
     pub response_timeout: Duration,
     /// The delay after the first failed dial attempt. The delay doubles with each further failure.
     pub backoff_min: Duration,
@@ -38,8 +40,8 @@ pub struct MeshSettings {
     /// already reachable, in place of [`Self::flood_delay`]. The longer delay lets the
     /// advertisement include further changes and the link's first measurement.
     pub new_link_flood_delay: Duration,
-    /// Longest pause between two route computations. While link state keeps changing, the pause doubles from
-    /// [`MeshSettings::flood_delay`] up to this.
+    /// Longest pause between two route computations. While link state keeps changing, the pause
+    /// doubles from [`MeshSettings::flood_delay`] up to this.
     pub route_pause_max: Duration,
     /// How long to wait for an acknowledgement before an advertisement is sent again.
     pub flood_retry: Duration,
@@ -47,8 +49,8 @@ pub struct MeshSettings {
     pub advertise_interval: Duration,
     /// A link that neither side needs is closed after this time, or up to a third later.
     pub linger: Duration,
-    /// The delay before an end-to-end handshake without a response is repeated. The delay doubles with each
-    /// repetition.
+    /// The delay before an end-to-end handshake without a response is repeated. The delay doubles
+    /// with each repetition.
     pub session_retry: Duration,
     /// The age at which a session's keys are replaced.
     pub rekey_after: Duration,
@@ -56,7 +58,8 @@ pub struct MeshSettings {
     pub reject_after: Duration,
     /// Longest time a packet is queued while a link is being established.
     pub queue_timeout: Duration,
-    /// How often another unreachable member is dialled, as long as some living members are unreachable.
+    /// How often another unreachable member is dialled, as long as some living members are
+    /// unreachable.
     pub explore_interval: Duration,
     /// How long a member keeps the session of an incoming join request at most.
     pub join_timeout: Duration,
@@ -101,10 +104,11 @@ impl Default for MeshSettings {
 }
 
 impl MeshSettings {
-    /// Returns the settings of an overloaded member, which waits longer for responses and sends larger batches.
+    /// Returns the settings of an overloaded member, which waits longer for responses and sends
+    /// larger batches.
     ///
-    /// The lifetimes of keys stay the same, because both ends must agree on them. So does the ping interval, or a link
-    /// would look silent when the factor drops.
+    /// The lifetimes of keys stay the same, because both ends must agree on them. So does the ping
+    /// interval, or a link would look silent when the factor drops.
     pub(crate) fn slowed_by(&self, factor: u32) -> Self {
         Self {
             ping_retry: self.ping_retry * factor,

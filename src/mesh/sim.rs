@@ -1,5 +1,6 @@
-//! A deterministic simulation of a network of many meshes, in one thread and without real time. It models loss,
-//! delay, broken connections, NAT routers (which can be chained), and machines that move, stop and return.
+//! A deterministic simulation of a network of many meshes, in one thread and without real time. It
+//! models loss, delay, broken connections, NAT routers (which can be chained), and machines that
+//! move, stop and return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -39,8 +40,8 @@ pub struct NetworkSimulation {
     pub delay: Duration,
     /// Longest random addition to the delay. Above zero, datagrams can overtake each other.
     pub noise: Duration,
-    /// The length of the longest datagram for each pair of sender and receiver. Longer datagrams are dropped
-    /// without an error.
+    /// The length of the longest datagram for each pair of sender and receiver. Longer datagrams
+    /// are dropped without an error.
     pub path_mtus: BTreeMap<(usize, usize), usize>,
     /// The additional delay that a queue causes, for each pair of sender and receiver.
     pub queues: BTreeMap<(usize, usize), Duration>,
@@ -259,8 +260,8 @@ impl NetworkSimulation {
         self.cut.remove(&(second, first));
     }
 
-    /// Starts `count` machines that can reach each other directly only in these pairs, and runs until all have
-    /// routes.
+    /// Starts `count` machines that can reach each other directly only in these pairs, and runs
+    /// until all have routes.
     pub fn connected_by_pairs(count: usize, seed: u8, pairs: &[(usize, usize)]) -> Self {
         let mut sim = Self::running(count, seed);
         for first in 0..count {
@@ -380,8 +381,8 @@ impl NetworkSimulation {
     }
 }
 
-/// The four classic types of NAT. They differ in who can respond through a mapping, and in whether all
-/// destinations share one mapping.
+/// The four classic types of NAT. They differ in who can respond through a mapping, and in whether
+/// all destinations share one mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SimulatedNatKind {
     Full,
@@ -395,7 +396,8 @@ struct NatRouter {
     outer: IpAddr,
     behind: Option<usize>,
     next_port: u16,
-    /// The external port for each internal endpoint. With symmetric NAT the destination is part of the key.
+    /// The external port for each internal endpoint. With symmetric NAT the destination is part of
+    /// the key.
     mappings: BTreeMap<(SocketAddr, Option<SocketAddr>), u16>,
     /// The destinations contacted through each external port.
     contacted: BTreeSet<(u16, SocketAddr)>,
@@ -456,8 +458,8 @@ impl NatRouters {
         self.routers[router].contacted.clear();
     }
 
-    /// Translates a datagram on its way to the internal endpoint. Returns `None` if a filter drops it or the
-    /// address is not reachable.
+    /// Translates a datagram on its way to the internal endpoint. Returns `None` if a filter drops
+    /// it or the address is not reachable.
     pub fn translate(&mut self, mut sent: SentDatagram) -> Option<SentDatagram> {
         let mut network = self.router_of.get(&sent.source).copied();
         let mut came_from = None;
@@ -465,8 +467,8 @@ impl NatRouters {
             let ip = sent.destination.ip();
             let here = |router: &NatRouter| router.behind == network && router.outer == ip;
             if let Some(index) = self.routers.iter().position(here) {
-                // The datagram would go back in through the router that it came from. Most routers do not
-                // allow that.
+                // The datagram would go back in through the router that it came from. Most routers
+                // do not allow that.
                 if came_from == Some(index) {
                     return None;
                 }

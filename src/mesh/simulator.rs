@@ -1,8 +1,8 @@
-//! Simulates the network that results from a rule for choosing neighbours, and computes statistics about it.
-//! `docs/internals/ring.md` explains the rules and the figures.
+//! Simulates the network that results from a rule for choosing neighbours, and computes statistics
+//! about it. `docs/internals/ring.md` explains the rules and the figures.
 //!
-//! All randomness comes from the scenario's seed through a built-in generator, so that a seed gives the same
-//! result on every host.
+//! All randomness comes from the scenario's seed through a built-in generator, so that a seed gives
+//! the same result on every host.
 
 mod graph;
 
@@ -40,7 +40,8 @@ pub enum NeighbourRule {
     Raptor,
     /// Each host links to the k nearest hosts on each side of a single ring.
     Ring,
-    /// Like [`NeighbourRule::Ring`], but each host also links to a random other host with probability p (Watts-Newman).
+    /// Like [`NeighbourRule::Ring`], but each host also links to a random other host with
+    /// probability p (Watts-Newman).
     SmallWorld,
 }
 
@@ -64,26 +65,31 @@ impl NeighbourRule {
 pub struct Scenario {
     /// The number of ordinary hosts, which are named `h1`, `h2` and so on.
     pub hosts: usize,
-    /// The number of machines with a public address. If there are any, the hosts are behind routers that accept no
-    /// incoming links.
+    /// The number of machines with a public address. If there are any, the hosts are behind routers
+    /// that accept no incoming links.
     #[serde(default)]
     pub hubs: usize,
     /// The rule by which neighbours are chosen.
     #[serde(default)]
     pub rule: NeighbourRule,
-    /// The number of rings, or of neighbours on each side of a single ring. `None` selects the rule's default.
+    /// The number of rings, or of neighbours on each side of a single ring. `None` selects the
+    /// rule's default.
     pub k: Option<u8>,
-    /// The probability that a host has a random link, for [`NeighbourRule::SmallWorld`] only. `None` means 0.8.
+    /// The probability that a host has a random link, for [`NeighbourRule::SmallWorld`] only.
+    /// `None` means 0.8.
     pub p: Option<f64>,
-    /// The number of links that the network should have, for a fair comparison of rules. This overrides `k` and
-    /// `p`. [`NeighbourRule::Raptor`] gets the number of rings that comes closest.
+    /// The number of links that the network should have, for a fair comparison of rules. This
+    /// overrides `k` and `p`. [`NeighbourRule::Raptor`] gets the number of rings that comes
+    /// closest.
     pub links: Option<usize>,
     /// The seed for all random choices. `None` means 1.
     pub seed: Option<u64>,
-    /// The names of hosts or hubs that leave one after the other. The links are chosen again after each removal.
+    /// The names of hosts or hubs that leave one after the other. The links are chosen again after
+    /// each removal.
     #[serde(default)]
     pub remove: Vec<String>,
-    /// The number of random nodes that die at once after the removals. Their links are not replaced.
+    /// The number of random nodes that die at once after the removals. Their links are not
+    /// replaced.
     #[serde(default)]
     pub kill: usize,
 }
@@ -166,8 +172,8 @@ pub struct HostRemovalEffect {
     pub made: Vec<[String; 2]>,
 }
 
-/// Measurements of a simulated network. Hop counts consider each connected pair of nodes once, and are all 0 if no
-/// pair is connected.
+/// Measurements of a simulated network. Hop counts consider each connected pair of nodes once, and
+/// are all 0 if no pair is connected.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Statistics {
     /// The number of surviving hosts and hubs.
@@ -176,7 +182,8 @@ pub struct Statistics {
     pub edges: usize,
     /// The number of links that a plain ring would not have.
     pub extra_edges: usize,
-    /// The number of links between two hosts behind routers, which the rule asks for and the routers would block.
+    /// The number of links between two hosts behind routers, which the rule asks for and the
+    /// routers would block.
     pub blocked_edges: usize,
     /// The mean number of links per node.
     pub degree_average: f64,
@@ -226,13 +233,13 @@ pub struct MassFailure {
     pub pieces_average: f64,
 }
 
-/// Builds the network that `scenario` describes, and measures it. This may take a second, so async callers should
-/// run it on another thread.
+/// Builds the network that `scenario` describes, and measures it. This may take a second, so async
+/// callers should run it on another thread.
 ///
 /// # Errors
 ///
-/// Fails if a parameter is out of range, if a name to remove is unknown or repeated, or if too few nodes remain to
-/// kill.
+/// Fails if a parameter is out of range, if a name to remove is unknown or repeated, or if too few
+/// nodes remain to kill.
 pub fn simulate(scenario: &Scenario) -> Result<Simulation, ScenarioError> {
     let network = Network::new(scenario)?;
     let Network { rule, k, p, seed, .. } = network;
@@ -302,8 +309,8 @@ impl LinkBudget {
         u8::try_from(k).unwrap_or(K_MAX).clamp(1, K_MAX)
     }
 
-    /// Returns the probability of a random link that uses up the budget in a small world, rounded up to a
-    /// hundredth.
+    /// Returns the probability of a random link that uses up the budget in a small world, rounded
+    /// up to a hundredth.
     fn p(self) -> f64 {
         let random =
             self.links.saturating_sub(self.nodes * usize::from(self.k(NeighbourRule::SmallWorld)));
@@ -365,8 +372,8 @@ impl Network {
         !self.has_routers || self.hosts[host].is_hub
     }
 
-    /// Places the hosts that accept links on the rings. As in `neighbour_selection`, a hub has the link mode
-    /// `full`, and a host behind a router has the mode `outbound`.
+    /// Places the hosts that accept links on the rings. As in `neighbour_selection`, a hub has the
+    /// link mode `full`, and a host behind a router has the mode `outbound`.
     fn rings(&self, present: &[usize]) -> RingTopology {
         let full = present.iter().filter(|host| self.accepts_links(**host));
         RingTopology::new(self.k, full.map(|host| self.hosts[*host].address))
@@ -385,7 +392,8 @@ impl Network {
             let rings = self.rings(present);
             return present.iter().flat_map(|host| self.choose(&rings, *host, None)).collect();
         }
-        // The seed depends on which hosts are present, so every change draws all random links again.
+        // The seed depends on which hosts are present, so every change draws all random links
+        // again.
         let positions = present.iter().map(|host| self.hosts[*host].position);
         let mut random = SplitMix(positions.fold(self.seed, u64::wrapping_add));
         if let Some(budget) = self.budget {
@@ -404,8 +412,8 @@ impl Network {
         links.into_iter().filter(|[a, b]| a != b).collect()
     }
 
-    /// Returns exactly `count` links of a ring or a small world: first those to the nearest neighbours, then
-    /// random links.
+    /// Returns exactly `count` links of a ring or a small world: first those to the nearest
+    /// neighbours, then random links.
     fn exact_links(&self, present: &[usize], count: usize, random: &mut SplitMix) -> Links {
         let mut links = Links::new();
         let mut round = 1;
@@ -486,8 +494,8 @@ impl Network {
         }
     }
 
-    /// Estimates how many other links change when one node dies. Hubs and hosts are sampled separately, because a
-    /// few hubs may account for all changes.
+    /// Estimates how many other links change when one node dies. Hubs and hosts are sampled
+    /// separately, because a few hubs may account for all changes.
     fn links_changed_by_one_death(&self, present: &[usize]) -> f64 {
         let before = self.links(present);
         let rings =
@@ -501,7 +509,8 @@ impl Network {
             let mut total = 0;
             for dead in tried {
                 let changes: Links = if let Some(rings) = &rings {
-                    // Only the dead host's neighbours choose again, and they keep their other links.
+                    // Only the dead host's neighbours choose again, and they keep their other
+                    // links.
                     let ends = before.iter().filter(|link| link.contains(dead)).flatten();
                     let neighbours = ends.filter(|end| *end != dead);
                     let chosen = neighbours.flat_map(|host| self.choose(rings, *host, Some(*dead)));
@@ -547,8 +556,8 @@ fn mean(sum: usize, count: usize) -> f64 {
     float(sum) / float(count.max(1))
 }
 
-/// A SplitMix64 random number generator. The generators of `rand` may change with its version and with the
-/// platform.
+/// A SplitMix64 random number generator. The generators of `rand` may change with its version and
+/// with the platform.
 pub(crate) struct SplitMix(pub(crate) u64);
 
 impl SplitMix {
@@ -569,7 +578,8 @@ impl SplitMix {
         f64::from(self.next_u32()) / (f64::from(u32::MAX) + 1.0)
     }
 
-    /// Chooses `count` of `total` indices at random (Floyd's sampling). Returns a flag for each index.
+    /// Chooses `count` of `total` indices at random (Floyd's sampling). Returns a flag for each
+    /// index.
     fn choose(&mut self, count: usize, total: usize) -> Vec<bool> {
         let mut is_chosen = vec![false; total];
         for last in total - count..total {

@@ -1,7 +1,7 @@
 //! Estimates how overloaded this member is, so that it can lengthen its timeouts (decision 65).
 //!
-//! With fixed timeouts, an overloaded member takes late responses for failures. It then repeats handshakes and
-//! advertises broken links, which overloads the other members too.
+//! With fixed timeouts, an overloaded member takes late responses for failures. It then repeats
+//! handshakes and advertises broken links, which overloads the other members too.
 
 use std::time::Duration;
 

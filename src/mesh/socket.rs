@@ -1,7 +1,7 @@
 //! The UDP socket of the mesh. It handles many datagrams in one system call and never blocks.
 //!
-//! The socket uses generic receive offload (GRO) and generic segmentation offload (GSO) through `quinn-udp`, which
-//! also works if the kernel has neither.
+//! The socket uses generic receive offload (GRO) and generic segmentation offload (GSO) through
+//! `quinn-udp`, which also works if the kernel has neither.
 
 pub mod data_socket;
 #[cfg_attr(target_os = "linux", path = "socket/linux.rs")]
@@ -23,8 +23,8 @@ use tokio::io::unix::AsyncFd;
 use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
 
-/// The number of buffers for one receive call. Each is large enough for a whole GRO batch, and uses memory only
-/// once a batch fills it.
+/// The number of buffers for one receive call. Each is large enough for a whole GRO batch, and uses
+/// memory only once a batch fills it.
 const RECEIVE_BUFFERS: usize = 8;
 
 /// A GRO batch is at most one IP packet long.
@@ -78,11 +78,11 @@ pub struct SocketCounters {
     pub received: u64,
     /// The number of datagrams that the kernel accepted for sending.
     pub sent: u64,
-    /// The number of datagrams not sent because the queue was full or the socket does not support the address
-    /// family.
+    /// The number of datagrams not sent because the queue was full or the socket does not support
+    /// the address family.
     pub dropped: u64,
-    /// The number of datagrams that the kernel rejected, because there is no route or they are too long for the
-    /// interface.
+    /// The number of datagrams that the kernel rejected, because there is no route or they are too
+    /// long for the interface.
     pub refused: u64,
 }
 
@@ -97,11 +97,11 @@ enum Family {
 /// The socket, wrapped according to who receives from it.
 #[derive(Debug)]
 enum SocketReader {
-    /// The agent's event loop receives. The runtime wakes the loop only for arriving datagrams: waiting for buffer
-    /// space too would wake it for every datagram that leaves the kernel.
+    /// The agent's event loop receives. The runtime wakes the loop only for arriving datagrams:
+    /// waiting for buffer space too would wake it for every datagram that leaves the kernel.
     Loop(AsyncFd<std::net::UdpSocket>),
-    /// The data plane's threads receive. The runtime does not watch the socket, because every datagram would also
-    /// wake the agent's event loop.
+    /// The data plane's threads receive. The runtime does not watch the socket, because every
+    /// datagram would also wake the agent's event loop.
     Threads(std::net::UdpSocket),
 }
 
@@ -127,13 +127,14 @@ pub struct MeshSocket {
 }
 
 impl MeshSocket {
-    /// Binds to `listen`, or to any free port of all addresses if `listen` is `None`. `[::]` includes all IPv4
-    /// addresses, and on a machine without IPv6 it means only those. Must be called within a tokio runtime.
+    /// Binds to `listen`, or to any free port of all addresses if `listen` is `None`. `[::]`
+    /// includes all IPv4 addresses, and on a machine without IPv6 it means only those. Must be
+    /// called within a tokio runtime.
     ///
     /// # Errors
     ///
-    /// Fails if the port is in use or privileged, if this machine does not have the address, or if the socket
-    /// cannot be set up.
+    /// Fails if the port is in use or privileged, if this machine does not have the address, or if
+    /// the socket cannot be set up.
     pub fn bind(listen: Option<SocketAddr>) -> Result<Self, SocketError> {
         let address = listen.unwrap_or(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 0));
         let (socket, family) = match open(address) {
@@ -179,8 +180,8 @@ impl MeshSocket {
         }
     }
 
-    /// Hands receiving over to the data plane's threads, and returns a socket for them. From then on `self` only
-    /// sends.
+    /// Hands receiving over to the data plane's threads, and returns a socket for them. From then
+    /// on `self` only sends.
     ///
     /// # Errors
     ///
@@ -205,8 +206,9 @@ impl MeshSocket {
         }
     }
 
-    /// Waits until there is something to [`receive`](Self::receive), or until [`flush`](Self::flush) can send
-    /// queued datagrams. Call both afterwards. This method is cancel safe.
+    /// Waits until there is something to [`receive`](Self::receive), or until
+    /// [`flush`](Self::flush) can send queued datagrams. Call both afterwards. This method is
+    /// cancel safe.
     ///
     /// # Errors
     ///
@@ -227,8 +229,8 @@ impl MeshSocket {
         tokio::time::timeout(RETRY_AFTER, arrival).await.unwrap_or(Ok(()))
     }
 
-    /// Calls `handle` for each datagram of one batch, with its source and local address. Returns the number of
-    /// datagrams, which is zero if nothing has arrived. Does not block.
+    /// Calls `handle` for each datagram of one batch, with its source and local address. Returns
+    /// the number of datagrams, which is zero if nothing has arrived. Does not block.
     ///
     /// # Errors
     ///
@@ -262,8 +264,8 @@ impl MeshSocket {
         Ok(count)
     }
 
-    /// Queues a datagram for [`flush`](Self::flush). If the queue is full, the datagram is dropped and
-    /// counted.
+    /// Queues a datagram for [`flush`](Self::flush). If the queue is full, the datagram is dropped
+    /// and counted.
     pub fn send(&mut self, destination: impl Into<Endpoint>, datagram: &[u8]) {
         let segments_max = self.sending.segments_max();
         let queued = endpoint_for(self.family, destination.into())
@@ -285,8 +287,8 @@ impl MeshSocket {
             match sent {
                 Ok(()) => self.counters.sent += self.backlog.advance(bytes),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The interface does not support segmentation. `quinn-udp` remembers that, so send the batch
-                // again as single datagrams.
+                // The interface does not support segmentation. `quinn-udp` remembers that, so send
+                // the batch again as single datagrams.
                 Err(_) if is_segmented && self.sending.segments_max() < segments_max => {}
                 // Some datagrams may be longer than the path allows, or the local address is gone.
                 Err(_) if is_segmented => self.send_singly(),
@@ -295,7 +297,8 @@ impl MeshSocket {
         }
     }
 
-    /// Sends the oldest batch as single datagrams. Those that do not fit into the kernel's buffer are lost.
+    /// Sends the oldest batch as single datagrams. Those that do not fit into the kernel's buffer
+    /// are lost.
     fn send_singly(&mut self) {
         let Some(batch) = self.backlog.front() else { return };
         let contents = batch.next(usize::MAX);
@@ -328,7 +331,8 @@ fn open(address: SocketAddr) -> io::Result<(Socket, Family)> {
     let family = match address {
         SocketAddr::V4(_) => Family::V4,
         SocketAddr::V6(address) if address.ip().is_unspecified() => {
-            // Some systems (OpenBSD) do not support mapped addresses. There the socket receives only IPv6.
+            // Some systems (OpenBSD) do not support mapped addresses. There the socket receives
+            // only IPv6.
             if socket.set_only_v6(false).is_ok() { Family::Both } else { Family::V6 }
         }
         SocketAddr::V6(_) => Family::V6,
@@ -337,12 +341,12 @@ fn open(address: SocketAddr) -> io::Result<(Socket, Family)> {
     Ok((socket, family))
 }
 
-/// Returns the IPv4 address to bind instead, if the request was for all IPv6 addresses and `error` shows that this
-/// machine has no IPv6.
+/// Returns the IPv4 address to bind instead, if the request was for all IPv6 addresses and `error`
+/// shows that this machine has no IPv6.
 fn without_ipv6(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
     let is_all_ipv6 = address.is_ipv6() && address.ip().is_unspecified();
-    // If IPv6 was disabled at boot, the address family is missing; if it was disabled later, only the address
-    // is.
+    // If IPv6 was disabled at boot, the address family is missing; if it was disabled later, only
+    // the address is.
     let is_off = error.kind() == ErrorKind::AddrNotAvailable
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error());
     if !is_all_ipv6 || !is_off {
@@ -372,8 +376,8 @@ fn address_for(family: Family, destination: SocketAddr) -> Option<SocketAddr> {
     }
 }
 
-/// Converts the remote address of `endpoint` for a socket of `family`. Returns `None` if the socket cannot reach
-/// it.
+/// Converts the remote address of `endpoint` for a socket of `family`. Returns `None` if the socket
+/// cannot reach it.
 fn endpoint_for(family: Family, endpoint: Endpoint) -> Option<Endpoint> {
     let remote = address_for(family, endpoint.remote)?;
     Some(Endpoint { remote, ..endpoint })
@@ -389,12 +393,13 @@ pub(crate) fn without_mapping(address: SocketAddr) -> SocketAddr {
 
 /// How long a local source address is avoided after the kernel has rejected it.
 const RETRY_ADDRESS: Duration = Duration::from_secs(1);
-/// How long segmentation offload stays disabled after the kernel has rejected it. One rejection does not mean that
-/// no path supports offload: the interface's MTU may have been reduced at that moment.
+/// How long segmentation offload stays disabled after the kernel has rejected it. One rejection
+/// does not mean that no path supports offload: the interface's MTU may have been reduced at that
+/// moment.
 const RETRY_OFFLOAD: Duration = Duration::from_secs(10);
 
-/// Passes datagrams to the kernel, with segmentation offload if possible, and from the local address that the
-/// neighbour knows.
+/// Passes datagrams to the kernel, with segmentation offload if possible, and from the local
+/// address that the neighbour knows.
 #[derive(Debug)]
 struct DatagramSender {
     state: UdpSocketState,
@@ -418,8 +423,8 @@ impl DatagramSender {
         self.state.max_gso_segments().max(1)
     }
 
-    /// Sends datagrams of `segment` bytes in one call; the last can be shorter. The remote address must be in
-    /// the format of the socket's family.
+    /// Sends datagrams of `segment` bytes in one call; the last can be shorter. The remote address
+    /// must be in the format of the socket's family.
     fn send<S: AsFd>(
         &mut self,
         io: &S,
@@ -445,8 +450,8 @@ impl DatagramSender {
         };
 
         match (self.state.try_send(io.into(), &transmit(local)), local) {
-            // The machine may have another address now. If the datagram is too long, another address does not
-            // help.
+            // The machine may have another address now. If the datagram is too long, another
+            // address does not help.
             (Err(error), Some(ip)) if !is_segmented && !is_size_error(&error) => {
                 self.rejected_source = Some((ip, Instant::now()));
                 self.state.try_send(io.into(), &transmit(None))
@@ -470,19 +475,19 @@ impl DatagramSender {
     }
 }
 
-/// Returns whether a send failed because of a full buffer or an oversized datagram, and so not because of its
-/// source address.
+/// Returns whether a send failed because of a full buffer or an oversized datagram, and so not
+/// because of its source address.
 fn is_size_error(error: &io::Error) -> bool {
     error.kind() == ErrorKind::WouldBlock
         || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
 }
 
-/// The maximum size of a batch in bytes. This is slightly less than one UDP datagram over IPv4 (65,507 bytes), the
-/// kernel's limit for one segmented send.
+/// The maximum size of a batch in bytes. This is slightly less than one UDP datagram over IPv4
+/// (65,507 bytes), the kernel's limit for one segmented send.
 const BATCH_BYTES_MAX: usize = 65_000;
 
-/// Datagrams to one destination, all of the same size except for a shorter last one. Generic segmentation
-/// offload (GSO) sends them in one call.
+/// Datagrams to one destination, all of the same size except for a shorter last one. Generic
+/// segmentation offload (GSO) sends them in one call.
 #[derive(Debug)]
 struct DatagramBatch {
     destination: Endpoint,
@@ -501,8 +506,8 @@ impl DatagramBatch {
         }
     }
 
-    /// Appends `datagram` if it can be sent together with the batch, in at most `segments_max` segments. Returns
-    /// whether it was appended.
+    /// Appends `datagram` if it can be sent together with the batch, in at most `segments_max`
+    /// segments. Returns whether it was appended.
     fn try_append(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
         let is_open = destination.offload
             && self.sent_bytes == 0

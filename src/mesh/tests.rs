@@ -115,7 +115,8 @@ fn fifty_members_connect_with_few_links_and_little_idle_traffic() {
     }));
     let before = sim.sent_count;
     sim.run(seconds(60));
-    // There are 150 links, each with a ping and a pong every 0.8 to 1 s. New keys and link state are rare.
+    // There are 150 links, each with a ping and a pong every 0.8 to 1 s. New keys and link state
+    // are rare.
     let rate = (sim.sent_count - before) / 60;
     assert!(rate <= 150 * 2 * 5 / 4 + 30, "{rate} datagrams a second when idle");
     assert!(all.iter().all(|index| sim.count_outputs(*index, is_down) <= 12));

@@ -1,4 +1,5 @@
-//! The mesh's timers, and the periodic maintenance of links: dialling, pinging, rekeying and closing.
+//! The mesh's timers, and the periodic maintenance of links: dialling, pinging, rekeying and
+//! closing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -87,8 +88,8 @@ impl TimerQueue {
     }
 }
 
-/// Returns when to close a link that has not been needed since `since`. The time is rounded up, so that such links
-/// close together and one advertisement covers them all.
+/// Returns when to close a link that has not been needed since `since`. The time is rounded up, so
+/// that such links close together and one advertisement covers them all.
 fn closes_at(since: Moment, linger: Duration) -> Moment {
     let step = (linger / 3).max(Duration::from_millis(1));
     let remainder = (since + linger).elapsed().as_nanos() % step.as_nanos();
@@ -162,7 +163,8 @@ impl Mesh {
         self.close_if_unwanted(now, peer);
     }
 
-    /// Closes a link that neither side has needed for a while, unless it is the only path to `peer`.
+    /// Closes a link that neither side has needed for a while, unless it is the only path to
+    /// `peer`.
     fn close_if_unwanted(&mut self, now: Moment, peer: Ipv6Addr) {
         let is_wanted = self.wants_link(peer);
         let linger = self.settings.linger;
@@ -192,8 +194,8 @@ impl Mesh {
         let wanted = self.wants_link(peer);
         let Some(live) = self.links.active_mut(peer) else { return };
 
-        // The local address may have lost its route. So after a lost ping, every second ping lets the operating
-        // system choose the source address.
+        // The local address may have lost its route. So after a lost ping, every second ping lets
+        // the operating system choose the source address.
         let uses_default_source = live.quality.outstanding_ping_count() % 2 == 1;
         live.quality.record_ping(token, now);
 
@@ -294,12 +296,12 @@ impl Mesh {
         self.transmit_wave(first, &datagram, failures);
     }
 
-    /// Sends an initiation to all endpoints in `wave`. After failed attempts, other local addresses are used as
-    /// the source, because the peer's firewall may allow only one of them.
+    /// Sends an initiation to all endpoints in `wave`. After failed attempts, other local addresses
+    /// are used as the source, because the peer's firewall may allow only one of them.
     pub(super) fn transmit_wave(&mut self, wave: Vec<SocketAddr>, datagram: &[u8], failures: u32) {
         for remote in wave {
-            // Another machine's address may also exist here: container software creates the same networks
-            // everywhere.
+            // Another machine's address may also exist here: container software creates the same
+            // networks everywhere.
             if self.addresses.local().contains(&remote) {
                 continue;
             }
@@ -310,7 +312,8 @@ impl Mesh {
         }
     }
 
-    /// Sets the timer of the link to `peer` to the earliest time at which the link needs maintenance.
+    /// Sets the timer of the link to `peer` to the earliest time at which the link needs
+    /// maintenance.
     pub(super) fn reschedule_link_timer(&mut self, now: Moment, peer: Ipv6Addr) {
         let should_dial = self.should_dial(now, peer);
         let is_wanted = self.wants_link(peer);
@@ -341,7 +344,8 @@ impl Mesh {
         self.schedule.set(Timer::Link(peer), next);
     }
 
-    /// Sets up the state of a new link, or of a link whose neighbour has restarted, and advertises the link.
+    /// Sets up the state of a new link, or of a link whose neighbour has restarted, and advertises
+    /// the link.
     pub(super) fn bring_link_up(&mut self, now: Moment, peer: Ipv6Addr, endpoint: Endpoint) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let mut live = ActiveLink::new(endpoint, now, link.suspicion, self.settings.mtu);
@@ -380,9 +384,9 @@ impl Mesh {
         self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 
-    /// Takes a link down like [`Self::take_link_down`], but keeps a session that this machine has just accepted. The
-    /// neighbour may have noticed the failure first, and already uses that session. Without it, both sides would
-    /// time out again.
+    /// Takes a link down like [`Self::take_link_down`], but keeps a session that this machine has
+    /// just accepted. The neighbour may have noticed the failure first, and already uses that
+    /// session. Without it, both sides would time out again.
     fn take_down_dead(&mut self, now: Moment, peer: Ipv6Addr) {
         let timeout = self.settings.link_timeout;
         let Some(link) = self.links.get_mut(&peer) else { return };

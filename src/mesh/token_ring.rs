@@ -1,9 +1,10 @@
-//! A token that travels round ring 0 while a user watches it. `docs/internals/ring.md` describes the protocol.
+//! A token that travels round ring 0 while a user watches it. `docs/internals/ring.md` describes
+//! the protocol.
 //!
-//! The first reachable member of the ring is the monitor, as in IEEE 802.5. When a watcher asks, the monitor sends
-//! the token out for one lap. Each member ticks once per lap number, and a lap is repeated until the token has
-//! come back. So the members' tick counts stay in step whatever happens to tokens, even while two members both act
-//! as the monitor.
+//! The first reachable member of the ring is the monitor, as in IEEE 802.5. When a watcher asks,
+//! the monitor sends the token out for one lap. Each member ticks once per lap number, and a lap is
+//! repeated until the token has come back. So the members' tick counts stay in step whatever
+//! happens to tokens, even while two members both act as the monitor.
 
 use std::collections::VecDeque;
 use std::net::Ipv6Addr;
@@ -51,7 +52,8 @@ pub struct Lap {
 pub struct Hop {
     /// The member that received the token.
     pub member: Name,
-    /// The milliseconds since the token arrived at the previous member, including the wait for skipped members.
+    /// The milliseconds since the token arrived at the previous member, including the wait for
+    /// skipped members.
     pub time_ms: f64,
     /// The number of laps in which the token has reached the member since its agent started.
     pub ticks: u64,
@@ -66,7 +68,8 @@ pub struct RingMember {
     pub id: NodeId,
     /// The name that is recorded in a [`Lap`].
     pub name: Name,
-    /// Whether the member is believed to be alive. The token skips dead members without trying them.
+    /// Whether the member is believed to be alive. The token skips dead members without trying
+    /// them.
     pub is_alive: bool,
 }
 
@@ -151,8 +154,8 @@ pub struct HeldToken {
 }
 
 impl HeldToken {
-    /// Returns the next member to offer the token to, or `None` if no member is left. Calling this again records
-    /// the previous member as skipped.
+    /// Returns the next member to offer the token to, or `None` if no member is left. Calling this
+    /// again records the previous member as skipped.
     pub fn next_member(&mut self) -> Option<NodeId> {
         if let Some(name) = self.tried.take() {
             self.token.passed_over.push(name);
@@ -225,7 +228,8 @@ pub enum MonitorStep {
     Respond(Lap),
     /// Send the token out, unless an earlier member of the ring is reachable.
     Start(HeldToken),
-    /// Call [`TokenRingNode::handle_watch_request`] again at this time, or as soon as a token has come back.
+    /// Call [`TokenRingNode::handle_watch_request`] again at this time, or as soon as a token has
+    /// come back.
     Wait(Moment),
 }
 
@@ -288,13 +292,14 @@ impl TokenRingNode {
         self.counts
     }
 
-    /// Returns the number of the last completed lap that this member can show to watchers, or 0 if there is none.
+    /// Returns the number of the last completed lap that this member can show to watchers, or 0 if
+    /// there is none.
     pub fn latest_lap(&self) -> u64 {
         self.latest.as_ref().map_or(0, |(lap, _)| lap.lap)
     }
 
-    /// Handles a watcher's request at the monitor. The watcher has already seen the lap `seen`, and wants laps at
-    /// intervals of `every`.
+    /// Handles a watcher's request at the monitor. The watcher has already seen the lap `seen`, and
+    /// wants laps at intervals of `every`.
     pub fn handle_watch_request(
         &mut self,
         now: Moment,
@@ -335,8 +340,8 @@ impl TokenRingNode {
         TokenChallenge { run: self.run, elapsed: now.elapsed() }
     }
 
-    /// Encodes and signs the token for the member that responded with `challenge`. The message consists of the
-    /// version (1 byte), the sender (32), the signature (64) and the signed data.
+    /// Encodes and signs the token for the member that responded with `challenge`. The message
+    /// consists of the version (1 byte), the sender (32), the signature (64) and the signed data.
     pub fn sign(&self, now: Moment, handover: &HeldToken, challenge: TokenChallenge) -> Vec<u8> {
         let held = now.since(handover.arrived_at);
         let delivery = SignedTokenPayload { token: handover.token.clone(), challenge, held };
@@ -367,7 +372,8 @@ impl TokenRingNode {
         arrival
     }
 
-    /// Records that the running `tick` hook has finished. Returns the next tick whose hook should run.
+    /// Records that the running `tick` hook has finished. Returns the next tick whose hook should
+    /// run.
     pub fn finish_tick(&mut self) -> Option<Tick> {
         self.backlog.pop_front();
         self.backlog.front().copied()
@@ -403,7 +409,8 @@ impl TokenRingNode {
         let tick = self.tick(token.lap);
         token.hops.push(Hop {
             member: me.name.clone(),
-            // Sender and receiver have each measured a round trip, and both include the challenge's transit.
+            // Sender and receiver have each measured a round trip, and both include the challenge's
+            // transit.
             time_ms: millis(held.saturating_add(age / 2)),
             ticks: self.counts.ticks,
             ticks_dropped: self.counts.ticks_dropped,
@@ -454,7 +461,8 @@ impl TokenRingNode {
         self.losses = 0;
         self.trip_time = time;
 
-        // A different number was raised during the lap, so the earlier members have not seen it yet.
+        // A different number was raised during the lap, so the earlier members have not seen it
+        // yet.
         if token.lap == pending_lap.lap {
             self.completed = Some(pending_lap.lap);
             if pending_lap.is_new {

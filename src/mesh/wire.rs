@@ -1,10 +1,12 @@
-//! Encodes and decodes packets and frames. `docs/internals/mesh.md` describes them. All numbers are big-endian.
+//! Encodes and decodes packets and frames. `docs/internals/mesh.md` describes them. All numbers are
+//! big-endian.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The protocol version, which is the first byte of every datagram.
 pub const VERSION: u8 = 1;
-/// The longest datagram on a common path, in bytes: an Ethernet payload without the IPv6 and UDP headers.
+/// The longest datagram on a common path, in bytes: an Ethernet payload without the IPv6 and UDP
+/// headers.
 pub const DATAGRAM_LENGTH_MAX: usize = 1452;
 pub const TAG_LENGTH: usize = 16;
 /// Length of each of the two MACs that end an initiation.
@@ -12,15 +14,16 @@ pub const MAC_LENGTH: usize = 16;
 pub const COOKIE_LENGTH: usize = 16;
 pub const SEALED_COOKIE_LENGTH: usize = COOKIE_LENGTH + TAG_LENGTH;
 pub const CHALLENGE_LENGTH: usize = 4 + 4 + 16 + SEALED_COOKIE_LENGTH;
-/// The length of a transport packet's header: version, kind, two zero bytes, the receiver's index and the counter.
+/// The length of a transport packet's header: version, kind, two zero bytes, the receiver's index
+/// and the counter.
 pub const TRANSPORT_HEADER_LENGTH: usize = 16;
 pub const FRAME_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - TRANSPORT_HEADER_LENGTH - TAG_LENGTH;
 /// The protocol number of routed payloads that carry the handshake of an end-to-end session.
 pub const PROTOCOL_SESSION: u8 = 3;
 /// The protocol number of routed payloads that carry a hole-punch message.
 pub const PROTOCOL_HOLE_PUNCH: u8 = 5;
-/// The maximum number of bytes of a join request in one frame. The datagram fits the minimum MTU of IPv6, because
-/// the path MTU is not known yet.
+/// The maximum number of bytes of a join request in one frame. The datagram fits the minimum MTU of
+/// IPv6, because the path MTU is not known yet.
 pub const JOIN_CHUNK_LENGTH: usize = 1_150;
 /// The maximum number of entries in one [`Frame::LinkStateAck`].
 pub const ACK_ENTRIES_MAX: usize = (FRAME_LENGTH_MAX - 1) / 24;
@@ -55,11 +58,12 @@ pub enum Packet<'a> {
         mac: &'a [u8; MAC_LENGTH],
         /// The bytes that the second MAC covers.
         provable: &'a [u8],
-        /// A second MAC, which proves that the sender receives datagrams at its source address. It is all zeros if
-        /// the sender has no cookie.
+        /// A second MAC, which proves that the sender receives datagrams at its source address. It
+        /// is all zeros if the sender has no cookie.
         proof: &'a [u8; MAC_LENGTH],
     },
-    /// An encrypted cookie, with which the initiator must prove its address before its initiation is processed.
+    /// An encrypted cookie, with which the initiator must prove its address before its initiation
+    /// is processed.
     Challenge {
         /// The initiation's index.
         receiver: u32,
@@ -210,8 +214,8 @@ pub struct PingPayload {
     pub wanted: bool,
     /// The address at which the sender sees the receiver.
     pub observed: SocketAddr,
-    /// The number of padded pings that the sender has sent over the link. A lost padded ping was too long for the
-    /// path, so it does not count as packet loss.
+    /// The number of padded pings that the sender has sent over the link. A lost padded ping was
+    /// too long for the path, so it does not count as packet loss.
     pub padded_pings: u32,
     /// The sender's clock, in milliseconds since 1970. It is 0 during a join.
     pub clock: u64,
@@ -229,8 +233,8 @@ pub struct RoutedPayload<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Decodes a decrypted frame. Extra bytes after a fixed format are ignored, so that later versions can
-    /// add fields.
+    /// Decodes a decrypted frame. Extra bytes after a fixed format are ignored, so that later
+    /// versions can add fields.
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {

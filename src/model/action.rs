@@ -1,6 +1,7 @@
 //! Plans that add or remove machines and members. Both users and the fleet controller request them.
 //!
-//! The planner returns a plan, `--dry-run` prints it, and the executor runs it without making further choices.
+//! The planner returns a plan, `--dry-run` prints it, and the executor runs it without making
+//! further choices.
 
 use std::fmt;
 
@@ -34,7 +35,8 @@ pub enum PlanAction {
         server_type: String,
         /// The labels of the new machine.
         labels: Labels,
-        /// The machine's lifetime in milliseconds. With `None`, the machine stays until it is destroyed.
+        /// The machine's lifetime in milliseconds. With `None`, the machine stays until it is
+        /// destroyed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },

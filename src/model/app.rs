@@ -17,7 +17,8 @@ use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
 use crate::volume_history::{AppVolumeHistories, Generation};
 
-/// The state of one deployed app. The document stores the fields of all three parts side by side, at `apps.<app>`.
+/// The state of one deployed app. The document stores the fields of all three parts side by side,
+/// at `apps.<app>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppRecord {
@@ -30,8 +31,8 @@ pub struct AppRecord {
     /// The members that store or protect the app's data.
     #[serde(flatten)]
     pub ownership: DataOwnership,
-    /// The error, if this version of raptor cannot parse the record. Such a record has no revisions, so the app's
-    /// tasks are left alone.
+    /// The error, if this version of raptor cannot parse the record. Such a record has no
+    /// revisions, so the app's tasks are left alone.
     #[serde(skip)]
     pub unreadable: Option<String>,
     /// The fields that this version of raptor does not know, preserved for newer versions.
@@ -39,7 +40,8 @@ pub struct AppRecord {
     pub rest: Map<String, Value>,
 }
 
-/// The desired state of an app. Each revision is stored as one string, so that two concurrent deploys never mix.
+/// The desired state of an app. Each revision is stored as one string, so that two concurrent
+/// deploys never mix.
 #[serde_with::apply(Option => #[serde(skip_serializing_if = "Option::is_none")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,9 +51,11 @@ pub struct AppIntent {
     pub desired: Attempt,
     /// The member that runs the app.
     pub node: Option<NodeId>,
-    /// When the app was first deployed. An app that reuses the name after `service rm` has a new time.
+    /// When the app was first deployed. An app that reuses the name after `service rm` has a new
+    /// time.
     pub created_at: Option<Timestamp>,
-    /// The specifications of all stored revisions, including old revisions that are kept for a rollback.
+    /// The specifications of all stored revisions, including old revisions that are kept for a
+    /// rollback.
     pub revisions: BTreeMap<Revision, StoredSpec>,
     /// The user and the time of each rollout attempt.
     pub deploys: BTreeMap<Attempt, DeployRecord>,
@@ -64,11 +68,12 @@ pub struct AppIntent {
     /// The destination member of each service that a user is currently moving.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,
-    /// The destinations of the services that a user has moved since the last deploy. Their replicas are not spread
-    /// again.
+    /// The destinations of the services that a user has moved since the last deploy. Their replicas
+    /// are not spread again.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moved: BTreeMap<String, NodeId>,
-    /// The ports that a user has allowed to be open to the internet, by service name and then by member.
+    /// The ports that a user has allowed to be open to the internet, by service name and then by
+    /// member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
     /// The latest request to run each job, by service name.
@@ -98,7 +103,8 @@ pub struct AppObservations {
     pub previous_good: Option<Revision>,
     /// The rollout attempts that did not become ready, each with the cause of its failure.
     pub failed: BTreeMap<Attempt, AttemptFailure>,
-    /// The members on which each service has tasks. Requests for a service go there from all members.
+    /// The members on which each service has tasks. Requests for a service go there from all
+    /// members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
     /// The replica number (slot) and the member of each task, by service name. Only services with
@@ -117,7 +123,8 @@ pub struct AppObservations {
     /// service counts as a server and not as a job, however it exits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
-    /// The services that have exited with status 0. They count as jobs, although the Compose file does not say so.
+    /// The services that have exited with status 0. They count as jobs, although the Compose file
+    /// does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub observed_jobs: BTreeMap<String, bool>,
     /// The job runs that coordinators have recorded, by service name and then by replica number
@@ -136,10 +143,11 @@ pub struct AppObservations {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataOwnership {
-    /// The owner of each piece of data. The key is the name of a volume on that member, an absolute path, a path in
-    /// the project directory (`./data`), or the name of an exclusive service.
+    /// The owner of each piece of data. The key is the name of a volume on that member, an absolute
+    /// path, a path in the project directory (`./data`), or the name of an exclusive service.
     ///
-    /// The document does not store this field: [`AppRecord::with_volume_histories`] derives it from the histories.
+    /// The document does not store this field: [`AppRecord::with_volume_histories`] derives it from
+    /// the histories.
     pub volumes: BTreeMap<String, NodeId>,
     /// Which members have owned each of the app's volumes over time. The document stores this at
     /// `volumes.<app>`.
@@ -156,10 +164,11 @@ pub struct DataOwnership {
     /// The members that have snapshots of the app which only a user may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,
-    /// The members that have data of global services, by the same keys as [`Self::volumes`]. A global service has
-    /// data on each member where it has run.
+    /// The members that have data of global services, by the same keys as [`Self::volumes`]. A
+    /// global service has data on each member where it has run.
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The anonymous volumes, which the Compose file does not name. The key is the volume's name on its member.
+    /// The anonymous volumes, which the Compose file does not name. The key is the volume's name on
+    /// its member.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// What the members have reported about each absolute host path that a service mounts.
     pub host_paths: BTreeMap<String, HostPathRecord>,
@@ -173,8 +182,8 @@ impl AppRecord {
 
     /// Parses an app's record from JSON, keeping as many fields as possible if some are invalid.
     ///
-    /// This never fails, because an app that is left out would count as removed and lose its tasks. The error is
-    /// stored in [`Self::unreadable`] instead.
+    /// This never fails, because an app that is left out would count as removed and lose its tasks.
+    /// The error is stored in [`Self::unreadable`] instead.
     pub fn read(json: &str) -> Self {
         let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
             let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
@@ -191,7 +200,8 @@ impl AppRecord {
         record.with_derived_fields()
     }
 
-    /// Parses an app's record from JSON that lacks the field `revisions`, and fills that field from the argument.
+    /// Parses an app's record from JSON that lacks the field `revisions`, and fills that field from
+    /// the argument.
     ///
     /// # Errors
     ///
@@ -209,15 +219,16 @@ impl AppRecord {
         self.derive_good_revisions();
         self.derive_job_runs();
 
-        // This is derived, because a write of the coordinator could replace a newer command (decision 62).
+        // This is derived, because a write of the coordinator could replace a newer command
+        // (decision 62).
         if self.observed.failed.contains_key(&self.intent.desired) {
             self.intent.scale = self.scale_of_last_good();
         }
         self
     }
 
-    /// Returns the numbers of replicas that `service scale` has set for the last good revision. A deploy discards
-    /// them, but they apply again if it is rolled back.
+    /// Returns the numbers of replicas that `service scale` has set for the last good revision. A
+    /// deploy discards them, but they apply again if it is rolled back.
     pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
         let is_update = self
             .observed
@@ -271,8 +282,8 @@ impl AppRecord {
         }
     }
 
-    /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the document.
-    /// Each item is the name of an app with its JSON in that section.
+    /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the
+    /// document. Each item is the name of an app with its JSON in that section.
     pub fn read_all(
         apps: impl Iterator<Item = (String, String)>,
         volumes: impl Iterator<Item = (String, String)>,
@@ -293,8 +304,8 @@ impl AppRecord {
         records
     }
 
-    /// Combines the record at `apps.<app>` with the JSON at `volumes.<app>`. Returns `None` if the app is not
-    /// deployed and has left no data.
+    /// Combines the record at `apps.<app>` with the JSON at `volumes.<app>`. Returns `None` if the
+    /// app is not deployed and has left no data.
     pub fn from_app_and_volumes(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
         let mut deployed = deployed.filter(|record| !record.is_removed());
         if let Some(record) = &mut deployed
@@ -322,8 +333,8 @@ impl AppRecord {
         })
     }
 
-    /// Completes this record with `data`, which says which members have owned each of the app's volumes. For a
-    /// removed app, `data` also says which members still keep its snapshots.
+    /// Completes this record with `data`, which says which members have owned each of the app's
+    /// volumes. For a removed app, `data` also says which members still keep its snapshots.
     pub fn with_volume_histories(mut self, data: AppVolumeHistories) -> Self {
         for (key, history) in &data.histories {
             if let Some(owner) = history.owner() {
@@ -361,17 +372,20 @@ impl AppRecord {
         self.intent.desired.is_empty()
     }
 
-    /// Returns the current ownership period of a volume. `key` is a key of [`DataOwnership::volumes`].
+    /// Returns the current ownership period of a volume. `key` is a key of
+    /// [`DataOwnership::volumes`].
     pub fn volume_generation(&self, key: &str) -> Option<&Generation> {
         self.ownership.data.histories.get(key)?.current()
     }
 
-    /// Returns the specification of `revision`, or `None` if it is not stored or this version cannot parse it.
+    /// Returns the specification of `revision`, or `None` if it is not stored or this version
+    /// cannot parse it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
         self.intent.revisions.get(revision)?.spec().ok()
     }
 
-    /// Returns the revisions that may have running tasks: the desired revision, then the last good revision.
+    /// Returns the revisions that may have running tasks: the desired revision, then the last good
+    /// revision.
     pub fn current_revisions(&self) -> impl Iterator<Item = &Revision> {
         let desired = self.intent.desired.revision();
         std::iter::once(desired)
@@ -383,8 +397,8 @@ impl AppRecord {
         self.current_revisions().filter_map(|revision| self.spec(revision))
     }
 
-    /// Returns the takeover of a Compose project, as long as no revision of the app has become ready. Until then,
-    /// Compose's own containers may be started again.
+    /// Returns the takeover of a Compose project, as long as no revision of the app has become
+    /// ready. Until then, Compose's own containers may be started again.
     pub fn pending_takeover(&self) -> Option<&Takeover> {
         if self.observed.last_good.is_some() {
             return None;
@@ -398,7 +412,8 @@ impl AppRecord {
         self.pending_takeover().is_some() && self.observed.failed.contains_key(&self.intent.desired)
     }
 
-    /// Returns the specifications of all readable revisions, including those that are kept for a rollback.
+    /// Returns the specifications of all readable revisions, including those that are kept for a
+    /// rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.intent.revisions.values().filter_map(|stored| stored.spec().ok())
     }
@@ -406,12 +421,12 @@ impl AppRecord {
 
 /// A digest of the scheduling-related writes that a member's document contains.
 ///
-/// Task reports and orders carry a stamp to show which state they are based on, like `observedGeneration` in
-/// Kubernetes. A stamp is a hash, so its sort order has no meaning.
+/// Task reports and orders carry a stamp to show which state they are based on, like
+/// `observedGeneration` in Kubernetes. A stamp is a hash, so its sort order has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct SchedulingStamp {
-    /// A hash of the document writes that affect scheduling. Two members with the same hash have seen the same
-    /// such writes.
+    /// A hash of the document writes that affect scheduling. Two members with the same hash have
+    /// seen the same such writes.
     pub hash: u64,
     /// The time of the newest of these writes, by the document's hybrid logical clock.
     pub newest_write: u64,
@@ -424,11 +439,12 @@ pub struct DeployRecord {
     pub by: String,
     /// When the user ran the deploy or the rollback.
     pub at: Timestamp,
-    /// The revision that was running before this deploy. It cannot be derived from the times, because a rollback
-    /// overwrites the time of its attempt.
+    /// The revision that was running before this deploy. It cannot be derived from the times,
+    /// because a rollback overwrites the time of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
-    /// The entries of [`AppIntent::scale`] that the deploy has discarded. They apply again if it is rolled back.
+    /// The entries of [`AppIntent::scale`] that the deploy has discarded. They apply again if it is
+    /// rolled back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub discarded_scale: BTreeMap<String, u32>,
 }
@@ -464,8 +480,8 @@ pub struct RevisionAcceptance {
     pub revision: Revision,
 }
 
-/// An anonymous volume: a mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its
-/// own.
+/// An anonymous volume: a mount such as `/data` without a name, or a `VOLUME` of the image. Each
+/// replica has its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnnamedVolume {
     /// The name of the service that mounts the volume.
@@ -484,8 +500,8 @@ pub struct HostPathRecord {
     /// The members that lack the path although others have it. They run no task that mounts it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lacking: BTreeSet<NodeId>,
-    /// Whether every member that may run the services has reported that it lacks the path. Only then may a member
-    /// create the path.
+    /// Whether every member that may run the services has reported that it lacks the path. Only
+    /// then may a member create the path.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_new: bool,
 }
@@ -556,7 +572,8 @@ impl Borrow<str> for Revision {
     }
 }
 
-/// The id of one attempt to roll out a revision: `REVISION` for the first attempt, and `REVISION.N` for a retry.
+/// The id of one attempt to roll out a revision: `REVISION` for the first attempt, and `REVISION.N`
+/// for a retry.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
 )]
@@ -586,7 +603,8 @@ impl From<String> for Attempt {
     }
 }
 
-/// A hash of the settings that a task runs with. A deploy keeps a task running if its fingerprint does not change.
+/// A hash of the settings that a task runs with. A deploy keeps a task running if its fingerprint
+/// does not change.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
 )]
@@ -602,8 +620,8 @@ impl From<String> for Fingerprint {
     }
 }
 
-/// The canonical JSON of a revision's [`AppSpec`]. The JSON is parsed on first use, and all clones share the
-/// result.
+/// The canonical JSON of a revision's [`AppSpec`]. The JSON is parsed on first use, and all clones
+/// share the result.
 #[derive(Clone, Serialize, Deserialize, Deref, Display)]
 #[serde(from = "String", into = "String")]
 #[display("{_0}")]
@@ -616,8 +634,9 @@ impl StoredSpec {
     ///
     /// # Errors
     ///
-    /// Fails if the JSON is invalid, for example because a newer version wrote it. An unknown key is an error too:
-    /// a task must not run without a limit or a login that its Compose file asks for.
+    /// Fails if the JSON is invalid, for example because a newer version wrote it. An unknown key
+    /// is an error too: a task must not run without a limit or a login that its Compose file asks
+    /// for.
     pub fn spec(&self) -> Result<&AppSpec, &serde_json::Error> {
         self.1.get_or_init(|| serde_json::from_str(&self.0)).as_ref()
     }

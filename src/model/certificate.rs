@@ -1,5 +1,5 @@
-//! The state of TLS certificate orders, stored at `certificates.<host>` in the document. The certificate itself is
-//! stored in the secret that [`private_key_secret_name`] names.
+//! The state of TLS certificate orders, stored at `certificates.<host>` in the document. The
+//! certificate itself is stored in the secret that [`private_key_secret_name`] names.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateRecord {
-    /// The issuer of the current certificate: an ACME directory, or the cluster's own certificate authority.
+    /// The issuer of the current certificate: an ACME directory, or the cluster's own certificate
+    /// authority.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer: String,
     /// The issuer to which the last order was sent.
@@ -28,13 +29,14 @@ pub struct CertificateRecord {
     /// The member that placed the last order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
-    /// The number of consecutive orders that produced no certificate. An order counts as soon as it begins, so that
-    /// a member that crashes during an order does not retry without limit.
+    /// The number of consecutive orders that produced no certificate. An order counts as soon as it
+    /// begins, so that a member that crashes during an order does not retry without limit.
     pub failures: u32,
     /// Why the last order produced no certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Certificates that were issued before this time must be replaced, because a user has requested it.
+    /// Certificates that were issued before this time must be replaced, because a user has
+    /// requested it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_before: Option<Timestamp>,
     /// The fields that this version of raptor does not know, preserved for newer versions.
@@ -45,11 +47,13 @@ pub struct CertificateRecord {
 /// The state of all certificate orders, by host name.
 pub type CertificateRecords = BTreeMap<String, CertificateRecord>;
 
-/// The longest host name that appears unchanged in a secret's name, which is limited to 63 characters.
+/// The longest host name that appears unchanged in a secret's name, which is limited to 63
+/// characters.
 const PLAIN_LENGTH_MAX: usize = 50;
 
 /// Returns the name of the secret that holds the private key of a host's certificate, such as
-/// `tls-shop-example-org` for `shop.example.org`. A hash is appended if the name would be ambiguous or too long.
+/// `tls-shop-example-org` for `shop.example.org`. A hash is appended if the name would be ambiguous
+/// or too long.
 pub fn private_key_secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
     let plain = format!("{TLS_SECRET_PREFIX}{}", host.replace('.', "-"));

@@ -10,8 +10,8 @@ use sha2::{Digest, Sha512};
 use crate::identity::NodeId;
 use crate::name::Name;
 
-/// The immutable origin of a cluster, and its root of trust. A document belongs to the cluster if every admission
-/// in it is signed by the founder or by a member that was admitted before.
+/// The immutable origin of a cluster, and its root of trust. A document belongs to the cluster if
+/// every admission in it is signed by the founder or by a member that was admitted before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
     /// The first member of the cluster.
@@ -31,9 +31,9 @@ impl Genesis {
 
 /// A cluster's id: 16 bytes of a hash over nonce and name, written as 26 base32 characters.
 ///
-/// It does not depend on the founder, so the first machine can carry it as a label before it has a key. A
-/// joining machine trusts the founder because it gets the whole [`Genesis`] from the member that admits it,
-/// not because of the id.
+/// It does not depend on the founder, so the first machine can carry it as a label before it has a
+/// key. A joining machine trusts the founder because it gets the whole [`Genesis`] from the member
+/// that admits it, not because of the id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId([u8; 16]);
 

@@ -1,11 +1,13 @@
-//! Marker files that show which data a member's disk holds, even while its agent is unreachable (decision 45).
+//! Marker files that show which data a member's disk holds, even while its agent is unreachable
+//! (decision 45).
 
 use std::fmt;
 
 use crate::RequestId;
 use crate::snapshot::RepositoryId;
 
-/// A marker file that says what kind of data a member's disk holds. `Display` prints the file's name.
+/// A marker file that says what kind of data a member's disk holds. `Display` prints the file's
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DataMarker {
     /// The member stores scheduled snapshots in this repository. They may be the last copy of the
@@ -15,7 +17,8 @@ pub enum DataMarker {
     KeptSnapshots,
     /// The machine with this id may be running inside the member's machine.
     Guest(RequestId),
-    /// The member has a volume, or a path that an app writes. Every unknown file name counts as such data.
+    /// The member has a volume, or a path that an app writes. Every unknown file name counts as
+    /// such data.
     AppData(String),
 }
 

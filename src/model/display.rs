@@ -12,7 +12,8 @@ pub fn abridged_list<T: Display>(items: impl IntoIterator<Item = T>, shown_max: 
     }
 }
 
-/// Lists all `items` as in a sentence: `a, b and c`. Beyond `shown_max` items, it is like [`abridged_list`].
+/// Lists all `items` as in a sentence: `a, b and c`. Beyond `shown_max` items, it is like
+/// [`abridged_list`].
 pub fn join_with_and<T: Display>(items: &[T], shown_max: usize) -> String {
     match items {
         [first @ .., last] if (2..=shown_max).contains(&items.len()) => {
@@ -22,7 +23,8 @@ pub fn join_with_and<T: Display>(items: &[T], shown_max: usize) -> String {
     }
 }
 
-/// Returns the first `length_max` characters of `text`, without control characters that could affect a terminal.
+/// Returns the first `length_max` characters of `text`, without control characters that could
+/// affect a terminal.
 pub fn printable_prefix(text: &str, length_max: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(length_max).collect()
 }

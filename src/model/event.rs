@@ -1,7 +1,7 @@
 //! Events: the entries of the journal, which is the cluster's audit log.
 //!
-//! Most events say what a user did. All members observe the same problems, so only the coordinator records
-//! problems.
+//! Most events say what a user did. All members observe the same problems, so only the coordinator
+//! records problems.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ pub enum EventKind {
     Config,
     /// A problem of `subject` began or ended.
     Problem,
-    /// A message was delivered to the notification target `subject`. Unfiltered listings omit these events.
+    /// A message was delivered to the notification target `subject`. Unfiltered listings omit these
+    /// events.
     Notification,
     /// A kind of event that only a newer version of raptor knows.
     #[serde(other)]
@@ -54,18 +55,18 @@ pub enum EventKind {
 /// The content of an event, before a member adds the time and signs it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewEvent {
-    /// A random id that the sender chooses, so that an event which is resent through another member is recorded
-    /// once.
+    /// A random id that the sender chooses, so that an event which is resent through another member
+    /// is recorded once.
     pub id: String,
     /// The category of the event.
     pub kind: EventKind,
-    /// The user who acted, as `USER@HOST`, or `None` if the agent acted by itself. This name is not verified: only
-    /// the member that signs the event is authenticated.
+    /// The user who acted, as `USER@HOST`, or `None` if the agent acted by itself. This name is not
+    /// verified: only the member that signs the event is authenticated.
     pub operator: Option<String>,
     /// The name of the affected machine, app or other object; see [`EventKind`]. Empty for a note.
     pub subject: String,
-    /// The text of a note, the payload of a user event, or else a description of the action, such as "evicted
-    /// web-3".
+    /// The text of a note, the payload of a user event, or else a description of the action, such
+    /// as "evicted web-3".
     pub text: String,
     /// Why the action failed, or on how many members it failed. `None` if the action succeeded.
     pub error: Option<String>,
@@ -120,7 +121,8 @@ pub struct ProblemStart {
     /// The reason and the subject that identify the problem.
     #[serde(flatten)]
     pub key: ProblemKey,
-    /// The reason of the root cause. It is the problem's own reason if no other problem has caused it.
+    /// The reason of the root cause. It is the problem's own reason if no other problem has caused
+    /// it.
     #[serde(default)]
     pub cause: Reason,
     /// When the problem was first seen.
@@ -128,13 +130,14 @@ pub struct ProblemStart {
     /// Some of the members that the problem was about.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<String>,
-    /// The member that observed the problem, if it could reach so few members that it may have been isolated
-    /// itself.
+    /// The member that observed the problem, if it could reach so few members that it may have been
+    /// isolated itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolated_observer: Option<Name>,
 }
 
-/// An event as the journal stores it. The JSON keys are a stable interface (`raptor events -o json`).
+/// An event as the journal stores it. The JSON keys are a stable interface
+/// (`raptor events -o json`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// When the event was recorded, by the clock of [`Self::member`].

@@ -1,5 +1,5 @@
-//! Access control for published ports: the limits in the Compose file, the user's consent to open a port to the
-//! internet, and the checks that the gateway makes.
+//! Access control for published ports: the limits in the Compose file, the user's consent to open a
+//! port to the internet, and the checks that the gateway makes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,10 +33,12 @@ pub struct PortLimits {
     /// The names of the members that open the port. Empty means all members.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<String>,
-    /// The clients that may connect. With `None`, the scope depends on the member and on [`PortConsent`].
+    /// The clients that may connect. With `None`, the scope depends on the member and on
+    /// [`PortConsent`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<Scope>,
-    /// Whether the port has `mode: host`: only members with a task open the port, and each routes to its own tasks.
+    /// Whether the port has `mode: host`: only members with a task open the port, and each routes
+    /// to its own tasks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_host_mode: bool,
 }
@@ -69,7 +71,8 @@ pub struct MemberNetwork {
 }
 
 impl MemberNetwork {
-    /// Collects the addresses of `member` from its endpoints and from the SSH destination of its machine.
+    /// Collects the addresses of `member` from its endpoints and from the SSH destination of its
+    /// machine.
     pub fn of(member: &Member, machines: &MachineRecords) -> Self {
         // Members of one cloud network never see each other's public address, but SSH uses it.
         let records = machines.values().filter(|record| record.node == Some(member.id));
@@ -87,13 +90,14 @@ impl MemberNetwork {
         }
     }
 
-    /// Returns whether the member may open `port`. A worker may do so only if the Compose file assigns the port to
-    /// it.
+    /// Returns whether the member may open `port`. A worker may do so only if the Compose file
+    /// assigns the port to it.
     pub fn may_publish(&self, service: &ServiceSpec, port: &PublishedPort) -> bool {
         self.worker.as_ref().is_none_or(|worker| service.may_be_published_by(port, worker))
     }
 
-    /// Returns whether the member can listen on `address`: its own, a loopback or a wildcard address.
+    /// Returns whether the member can listen on `address`: its own, a loopback or a wildcard
+    /// address.
     pub fn can_listen_on(&self, address: IpAddr) -> bool {
         address.is_unspecified()
             || address.is_loopback()
@@ -115,8 +119,8 @@ pub struct RouteAccess {
     pub scope: Scope,
     /// The member's mesh addresses.
     pub mesh: BTreeSet<IpAddr>,
-    /// Whether IPv4 clients are rejected, as for `[::]:80:80`. The route must check this itself, because a socket
-    /// with HTTP routes accepts IPv4 too.
+    /// Whether IPv4 clients are rejected, as for `[::]:80:80`. The route must check this itself,
+    /// because a socket with HTTP routes accepts IPv4 too.
     pub is_ipv6_only: bool,
 }
 
@@ -128,7 +132,8 @@ impl RouteAccess {
 
     /// Returns whether `client` may use the route when it connects to the local address `dialed`.
     ///
-    /// Behind a NAT, `dialed` is private, and only the client's address shows that it comes from the internet.
+    /// Behind a NAT, `dialed` is private, and only the client's address shows that it comes from
+    /// the internet.
     pub fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
         let client = client.to_canonical();
         let dialed = dialed.to_canonical();
@@ -155,7 +160,8 @@ impl RouteAccess {
     }
 }
 
-/// Returns whether `address` is routable on the internet: not private, loopback, link-local or carrier-grade NAT.
+/// Returns whether `address` is routable on the internet: not private, loopback, link-local or
+/// carrier-grade NAT.
 pub fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -182,7 +188,8 @@ pub struct OpenPorts {
     pub address: Option<IpAddr>,
     /// The clients that may connect to the ports.
     pub scope: Scope,
-    /// The known public addresses at which the ports are open, or would be open with the user's consent.
+    /// The known public addresses at which the ports are open, or would be open with the user's
+    /// consent.
     pub public_addresses: BTreeSet<IpAddr>,
     /// Whether the scope would be public if a user gave consent.
     pub awaits_consent: bool,
@@ -201,7 +208,8 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 impl OpenPorts {
-    /// Describes the ports, the members and their public addresses, as in `5432/tcp on a, b (203.0.113.5)`.
+    /// Describes the ports, the members and their public addresses, as in
+    /// `5432/tcp on a, b (203.0.113.5)`.
     pub fn describe_exposure(&self) -> String {
         let place = format!("{} on {}", list(&self.ports), list(&self.members));
         if self.public_addresses.is_empty() {

@@ -1,5 +1,5 @@
-//! The facts that a member reports about itself, such as its version, endpoints and NAT type. The member signs its
-//! facts, and other members only store and forward them.
+//! The facts that a member reports about itself, such as its version, endpoints and NAT type. The
+//! member signs its facts, and other members only store and forward them.
 
 use std::fmt;
 use std::net::SocketAddr;

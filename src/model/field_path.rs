@@ -1,5 +1,5 @@
-//! Paths in a JSON tree, such as `mesh.rings`, `modules."a.b"` or `/mesh/rings`, and the changes that `config set`
-//! and `config unset` make at a path.
+//! Paths in a JSON tree, such as `mesh.rings`, `modules."a.b"` or `/mesh/rings`, and the changes
+//! that `config set` and `config unset` make at a path.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,8 @@ use serde_json::{Map, Value};
 
 use crate::json::Json;
 
-/// The maximum number of keys in a path. Deeper trees are rejected, so that no parser overflows its stack.
+/// The maximum number of keys in a path. Deeper trees are rejected, so that no parser overflows its
+/// stack.
 pub const DEPTH_MAX: usize = 64;
 
 /// The maximum length of one key, in bytes.
@@ -44,7 +45,8 @@ impl FieldPath {
     ///
     /// # Errors
     ///
-    /// Fails if there are more than [`DEPTH_MAX`] keys, or if a key is longer than [`KEY_LENGTH_MAX`].
+    /// Fails if there are more than [`DEPTH_MAX`] keys, or if a key is longer than
+    /// [`KEY_LENGTH_MAX`].
     pub fn from_keys<K: Into<String>>(
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Self, FieldPathError> {
@@ -85,7 +87,8 @@ impl FieldPath {
         Self(self.0.split_last().map_or_else(Vec::new, |(_, parents)| parents.to_vec()))
     }
 
-    /// Returns this path prefixed with `parent`. For example, `mesh.rings` under `config` is `config.mesh.rings`.
+    /// Returns this path prefixed with `parent`. For example, `mesh.rings` under `config` is
+    /// `config.mesh.rings`.
     pub fn prefixed_with(&self, parent: &Self) -> Self {
         Self(parent.0.iter().chain(&self.0).cloned().collect())
     }
@@ -95,7 +98,8 @@ impl FieldPath {
         self.0.strip_prefix(parent.0.as_slice()).map(|rest| Self(rest.to_vec()))
     }
 
-    /// Returns the value at this path in `tree`, if there is one. A numeric key can index into an array.
+    /// Returns the value at this path in `tree`, if there is one. A numeric key can index into an
+    /// array.
     pub fn value_in<'v>(&self, tree: &'v Value) -> Option<&'v Value> {
         self.0.iter().try_fold(tree, |value, key| match value {
             Value::Object(map) => map.get(key),
@@ -194,7 +198,8 @@ impl fmt::Display for FieldPath {
     }
 }
 
-/// One change of a JSON tree. In the API it looks like `{"change": "set", "path": "a.b", "value": 1}`.
+/// One change of a JSON tree. In the API it looks like
+/// `{"change": "set", "path": "a.b", "value": 1}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "WireChange", try_from = "WireChange")]
 pub enum FieldChange {
@@ -205,7 +210,8 @@ pub enum FieldChange {
         /// The new value.
         value: Value,
     },
-    /// Sets a value like [`Self::Set`], but keeps the exact digits of numbers that [`Value`] would round.
+    /// Sets a value like [`Self::Set`], but keeps the exact digits of numbers that [`Value`] would
+    /// round.
     SetExact {
         /// The path to write. Missing parent objects are created.
         path: FieldPath,
@@ -325,12 +331,13 @@ impl FieldChange {
         }
     }
 
-    /// Applies the change to `tree`. Setting a value turns `tree` into an object if necessary. As in the document,
-    /// removing the last key of an object removes the object too.
+    /// Applies the change to `tree`. Setting a value turns `tree` into an object if necessary. As
+    /// in the document, removing the last key of an object removes the object too.
     ///
     /// # Errors
     ///
-    /// Fails if [`Self::check`] fails, or if a parent of the path is not an object. `tree` is then unchanged.
+    /// Fails if [`Self::check`] fails, or if a parent of the path is not an object. `tree` is then
+    /// unchanged.
     pub fn apply(&self, tree: &mut Value) -> Result<(), FieldChangeError> {
         self.check()?;
         let Some((last, parents)) = self.path().keys().split_last() else {

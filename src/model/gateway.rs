@@ -1,8 +1,8 @@
 //! The routing table of the gateway, and the messages of its control socket.
 //!
-//! The gateway is the reverse proxy that opens the published ports of a host. Each member on the host submits its
-//! own part of the table, and the gateway merges the parts. Members that share a host can therefore share a
-//! published port.
+//! The gateway is the reverse proxy that opens the published ports of a host. Each member on the
+//! host submits its own part of the table, and the gateway merges the parts. Members that share a
+//! host can therefore share a published port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,7 +29,8 @@ pub const GATEWAY_MESSAGE_MAX: usize = 4 * 1024 * 1024;
 /// The maximum number of listeners in a part, of routes in a listener, and of backends in a route.
 pub const GATEWAY_ENTRIES_MAX: usize = 4096;
 
-/// How long open requests and connections may continue after their task was replaced or their port was closed.
+/// How long open requests and connections may continue after their task was replaced or their port
+/// was closed.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of the gateway's routing table that one member contributes.
@@ -44,10 +45,12 @@ pub struct RoutingTablePart {
     /// The members that have died. The gateway closes all requests and connections to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
-    /// The proxies that are trusted to report the original client address. Proxies on loopback are always trusted.
+    /// The proxies that are trusted to report the original client address. Proxies on loopback are
+    /// always trusted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_proxies: Vec<AddressRange>,
-    /// The ports on which connections of `trusted_proxies` begin with a header of the PROXY protocol.
+    /// The ports on which connections of `trusted_proxies` begin with a header of the PROXY
+    /// protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol_ports: Vec<u16>,
     /// The member's mesh addresses, and the gateway's permission to change the network.
@@ -67,8 +70,8 @@ pub struct RoutingTablePart {
 pub struct WorkerAccess {
     /// The worker's mesh addresses, which no other machine can use as a source address.
     pub addresses: BTreeSet<IpAddr>,
-    /// The services, as `APP/SERVICE`, that share a network with the worker's tasks. The worker may reach all their
-    /// ports.
+    /// The services, as `APP/SERVICE`, that share a network with the worker's tasks. The worker may
+    /// reach all their ports.
     pub services: BTreeSet<String>,
     /// The service ports to which the worker's published ports lead, each as a
     /// [`service_port_name`].
@@ -76,14 +79,14 @@ pub struct WorkerAccess {
 }
 
 impl WorkerAccess {
-    /// Returns whether `port` belongs to a service that shares a network with the worker's tasks. `port` is a
-    /// [`service_port_name`], optionally followed by `/` and a suffix.
+    /// Returns whether `port` belongs to a service that shares a network with the worker's tasks.
+    /// `port` is a [`service_port_name`], optionally followed by `/` and a suffix.
     pub fn shares_network_with(&self, port: &str) -> bool {
         port.split_once(':').is_some_and(|(service, _)| self.services.contains(service))
     }
 
-    /// Returns whether the worker may connect to `port`, because it shares a network with the service or publishes
-    /// the port.
+    /// Returns whether the worker may connect to `port`, because it shares a network with the
+    /// service or publishes the port.
     pub fn may_connect_to(&self, port: &str) -> bool {
         self.shares_network_with(port)
             || self.ports.contains(port)
@@ -109,8 +112,8 @@ pub struct GatewayNetwork {
     pub mesh_addresses: Vec<IpAddr>,
     /// The address ranges that contain the IPv4 mesh addresses of all members.
     pub mesh_ranges: Vec<RangeInclusive<IpAddr>>,
-    /// Whether the gateway may add routes and firewall rules, so that tasks see the real addresses of their
-    /// clients.
+    /// Whether the gateway may add routes and firewall rules, so that tasks see the real addresses
+    /// of their clients.
     pub may_change_network: bool,
 }
 
@@ -120,22 +123,23 @@ pub const SAME_PORT_AS_CLIENT: u16 = 0;
 /// An address and port on which the gateway accepts traffic, with the routes for that traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// A name that is unique within the [`RoutingTablePart`], such as `shop/web:80`. Responses refer to the listener by
-    /// this name.
+    /// A name that is unique within the [`RoutingTablePart`], such as `shop/web:80`. Responses
+    /// refer to the listener by this name.
     pub name: String,
-    /// The IP address to listen on. `::` means all IPv6 and IPv4 addresses, and `0.0.0.0` means all IPv4 addresses.
+    /// The IP address to listen on. `::` means all IPv6 and IPv4 addresses, and `0.0.0.0` means all
+    /// IPv4 addresses.
     pub address: IpAddr,
-    /// The port to listen on. With `None`, the gateway picks a free port, reports it, and keeps it for as long as
-    /// the listener has this name. In a container network, `None` means every port.
+    /// The port to listen on. With `None`, the gateway picks a free port, reports it, and keeps it
+    /// for as long as the listener has this name. In a container network, `None` means every port.
     #[serde(default)]
     pub port: Option<u16>,
     /// The protocol that clients use.
     pub protocol: Protocol,
     /// The routes for incoming traffic. A TCP or UDP listener has exactly one route.
     pub routes: Vec<Route>,
-    /// Whether the listener serves only the gateways of other members, which ask for it by name. An internal
-    /// listener has no socket. It does not wait for a task to become ready, because the caller can try other
-    /// members.
+    /// Whether the listener serves only the gateways of other members, which ask for it by name. An
+    /// internal listener has no socket. It does not wait for a task to become ready, because the
+    /// caller can try other members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
     /// The container network to listen in. `None` means the host's own networks.
@@ -158,7 +162,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Returns whether requests can be routed by host name and path, which is true for HTTP and HTTPS.
+    /// Returns whether requests can be routed by host name and path, which is true for HTTP and
+    /// HTTPS.
     pub fn has_routes(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }
@@ -167,20 +172,22 @@ impl Protocol {
 /// A rule that sends the traffic for one host name and path prefix to a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// The host name to match. `*.example.com` matches all names directly below `example.com`, and `None` matches
-    /// every host that has no other route.
+    /// The host name to match. `*.example.com` matches all names directly below `example.com`, and
+    /// `None` matches every host that has no other route.
     #[serde(default)]
     pub host: Option<String>,
-    /// The path prefix to match: `/api` matches `/api` and `/api/x`, but not `/apis`. The longest prefix wins.
+    /// The path prefix to match: `/api` matches `/api` and `/api/x`, but not `/apis`. The longest
+    /// prefix wins.
     #[serde(default = "root_path")]
     pub path: String,
     /// The service that receives the traffic, such as `shop/web`.
     pub service: String,
-    /// The tasks or members to forward to. While no backend is ready, requests wait for a few seconds.
+    /// The tasks or members to forward to. While no backend is ready, requests wait for a few
+    /// seconds.
     #[serde(default)]
     pub backends: Vec<Backend>,
-    /// The settings for hash-based load balancing. A request with the hash key goes to one of these replicas, and
-    /// falls back to `backends` only if no replica accepts it.
+    /// The settings for hash-based load balancing. A request with the hash key goes to one of these
+    /// replicas, and falls back to `backends` only if no replica accepts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashing: Option<HashBalancing>,
     /// The redirects, authentication and path rewriting to apply to HTTP requests.
@@ -249,7 +256,8 @@ pub struct MemberPort {
     pub node: NodeId,
     /// The name of the port, as [`service_port_name`] formats it.
     pub port: String,
-    /// The API socket of an agent on this host, through which the gateway opens a stream to the member.
+    /// The API socket of an agent on this host, through which the gateway opens a stream to the
+    /// member.
     pub agent: PathBuf,
 }
 
@@ -270,7 +278,8 @@ impl fmt::Display for BackendAddress {
     }
 }
 
-/// Returns the name of a service's port, such as `shop/web:8000/http`. The name is the same on all members.
+/// Returns the name of a service's port, such as `shop/web:8000/http`. The name is the same on all
+/// members.
 pub fn service_port_name(app: &str, service: &str, port: u16, protocol: Protocol) -> String {
     let protocol = match protocol {
         Protocol::Tcp => "tcp",
@@ -288,8 +297,8 @@ pub enum BackendState {
     /// The backend receives new requests and connections.
     #[default]
     Ready,
-    /// The backend finishes its open requests and connections, but gets no new ones. A backend that is removed from
-    /// the table drains too.
+    /// The backend finishes its open requests and connections, but gets no new ones. A backend that
+    /// is removed from the table drains too.
     Draining,
 }
 
@@ -313,16 +322,17 @@ impl<T> GatewayMessage<T> {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayRequest {
-    /// Replaces one member's part of the routing table. The gateway responds with [`GatewayResponse::Held`] once the
-    /// change is in effect. From then on, no draining backend gets a new request.
+    /// Replaces one member's part of the routing table. The gateway responds with
+    /// [`GatewayResponse::Held`] once the change is in effect. From then on, no draining backend
+    /// gets a new request.
     Put {
         /// The id of the member that submits the part.
         owner: String,
         /// The member's new listeners and settings.
         part: RoutingTablePart,
     },
-    /// Replaces one member's TLS settings. The response [`GatewayResponse::Held`] reports the state of ports 80 and
-    /// 443.
+    /// Replaces one member's TLS settings. The response [`GatewayResponse::Held`] reports the state
+    /// of ports 80 and 443.
     PutTls {
         /// The id of the member that submits the settings.
         owner: String,
@@ -331,7 +341,8 @@ pub enum GatewayRequest {
     },
     /// Asks for the gateway's version and traffic counters.
     Status,
-    /// Turns this connection into a tunnel from the gateway of another member. There is no response.
+    /// Turns this connection into a tunnel from the gateway of another member. There is no
+    /// response.
     Peer {
         /// The id of the local member whose tasks the other gateway wants to reach.
         owner: String,
@@ -342,11 +353,11 @@ pub enum GatewayRequest {
     /// Starts a handover, in which a newer gateway process takes over the listening sockets of the
     /// running gateway. This request asks for the list of those sockets.
     StartHandover,
-    /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte. No JSON
-    /// response follows.
+    /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte.
+    /// No JSON response follows.
     Sockets,
-    /// Finishes a handover: the newer gateway accepts connections now, so the older gateway stops accepting and
-    /// drains.
+    /// Finishes a handover: the newer gateway accepts connections now, so the older gateway stops
+    /// accepting and drains.
     Leave,
 }
 
@@ -354,8 +365,8 @@ pub enum GatewayRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayResponse {
-    /// The change is in effect, except for the listeners with an error. The gateway retries those every few
-    /// seconds.
+    /// The change is in effect, except for the listeners with an error. The gateway retries those
+    /// every few seconds.
     Held {
         /// The state of each listener of the submitted part.
         listeners: Vec<ListenerReport>,
@@ -385,7 +396,8 @@ pub enum GatewayResponse {
 pub struct ListenerReport {
     /// The [`Listener::name`] that this report is about.
     pub name: String,
-    /// The bound address, including the port that the gateway picked. `None` if the listener is not open.
+    /// The bound address, including the port that the gateway picked. `None` if the listener is not
+    /// open.
     pub address: Option<SocketAddr>,
     /// Why the listener is not open, or why the gateway ignores one of its routes.
     pub error: Option<ListenerError>,
@@ -451,7 +463,8 @@ pub struct GatewayStatus {
 }
 
 impl GatewayStatus {
-    /// Returns the number of open requests and connections to `task`. At 0, the task can be stopped safely.
+    /// Returns the number of open requests and connections to `task`. At 0, the task can be stopped
+    /// safely.
     pub fn in_flight(&self, task: &str) -> u64 {
         let of_task = self.backends.iter().filter(|backend| backend.task == task);
         of_task.map(|backend| backend.requests + backend.connections).sum()
@@ -467,7 +480,8 @@ pub struct BackendCounts {
     pub address: BackendAddress,
     /// The number of HTTP requests whose response is not complete.
     pub requests: u64,
-    /// The number of open TCP connections, including upgraded HTTP connections, plus the number of UDP sources.
+    /// The number of open TCP connections, including upgraded HTTP connections, plus the number of
+    /// UDP sources.
     pub connections: u64,
 }
 
@@ -486,7 +500,8 @@ pub struct RouteTotals {
     pub path: String,
     /// The total number of HTTP requests, TCP connections or UDP sources.
     pub requests: u64,
-    /// The number of requests that could not be forwarded, or that got a response with a 5xx status.
+    /// The number of requests that could not be forwarded, or that got a response with a 5xx
+    /// status.
     pub errors: u64,
     /// The sum of the latencies until each response began, in seconds.
     pub seconds: f64,
@@ -506,20 +521,22 @@ pub const HTTP_PORT: u16 = 80;
 /// The standard port of HTTPS.
 pub const HTTPS_PORT: u16 = 443;
 
-/// The path prefix under which an ACME server fetches the response to an HTTP challenge (RFC 8555, section 8.3).
+/// The path prefix under which an ACME server fetches the response to an HTTP challenge (RFC 8555,
+/// section 8.3).
 pub const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
-/// The TLS settings that one member gives to the gateway. The gateway keeps the private keys only in memory.
+/// The TLS settings that one member gives to the gateway. The gateway keeps the private keys only
+/// in memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GatewayTls {
-    /// The public HTTPS port of each host name that is published with `https`. Plain HTTP requests for the host are
-    /// redirected to that port.
+    /// The public HTTPS port of each host name that is published with `https`. Plain HTTP requests
+    /// for the host are redirected to that port.
     pub hosts: BTreeMap<String, u16>,
     /// The certificates to serve, by host name.
     pub certificates: BTreeMap<String, TlsCertificate>,
-    /// The thumbprint of the ACME account's key. With the thumbprint, every gateway can respond to every challenge
-    /// for this account.
+    /// The thumbprint of the ACME account's key. With the thumbprint, every gateway can respond to
+    /// every challenge for this account.
     pub acme_thumbprint: Option<String>,
     /// The local port that receives the traffic which clients send to port 80.
     pub http_port: u16,
@@ -577,11 +594,12 @@ impl Drop for PrivateKeyPem {
     }
 }
 
-/// The longest prefix that leaves enough addresses to split a network between containers and the gateway.
+/// The longest prefix that leaves enough addresses to split a network between containers and the
+/// gateway.
 const PREFIX_LENGTH_MAX: u32 = 27;
 
-/// A container network on this host. Containers use the lower half of its addresses, and the gateway the upper
-/// half.
+/// A container network on this host. Containers use the lower half of its addresses, and the
+/// gateway the upper half.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContainerNetwork {
     /// The name of the network's bridge interface, such as `br-0123456789ab`.
@@ -605,8 +623,8 @@ impl ContainerNetwork {
         network.is_valid().then_some(network)
     }
 
-    /// Returns whether the bridge has a safe interface name, and the subnet is aligned and has a prefix from /8 to
-    /// /27.
+    /// Returns whether the bridge has a safe interface name, and the subnet is aligned and has a
+    /// prefix from /8 to /27.
     pub fn is_valid(&self) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=15).contains(&self.bridge.len())
@@ -625,7 +643,8 @@ impl ContainerNetwork {
         format!("{}/{}", Ipv4Addr::from(self.middle()), self.prefix_length + 1)
     }
 
-    /// Returns the gateway's address with this `number`, counting from 1, or `None` if the upper half is too small.
+    /// Returns the gateway's address with this `number`, counting from 1, or `None` if the upper
+    /// half is too small.
     pub fn gateway_address(&self, number: u32) -> Option<Ipv4Addr> {
         // The last address of the network is the broadcast address.
         if !(1..self.half_size() - 1).contains(&number) {

@@ -1,4 +1,5 @@
-//! The setting `x-raptor: {balance: hash, hash_key: ...}`, which routes similar requests to the same task.
+//! The setting `x-raptor: {balance: hash, hash_key: ...}`, which routes similar requests to the
+//! same task.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! The identity of a machine: one Ed25519 key, and the id and address that are derived from it.
 //!
-//! The same key signs what a machine writes, authenticates the machine to its peers (as the corresponding X25519
-//! key), and determines its mesh address.
+//! The same key signs what a machine writes, authenticates the machine to its peers (as the
+//! corresponding X25519 key), and determines its mesh address.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,16 +18,19 @@ use zeroize::Zeroizing;
 
 use crate::cluster::ClusterId;
 
-/// The first byte of every mesh address. As in cjdns, the addresses are in the private range `fc00::/8`.
+/// The first byte of every mesh address. As in cjdns, the addresses are in the private range
+/// `fc00::/8`.
 const ADDRESS_PREFIX: u8 = 0xfc;
 
-/// A machine's secret Ed25519 key. It is wiped from memory when dropped, and hidden in `Debug` output.
+/// A machine's secret Ed25519 key. It is wiped from memory when dropped, and hidden in `Debug`
+/// output.
 #[derive(Clone)]
 pub struct SecretKey(SigningKey);
 
 impl SecretKey {
-    /// Generates keys from `random` until a key's address starts with `fc`, which takes 256 tries on average. The
-    /// address is a hash of the public key, so the address alone authenticates the key.
+    /// Generates keys from `random` until a key's address starts with `fc`, which takes 256 tries
+    /// on average. The address is a hash of the public key, so the address alone authenticates the
+    /// key.
     pub fn generate(mut random: impl FnMut(&mut [u8; 32])) -> Self {
         let mut seed = Zeroizing::new([0u8; 32]);
         loop {
@@ -43,8 +46,8 @@ impl SecretKey {
     ///
     /// # Errors
     ///
-    /// Fails if the public key is not a valid [`NodeId`], which means that [`Self::generate`] did not make this
-    /// seed.
+    /// Fails if the public key is not a valid [`NodeId`], which means that [`Self::generate`] did
+    /// not make this seed.
     pub fn from_seed(seed: &[u8; 32]) -> Result<Self, IdentityError> {
         let key = SigningKey::from_bytes(seed);
         NodeId::from_bytes(&key.verifying_key().to_bytes())?;
@@ -66,7 +69,8 @@ impl SecretKey {
         Signature(self.0.sign(&domain.prefixed(message)).to_bytes())
     }
 
-    /// Returns the X25519 secret that corresponds to this key: a scalar as in RFC 7748, which is clamped on use.
+    /// Returns the X25519 secret that corresponds to this key: a scalar as in RFC 7748, which is
+    /// clamped on use.
     pub fn to_x25519(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_scalar_bytes())
     }
@@ -78,7 +82,8 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// The id of a member, which is its public Ed25519 key. It is written as 52 lower-case base32 characters.
+/// The id of a member, which is its public Ed25519 key. It is written as 52 lower-case base32
+/// characters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId([u8; 32]);
 
@@ -87,8 +92,8 @@ impl NodeId {
     ///
     /// # Errors
     ///
-    /// Fails if the bytes are not a point of the curve, if the point has small order, or if the key's address is
-    /// outside `fc00::/8`.
+    /// Fails if the bytes are not a point of the curve, if the point has small order, or if the
+    /// key's address is outside `fc00::/8`.
     pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, IdentityError> {
         checked_address(bytes)?;
         Ok(Self(*bytes))
@@ -104,15 +109,17 @@ impl NodeId {
         checked_address(&self.0).unwrap_or_else(|_| derive_address(&self.0))
     }
 
-    /// Returns the first eight characters of the id, which are enough to distinguish members in a log line.
+    /// Returns the first eight characters of the id, which are enough to distinguish members in a
+    /// log line.
     pub fn short(&self) -> String {
         self.to_string().chars().take(8).collect()
     }
 
-    /// Returns the X25519 public key that corresponds to this key, by the birational map of RFC 7748.
+    /// Returns the X25519 public key that corresponds to this key, by the birational map of
+    /// RFC 7748.
     pub fn to_x25519(&self) -> [u8; 32] {
-        // `from_bytes` accepted the point, so decompression works. The default only avoids a panic; it
-        // matches no real key.
+        // `from_bytes` accepted the point, so decompression works. The default only avoids a panic;
+        // it matches no real key.
         CompressedEdwardsY(self.0).decompress().unwrap_or_default().to_montgomery().to_bytes()
     }
 
@@ -126,10 +133,12 @@ impl NodeId {
     }
 }
 
-/// Checks a public key, and returns its address. The result is cached: the check decompresses a curve point, the
-/// document repeats each member's id many times, and every packet needs an address.
+/// Checks a public key, and returns its address. The result is cached: the check decompresses a
+/// curve point, the document repeats each member's id many times, and every packet needs an
+/// address.
 fn checked_address(key: &[u8; 32]) -> Result<Ipv6Addr, IdentityError> {
-    /// The maximum number of cached keys. It keeps a peer that sends many valid keys from exhausting the memory.
+    /// The maximum number of cached keys. It keeps a peer that sends many valid keys from
+    /// exhausting the memory.
     const CACHE_SIZE_MAX: usize = 4096;
 
     thread_local! {
@@ -227,7 +236,8 @@ impl Signature {
         BASE32_NOPAD.encode(&self.0)
     }
 
-    /// Decodes the result of [`Signature::to_text`], without verifying it. Returns `None` if `text` is malformed.
+    /// Decodes the result of [`Signature::to_text`], without verifying it. Returns `None` if `text`
+    /// is malformed.
     pub fn from_text(text: &str) -> Option<Self> {
         BASE32_NOPAD.decode(text.as_bytes()).ok()?.try_into().ok().map(Self)
     }
@@ -239,8 +249,8 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// The purpose of a signature. Each purpose prefixes the message differently, so a signature cannot be reused for
-/// another purpose.
+/// The purpose of a signature. Each purpose prefixes the message differently, so a signature cannot
+/// be reused for another purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SigningDomain {
     /// Changes to the document.
@@ -251,11 +261,13 @@ pub enum SigningDomain {
     Facts,
     /// A member's list of its mesh links.
     LinkState,
-    /// A message with which two members agree to connect to each other at the same time, to traverse NAT.
+    /// A message with which two members agree to connect to each other at the same time, to
+    /// traverse NAT.
     Rendezvous,
     /// A join ticket, or the join request that uses it.
     Ticket,
-    /// The response to a [`Challenge`], with which a newly added machine proves that it has its secret key.
+    /// The response to a [`Challenge`], with which a newly added machine proves that it has its
+    /// secret key.
     Possession,
     /// An event of the journal.
     Journal,
@@ -304,8 +316,8 @@ fn derive_address(public_key: &[u8; 32]) -> Ipv6Addr {
 
 /// A challenge that a machine signs to prove that it has the secret key of its id.
 ///
-/// Each machine gets a new nonce, so an old response cannot be replayed. The challenge includes the cluster's id,
-/// so a response is not valid for another cluster.
+/// Each machine gets a new nonce, so an old response cannot be replayed. The challenge includes the
+/// cluster's id, so a response is not valid for another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     cluster: ClusterId,
@@ -345,7 +357,8 @@ pub mod testing {
 
     static KEYS: Mutex<BTreeMap<u64, SecretKey>> = Mutex::new(BTreeMap::new());
 
-    /// Returns the test key with this number. Keys are cached, because generating a key takes milliseconds.
+    /// Returns the test key with this number. Keys are cached, because generating a key takes
+    /// milliseconds.
     pub fn key(number: u64) -> SecretKey {
         let mut keys = KEYS.lock().unwrap();
         let key = keys.entry(number).or_insert_with(|| {

@@ -17,7 +17,8 @@ pub struct ImageReference<'a> {
     pub repository: &'a str,
     /// The tag, such as `1.2`, or `None` if the reference has none.
     pub tag: Option<&'a str>,
-    /// The hexadecimal digits of the registry's digest, or of the image's id if no registry has the image.
+    /// The hexadecimal digits of the registry's digest, or of the image's id if no registry has the
+    /// image.
     pub digest: Option<&'a str>,
 }
 
@@ -47,8 +48,8 @@ impl<'a> ImageReference<'a> {
 
     /// Returns the name of the secret that holds `USER:PASSWORD` for the image's registry.
     ///
-    /// Each `-` in the host name is doubled. Otherwise the owner of `hub-example.org` would receive the login for
-    /// `hub.example.org`.
+    /// Each `-` in the host name is doubled. Otherwise the owner of `hub-example.org` would receive
+    /// the login for `hub.example.org`.
     pub fn login_secret(&self) -> String {
         let sanitise = |character: char| {
             if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
@@ -57,7 +58,8 @@ impl<'a> ImageReference<'a> {
         format!("{LOGIN_PREFIX}{registry}")
     }
 
-    /// Returns the repository as Docker displays it, without the prefixes `docker.io/` and `library/`.
+    /// Returns the repository as Docker displays it, without the prefixes `docker.io/` and
+    /// `library/`.
     pub fn familiar_repository(&self) -> &'a str {
         let prefix = "docker.io/";
         let name = self.repository.strip_prefix(prefix).unwrap_or(self.repository);
@@ -77,15 +79,17 @@ impl<'a> ImageReference<'a> {
         format!("{}@{digest}", self.without_digest())
     }
 
-    /// Returns the local tag for a pinned image that was copied from another member, or `None` if there is no
-    /// digest.
+    /// Returns the local tag for a pinned image that was copied from another member, or `None` if
+    /// there is no digest.
     ///
-    /// The copy needs a tag, because Docker knows an image's digest only if it pulled the image from the registry.
+    /// The copy needs a tag, because Docker knows an image's digest only if it pulled the image
+    /// from the registry.
     pub fn tag_for_copied_image(&self) -> Option<String> {
         self.digest.map(|digest| format!("{}:sha256-{digest}", self.repository))
     }
 
-    /// Formats the reference for users. The digest is shortened, and omitted if the tag already shows it.
+    /// Formats the reference for users. The digest is shortened, and omitted if the tag already
+    /// shows it.
     pub fn short(&self) -> String {
         let Some(digest) = self.digest else { return self.without_digest() };
 

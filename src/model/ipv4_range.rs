@@ -15,7 +15,8 @@ pub struct Ipv4Range {
     pub prefix: u8,
 }
 
-/// The default is the range of the members' mesh addresses, unless `mesh.ipv4_range` is set (decision 28).
+/// The default is the range of the members' mesh addresses, unless `mesh.ipv4_range` is set
+/// (decision 28).
 impl Default for Ipv4Range {
     fn default() -> Self {
         Self { network: Ipv4Addr::new(198, 19, 0, 0), prefix: 17 }
@@ -37,8 +38,8 @@ impl Ipv4Range {
         self.contains(other.network) || other.contains(self.network)
     }
 
-    /// Returns all host addresses, which excludes the first and the last address of the network. The iteration
-    /// begins at the offset `start`, modulo the number of hosts, and wraps around.
+    /// Returns all host addresses, which excludes the first and the last address of the network.
+    /// The iteration begins at the offset `start`, modulo the number of hosts, and wraps around.
     pub fn hosts(self, start: u32) -> impl Iterator<Item = Ipv4Addr> {
         let count = self.host_mask().saturating_sub(1);
         let start = start.checked_rem(count).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Jobs: services that are meant to exit.
 //!
-//! The document records when each job must run and how its last run went, so that this knowledge outlives the
-//! container.
+//! The document records when each job must run and how its last run went, so that this knowledge
+//! outlives the container.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,13 @@ use crate::time::Timestamp;
 pub struct JobTrigger {
     /// When the run was requested. This time also serves as the trigger's id.
     pub at: Timestamp,
-    /// The revision to run. The trigger is valid only while this revision is desired, so a rollback starts no job.
+    /// The revision to run. The trigger is valid only while this revision is desired, so a rollback
+    /// starts no job.
     pub revision: Revision,
-    /// Whether the job's schedule created the trigger. A scheduled trigger is valid for only one minute.
-    // Both flags are always written, because the document merges a new trigger into the old one key by key.
+    /// Whether the job's schedule created the trigger. A scheduled trigger is valid for only one
+    /// minute.
+    // Both flags are always written, because the document merges a new trigger into the old one key
+    // by key.
     #[serde(default)]
     pub is_scheduled: bool,
     /// Whether this trigger replaces a scheduled trigger whose run never began.
@@ -29,10 +32,11 @@ pub struct JobTrigger {
 }
 
 impl JobTrigger {
-    /// Returns a new trigger if a job with `schedule` is due at `now`, or `None` if it is not due or already triggered.
+    /// Returns a new trigger if a job with `schedule` is due at `now`, or `None` if it is not due
+    /// or already triggered.
     ///
-    /// `previous` is the job's stored trigger, which the new trigger replaces. `last_run_trigger` is the
-    /// [`JobRun::trigger`] of the job's last run.
+    /// `previous` is the job's stored trigger, which the new trigger replaces. `last_run_trigger`
+    /// is the [`JobRun::trigger`] of the job's last run.
     pub fn next_scheduled(
         schedule: &Schedule,
         now: Timestamp,
@@ -51,7 +55,8 @@ impl JobTrigger {
             return Some(Self { revision: revision.clone(), ..waiting.clone() });
         }
 
-        // `raptor service stop` deletes the trigger, so the last run may be the only record of this minute.
+        // `raptor service stop` deletes the trigger, so the last run may be the only record of this
+        // minute.
         let last = previous.map(|trigger| trigger.at).or(last_run_trigger);
         Some(Self {
             at: schedule.due_minute(now, last)?,
@@ -61,8 +66,8 @@ impl JobTrigger {
         })
     }
 
-    /// Returns whether this trigger applies to `revision` and no run has started for it yet. `last_run_trigger` is the
-    /// [`JobRun::trigger`] of the job's last run.
+    /// Returns whether this trigger applies to `revision` and no run has started for it yet.
+    /// `last_run_trigger` is the [`JobRun::trigger`] of the job's last run.
     pub fn awaits_run(&self, revision: &Revision, last_run_trigger: Option<Timestamp>) -> bool {
         self.revision == *revision && last_run_trigger != Some(self.at)
     }
@@ -71,8 +76,8 @@ impl JobTrigger {
 /// The last run of one replica of a job. The record is written before the task starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRun {
-    /// The [`JobTrigger::at`] of the trigger that started this run. `None` if the service was not known to be a
-    /// job.
+    /// The [`JobTrigger::at`] of the trigger that started this run. `None` if the service was not
+    /// known to be a job.
     pub trigger: Option<Timestamp>,
     /// The member that runs the task.
     pub node: NodeId,
@@ -80,8 +85,8 @@ pub struct JobRun {
     pub state: JobState,
 }
 
-/// The last run of one replica that each coordinator has recorded. The two sides of a network partition have different
-/// coordinators, so they do not overwrite each other's runs (decision 62).
+/// The last run of one replica that each coordinator has recorded. The two sides of a network
+/// partition have different coordinators, so they do not overwrite each other's runs (decision 62).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordedRuns(BTreeMap<NodeId, RecordedRun>);
 
@@ -100,8 +105,8 @@ pub struct RecordedRun {
 }
 
 impl RecordedRuns {
-    /// Returns a run that `trigger` has started, preferably a successful run. Without such a run, returns the
-    /// latest run.
+    /// Returns a run that `trigger` has started, preferably a successful run. Without such a run,
+    /// returns the latest run.
     pub fn for_trigger_or_latest(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
         let rank = |RecordedRun { serial, run, .. }: &RecordedRun| {
             let is_triggered = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));

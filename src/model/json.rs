@@ -8,7 +8,8 @@ use serde_json::value::RawValue;
 
 use crate::field_path::{DEPTH_MAX, FieldPath};
 
-/// A JSON value as canonical text: without whitespace, and with sorted object keys. `Display` pretty-prints it.
+/// A JSON value as canonical text: without whitespace, and with sorted object keys. `Display`
+/// pretty-prints it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Json(Box<str>);
 
@@ -136,7 +137,8 @@ fn write_line_break(formatter: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Re
 ///
 /// # Errors
 ///
-/// Fails if `text` is not valid JSON, or has more than `levels` levels of nested arrays and objects.
+/// Fails if `text` is not valid JSON, or has more than `levels` levels of nested arrays and
+/// objects.
 pub fn validate_json(text: &str, levels: usize) -> Result<(), JsonError> {
     // A scalar value has no nesting, so it needs no scan.
     if text.starts_with(['[', '{', ' ', '\n', '\t', '\r']) && nesting_depth(text) > levels {
@@ -170,7 +172,8 @@ fn nesting_depth(text: &str) -> usize {
     deepest
 }
 
-/// Appends `text` to `out` in canonical form: without whitespace, with sorted keys and with normalised escapes.
+/// Appends `text` to `out` in canonical form: without whitespace, with sorted keys and with
+/// normalised escapes.
 fn compact(text: &str, out: &mut String) -> Result<(), serde_json::Error> {
     let text = text.trim_matches([' ', '\n', '\t', '\r']);
     match text.as_bytes().first() {

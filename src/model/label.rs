@@ -11,7 +11,8 @@ use crate::member::Role;
 /// The labels of a machine, as a map from key to value.
 pub type Labels = BTreeMap<String, String>;
 
-/// The maximum length of a label's key or value, which is the limit of the strictest cloud provider.
+/// The maximum length of a label's key or value, which is the limit of the strictest cloud
+/// provider.
 const PART_LENGTH_MAX: usize = 63;
 
 /// One validated label, parsed from `KEY=VALUE`.
@@ -29,7 +30,8 @@ pub enum LabelError {
     /// The string contains no `=`.
     #[error("{0:?} is not KEY=VALUE")]
     NoEquals(String),
-    /// The key is empty, or the key or value is too long or has characters that some compute type cannot store.
+    /// The key is empty, or the key or value is too long or has characters that some compute type
+    /// cannot store.
     #[error(
         "{0:?}: label keys and values may have at most 63 letters, digits, '.', '_' and '-', and a key \
          must not be empty"
@@ -59,8 +61,9 @@ impl FromStr for Label {
 
 /// A filter for members: a comma-separated list of terms, all of which must match.
 ///
-/// A term is `KEY=VALUE`, `KEY!=VALUE`, or a bare name or id prefix. A key is a label or one of `name`, `id`,
-/// `compute_type`, `server_type` and `status`. Of several bare terms, only one needs to match.
+/// A term is `KEY=VALUE`, `KEY!=VALUE`, or a bare name or id prefix. A key is a label or one of
+/// `name`, `id`, `compute_type`, `server_type` and `status`. Of several bare terms, only one needs
+/// to match.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Selector {
@@ -77,11 +80,12 @@ struct SelectorTerm {
 
 /// A member or machine that a [`Selector`] can be matched against.
 pub trait Selectable {
-    /// Returns the value of a label or of a built-in key such as `name`, or `None` if the key is not set.
+    /// Returns the value of a label or of a built-in key such as `name`, or `None` if the key is
+    /// not set.
     fn attribute(&self, key: &str) -> Option<String>;
 
-    /// Returns the member's role. The role is not an attribute, because users may have their own label named
-    /// `role`.
+    /// Returns the member's role. The role is not an attribute, because users may have their own
+    /// label named `role`.
     fn role(&self) -> Role;
 }
 
@@ -96,13 +100,15 @@ fn is_named(subject: &impl Selectable, name: &str) -> bool {
 }
 
 impl Selector {
-    /// Returns the first bare name or id prefix in the selector that matches none of the `subjects`.
+    /// Returns the first bare name or id prefix in the selector that matches none of the
+    /// `subjects`.
     pub fn first_unmatched_name<S: Selectable>(&self, subjects: &[S]) -> Option<&str> {
         let is_known = |name: &&String| subjects.iter().any(|subject| is_named(subject, name));
         self.names.iter().find(|name| !is_known(name)).map(String::as_str)
     }
 
-    /// Returns whether the selector picks `subject` explicitly by name or id, as opposed to by its labels.
+    /// Returns whether the selector picks `subject` explicitly by name or id, as opposed to by its
+    /// labels.
     pub fn selects_by_name(&self, subject: &impl Selectable) -> bool {
         let has_required_value = |key| {
             self.required_value(key)

@@ -1,7 +1,8 @@
 //! Leases for automatic failover (decision 42).
 //!
-//! The owner of a volume may run the volume's tasks only while it holds a lease. Two other members, the grantors,
-//! start a failover only after the lease has expired, so the volume never has two writers.
+//! The owner of a volume may run the volume's tasks only while it holds a lease. Two other members,
+//! the grantors, start a failover only after the lease has expired, so the volume never has two
+//! writers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +13,14 @@ use crate::identity::NodeId;
 use crate::name::Name;
 use crate::time::Timestamp;
 
-/// The shortest `failover` delay that a Compose file may set. The lease must outlast a restart of the agent.
+/// The shortest `failover` delay that a Compose file may set. The lease must outlast a restart of
+/// the agent.
 pub const FAILOVER_DELAY_MIN: Duration = Duration::from_secs(20);
 
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// The two members that grant a lease. Either can renew the lease, but a failover needs both. The document stores
-/// them as an array, so that a merge never mixes two pairs.
+/// The two members that grant a lease. Either can renew the lease, but a failover needs both. The
+/// document stores them as an array, so that a merge never mixes two pairs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(NodeId, NodeId)", into = "(NodeId, NodeId)")]
 pub struct Grantors {
@@ -64,7 +66,8 @@ pub struct OwnerTenure {
 pub struct LeaseTerms {
     /// The members that grant the lease.
     pub grantors: Grantors,
-    /// The milliseconds for which both grantors must have received no renewal before they start a failover.
+    /// The milliseconds for which both grantors must have received no renewal before they start a
+    /// failover.
     pub failover_ms: u64,
     /// The period of ownership in which the lease is valid. It ends when the owner loses one of the
     /// app's volumes.
@@ -77,8 +80,8 @@ impl LeaseTerms {
         Duration::from_millis(self.failover_ms)
     }
 
-    /// Returns how long the lease is valid after it was requested: three quarters of the failover delay. The last
-    /// quarter is a margin for clock drift and for stopping the tasks.
+    /// Returns how long the lease is valid after it was requested: three quarters of the failover
+    /// delay. The last quarter is a margin for clock drift and for stopping the tasks.
     pub fn duration(&self) -> Duration {
         self.failover_delay() / 4 * 3
     }
@@ -89,8 +92,8 @@ impl LeaseTerms {
     }
 }
 
-/// The time-limited right of a volume's owner to run its tasks. The terms of a lease never change: to change them,
-/// the owner releases the lease and requests a new lease with a higher serial.
+/// The time-limited right of a volume's owner to run its tasks. The terms of a lease never change:
+/// to change them, the owner releases the lease and requests a new lease with a higher serial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// A number that increases with each new lease of the owner.
@@ -127,7 +130,8 @@ pub enum LeaseState {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaseReport {
-    /// The grantors of the lease. `None` while the owner has no lease, in which case no failover can happen.
+    /// The grantors of the lease. `None` while the owner has no lease, in which case no failover
+    /// can happen.
     pub grantors: Option<Grantors>,
     /// The grantors that have renewed the lease recently.
     pub granted_by: BTreeSet<NodeId>,

@@ -1,39 +1,42 @@
 //! The plain data that all other crates of raptor share.
 //!
-//! This crate does no I/O, reads no clock and draws no random numbers: time and randomness are passed in as
-//! arguments. It depends on no other crate of raptor.
+//! This crate does no I/O, reads no clock and draws no random numbers: time and randomness are
+//! passed in as arguments. It depends on no other crate of raptor.
 //!
-//! Many types are records of the **document**, the replicated JSON tree that describes a cluster. Their
-//! documentation names their path in it, such as `apps.<app>`. A [`FieldChange`] changes the value at one path.
+//! Many types are records of the **document**, the replicated JSON tree that describes a cluster.
+//! Their documentation names their path in it, such as `apps.<app>`. A [`FieldChange`] changes the
+//! value at one path.
 //!
 //! # Machines and members
 //!
-//! A **machine** is a server, a virtual machine or a container, from the moment it is requested until it is
-//! destroyed. A machine whose agent has joined the cluster is a **member**.
+//! A **machine** is a server, a virtual machine or a container, from the moment it is requested
+//! until it is destroyed. A machine whose agent has joined the cluster is a **member**.
 //!
 //! - [`Genesis`] identifies a cluster, and [`NodeId`], a public key, identifies a member.
 //! - [`MachineRecord`] tracks a machine in the document, under its [`RequestId`].
 //! - [`Facts`] are what a member reports about itself. [`Member`] is one row of `raptor members`.
-//! - [`ScalingRule`] says how many members to keep running. [`Plan`] lists the machines to create or destroy.
+//! - [`ScalingRule`] says how many members to keep running. [`Plan`] lists the machines to create
+//!   or destroy.
 //!
 //! # Apps, services and tasks
 //!
-//! An **app** is a deployed Compose project. It consists of **services**, and a **task** is one running
-//! replica of a service.
+//! An **app** is a deployed Compose project. It consists of **services**, and a **task** is one
+//! running replica of a service.
 //!
-//! - `raptor deploy` turns a Compose file into an [`AppSpec`], with a [`ServiceSpec`] for each service. The hash
-//!   of an [`AppSpec`] is its [`Revision`].
+//! - `raptor deploy` turns a Compose file into an [`AppSpec`], with a [`ServiceSpec`] for each
+//!   service. The hash of an [`AppSpec`] is its [`Revision`].
 //! - [`AppRecord`] holds the revisions of an app, and says which revision should run.
-//! - The **coordinator**, the one member that schedules all apps, decides where tasks run. A member gives its
-//!   container or process runtime a [`TaskSpec`], and gets back a [`TaskStatus`].
+//! - The **coordinator**, the one member that schedules all apps, decides where tasks run. A member
+//!   gives its container or process runtime a [`TaskSpec`], and gets back a [`TaskStatus`].
 //! - The **gateway**, a reverse proxy on each host, routes traffic to ready tasks. See [`gateway`].
 //!
 //! # Volumes and secrets
 //!
-//! Each volume has one **owner**, the member that stores it. Other members, its **standbys**, keep snapshots.
+//! Each volume has one **owner**, the member that stores it. Other members, its **standbys**, keep
+//! snapshots.
 //!
-//! - [`volume_history`] records the owners, [`snapshot`] describes the snapshots, and [`lease`] makes automatic
-//!   failover safe.
+//! - [`volume_history`] records the owners, [`snapshot`] describes the snapshots, and [`lease`]
+//!   makes automatic failover safe.
 //! - [`SecretRecord`] is an encrypted secret with the members that can decrypt it.
 //!
 //! # Problems and events

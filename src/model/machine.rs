@@ -1,5 +1,5 @@
-//! Machines: what raptor requests from a compute type, what the compute type returns, and what the document records
-//! about each machine from its request until it is destroyed.
+//! Machines: what raptor requests from a compute type, what the compute type returns, and what the
+//! document records about each machine from its request until it is destroyed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,8 +21,8 @@ use crate::service::is_default;
 use crate::ssh::{JumpHosts, SshDestination};
 use crate::time::Timestamp;
 
-/// The id of a machine request: 80 random bits, written as 16 lower-case base32 characters. The id is recorded
-/// before the machine is created, and the machine carries it as a label.
+/// The id of a machine request: 80 random bits, written as 16 lower-case base32 characters. The id
+/// is recorded before the machine is created, and the machine carries it as a label.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RequestId([u8; 10]);
@@ -44,7 +44,8 @@ impl RequestId {
         self
     }
 
-    /// Returns whether this id has been [bound](Self::bound_to) to the pool host named `spare_host`.
+    /// Returns whether this id has been [bound](Self::bound_to) to the pool host named
+    /// `spare_host`.
     pub fn is_bound_to(self, spare_host: &str) -> bool {
         self.bound_to(spare_host) == self
     }
@@ -105,7 +106,8 @@ pub struct MachineSpec {
     pub labels: Labels,
     /// The public SSH keys that may log in, as OpenSSH lines. Empty if the driver needs none.
     pub authorized_keys: Vec<String>,
-    /// When a Docker or Vagrant machine shuts itself down if it has not been destroyed, in seconds since 1970.
+    /// When a Docker or Vagrant machine shuts itself down if it has not been destroyed, in seconds
+    /// since 1970.
     pub ends_at: Option<u64>,
     /// The extra capabilities that the machine gets. Empty unless the machine is a container.
     pub needs: MachineCapabilities,
@@ -131,7 +133,8 @@ pub type MachineCapabilities = BTreeSet<MachineCapability>;
 /// A machine as its compute type lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// The compute type's own id for the machine, such as a container id, a directory or a cloud's server number.
+    /// The compute type's own id for the machine, such as a container id, a directory or a cloud's
+    /// server number.
     pub id: String,
     /// The id of the request that created the machine, read from the machine's label.
     pub request_id: RequestId,
@@ -163,8 +166,8 @@ pub enum MachineAccess {
         via: Option<JumpHosts>,
         /// The secret key file to use when the user's own keys are not accepted.
         identity_file: Option<PathBuf>,
-        /// The host keys that are known in advance, as `TYPE BASE64`, so that even the first connection is
-        /// verified.
+        /// The host keys that are known in advance, as `TYPE BASE64`, so that even the first
+        /// connection is verified.
         #[serde(default)]
         host_keys: Vec<String>,
     },
@@ -199,8 +202,8 @@ pub struct MachineRecord {
     pub access: Option<MachineAccess>,
     /// The machine's member id. `None` until its agent has a key.
     ///
-    /// Unknown values are left out of the document, so that a member that adopts an unknown machine does not
-    /// overwrite what other members know about it.
+    /// Unknown values are left out of the document, so that a member that adopts an unknown machine
+    /// does not overwrite what other members know about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// The state of the machine's creation, expiry and removal.
@@ -215,7 +218,8 @@ pub struct MachineRecord {
 const JOIN_KEY: &str = "join";
 
 impl MachineRecord {
-    /// Returns whether the machine should become a member, which is true unless the user passed `--no-join`.
+    /// Returns whether the machine should become a member, which is true unless the user passed
+    /// `--no-join`.
     pub fn is_meant_to_join(&self) -> bool {
         self.rest.get(JOIN_KEY) != Some(&Value::Bool(false))
     }
@@ -246,8 +250,8 @@ pub type Tombstones = BTreeMap<RequestId, Tombstone>;
 /// The existing and requested machines, by the id of their request.
 pub type MachineRecords = BTreeMap<RequestId, MachineRecord>;
 
-/// The state of a machine's creation, expiry and removal. Empty for a machine that a user created and no rule
-/// manages.
+/// The state of a machine's creation, expiry and removal. Empty for a machine that a user created
+/// and no rule manages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lifecycle {
     /// The name of the scaling rule that manages the machine, if any.
@@ -264,7 +268,8 @@ pub struct Lifecycle {
         skip_serializing_if = "Option::is_none"
     )]
     pub claim: Option<CreationClaim>,
-    /// The host or cloud account that owns the machine. Only members that use the same host or account can list it.
+    /// The host or cloud account that owns the machine. Only members that use the same host or
+    /// account can list it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver_scope: Option<String>,
     /// Why the machine is to be removed. This mark is written before anything is destroyed.
@@ -292,7 +297,8 @@ pub struct Lifecycle {
     /// When the compute type listed the machine as stopped, or stopped listing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<Timestamp>,
-    /// When the machine's agent last responded to a direct check while its member counted as failed.
+    /// When the machine's agent last responded to a direct check while its member counted as
+    /// failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_at: Option<Timestamp>,
     /// The last heartbeat of the command that is creating the machine.
@@ -304,19 +310,19 @@ pub struct Lifecycle {
     /// When the warning about the machine's expiry was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warned_at: Option<Timestamp>,
-    /// The volumes and paths that apps have left on the machine, each mapped to its app. No rule removes a machine
-    /// with such data.
+    /// The volumes and paths that apps have left on the machine, each mapped to its app. No rule
+    /// removes a machine with such data.
     ///
-    /// This includes data without a volume history: the absolute paths, external volumes and global volumes of
-    /// removed apps.
+    /// This includes data without a volume history: the absolute paths, external volumes and global
+    /// volumes of removed apps.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_data: BTreeMap<String, String>,
 }
 
 /// Deserialises a nested object, and returns `None` if the object is incomplete.
 ///
-/// That happens when one member removes the object while another member changes it. The object then counts as
-/// removed, and the rest of the record stays readable.
+/// That happens when one member removes the object while another member changes it. The object then
+/// counts as removed, and the rest of the record stays readable.
 pub(super) fn none_if_incomplete<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -337,7 +343,8 @@ impl Lifecycle {
 pub struct CreationClaim {
     /// The member that is creating the machine.
     pub claimant: NodeId,
-    /// When the claim began, by the clock of `claimant`. This time distinguishes one claim from the next.
+    /// When the claim began, by the clock of `claimant`. This time distinguishes one claim from the
+    /// next.
     pub at: Timestamp,
     /// The number of earlier claims for this machine.
     #[serde(default)]
@@ -356,8 +363,8 @@ pub struct RemovalMark {
     pub failed: bool,
 }
 
-/// The record of a destroyed machine at `retired.<request id>`, which keeps the machine from being adopted or
-/// created again.
+/// The record of a destroyed machine at `retired.<request id>`, which keeps the machine from being
+/// adopted or created again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
     /// The name that the machine had.

@@ -1,7 +1,8 @@
-//! The manifest of a revision: the list of all files that its services mount from the project directory.
+//! The manifest of a revision: the list of all files that its services mount from the project
+//! directory.
 //!
-//! The contents of the files are concatenated into packs. Manifests and packs are stored outside the document,
-//! under their SHA-256.
+//! The contents of the files are concatenated into packs. Manifests and packs are stored outside
+//! the document, under their SHA-256.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +20,8 @@ pub const PACK_BYTES_MAX: u64 = 64 << 30;
 /// The name of the mounted file or directory at the top of each tree in [`Manifest::copies`].
 pub const COPY_ROOT: &str = "content";
 
-/// A directory tree, as a map from relative path to entry. A directory sorts before everything inside it.
+/// A directory tree, as a map from relative path to entry. A directory sorts before everything
+/// inside it.
 pub type Tree = BTreeMap<String, Entry>;
 
 /// The list of the project files that a revision mounts, with the location of their contents.
@@ -36,8 +38,8 @@ pub struct Manifest {
     /// The files that the user has deployed at the paths that services write to. The keys are
     /// formed by [`path_in_app_directory`].
     pub written: Tree,
-    /// The trees of the paths that no service writes to, by the digest of their mount. After `deploy --service`,
-    /// one path may have two trees.
+    /// The trees of the paths that no service writes to, by the digest of their mount. After
+    /// `deploy --service`, one path may have two trees.
     pub copies: BTreeMap<String, Tree>,
 }
 
@@ -143,7 +145,8 @@ impl Manifest {
         self.copies.values().chain([&self.written])
     }
 
-    /// Returns whether the two manifests are equal, ignoring modification times and the division into packs.
+    /// Returns whether the two manifests are equal, ignoring modification times and the division
+    /// into packs.
     pub fn is_same(&self, other: &Self) -> bool {
         self.key == other.key
             && self.copies.keys().eq(other.copies.keys())
@@ -157,7 +160,8 @@ pub fn is_normal_relative_path(path: &str) -> bool {
     path.split('/').all(|name| !["", ".", ".."].contains(&name))
 }
 
-/// Resolves `path` against `directory` into an absolute path without `.` and `..`. Symbolic links are not followed.
+/// Resolves `path` against `directory` into an absolute path without `.` and `..`. Symbolic links
+/// are not followed.
 pub fn resolve_lexically(directory: &str, path: &str) -> String {
     let whole = if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
     let mut parts = Vec::new();
@@ -185,8 +189,8 @@ pub fn subtree<'t>(tree: &'t Tree, top: &'t str) -> impl Iterator<Item = (&'t St
         .filter(move |(path, _)| is_within(path, top))
 }
 
-/// Returns the hash of the subtree at `top`, which identifies the content of a mount. Modification times are
-/// ignored.
+/// Returns the hash of the subtree at `top`, which identifies the content of a mount. Modification
+/// times are ignored.
 pub fn subtree_digest(tree: &Tree, top: &str) -> String {
     let mut hash = Sha256::new();
     for (path, entry) in subtree(tree, top) {
@@ -197,8 +201,9 @@ pub fn subtree_digest(tree: &Tree, top: &str) -> String {
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// Maps a mounted project path to its place in the app's directory on a member: `./a` becomes `files/a`, and `../a`
-/// becomes `parent1/a`. Check the result with [`is_normal_relative_path`] before using it on disk.
+/// Maps a mounted project path to its place in the app's directory on a member: `./a` becomes
+/// `files/a`, and `../a` becomes `parent1/a`. Check the result with [`is_normal_relative_path`]
+/// before using it on disk.
 pub fn path_in_app_directory(path: &str) -> String {
     let levels = path.split('/').take_while(|name| *name == "..").count();
     let top = if levels == 0 { "files".to_owned() } else { format!("parent{levels}") };
@@ -220,7 +225,8 @@ pub struct ProjectPath<'s> {
 }
 
 impl ProjectPath<'_> {
-    /// Converts the manifest key `entry`, which lies within this mount, to the path that the user would write.
+    /// Converts the manifest key `entry`, which lies within this mount, to the path that the user
+    /// would write.
     pub fn display_path(&self, entry: &str) -> String {
         format!(
             "{}{}",
@@ -245,8 +251,8 @@ pub fn writable_paths(app: &AppSpec) -> Vec<String> {
     writable.map(|mount| mount.path.to_owned()).collect()
 }
 
-/// Marks each read-only mount of `service` that overlaps a path in `written`, so that the mount shows the live data
-/// instead of a private copy.
+/// Marks each read-only mount of `service` that overlaps a path in `written`, so that the mount
+/// shows the live data instead of a private copy.
 pub fn mark_live_data_mounts(service: &mut ServiceSpec, written: &[String]) {
     for mount in service.mounts.iter_mut().filter(|mount| mount.read_only) {
         if let MountSource::Project { path, is_written, .. } = &mut mount.source {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a DNS label (RFC 1035, section 2.3.4).
 const LENGTH_MAX: usize = 63;
 
-/// The name of a machine, a cluster or a secret. It is a lower-case DNS label: letters, digits and inner hyphens.
+/// The name of a machine, a cluster or a secret. It is a lower-case DNS label: letters, digits and
+/// inner hyphens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
@@ -20,8 +21,8 @@ impl Name {
         &self.0
     }
 
-    /// Converts a host name to a valid name, by taking its first label and replacing invalid characters with
-    /// hyphens.
+    /// Converts a host name to a valid name, by taking its first label and replacing invalid
+    /// characters with hyphens.
     pub fn from_hostname(text: &str) -> Self {
         let label = text.split('.').next().unwrap_or_default();
         let cleaned: String = label

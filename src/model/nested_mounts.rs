@@ -82,8 +82,8 @@ pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
     })
 }
 
-/// Returns the source path of `mount` if other mounts may share that path. Returns `None` otherwise, for example
-/// for a copy of project files, which is private to its mount.
+/// Returns the source path of `mount` if other mounts may share that path. Returns `None`
+/// otherwise, for example for a copy of project files, which is private to its mount.
 pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
@@ -120,7 +120,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a mount from `PATH` or `PATH:ro`. A path that starts with neither a dot nor a slash names a volume.
+    /// Builds a mount from `PATH` or `PATH:ro`. A path that starts with neither a dot nor a slash
+    /// names a volume.
     fn mount(text: &str) -> Value {
         let path = text.trim_end_matches(":ro");
         let source = match path.chars().next() {

@@ -1,4 +1,5 @@
-//! The notifications that tell operators about problems. `docs/guides/notifications.md` describes them for users.
+//! The notifications that tell operators about problems. `docs/guides/notifications.md` describes
+//! them for users.
 
 use std::fmt;
 

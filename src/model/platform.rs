@@ -1,7 +1,7 @@
 //! The operating system on which the command line runs.
 
-/// An operating system that raptor runs on. It is a runtime value, so that tests on Linux can cover the behaviour
-/// on macOS.
+/// An operating system that raptor runs on. It is a runtime value, so that tests on Linux can cover
+/// the behaviour on macOS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Platform {
     /// Linux, which can run every command and be a member.

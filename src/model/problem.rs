@@ -1,5 +1,5 @@
-//! The problems of a cluster, as data. `raptor status`, the web UI and notifications all show these values, and
-//! none of them writes its own description of a problem.
+//! The problems of a cluster, as data. `raptor status`, the web UI and notifications all show these
+//! values, and none of them writes its own description of a problem.
 
 mod reason;
 mod subject;
@@ -14,8 +14,8 @@ pub use crate::problem::subject::{Subject, SubjectKind};
 
 /// Something that is wrong with the cluster, with advice on how to fix it.
 ///
-/// Scripts identify a problem by its `kind`, `reason` and `subjects`. Its `message` and `remedy` are only for
-/// users, and may change while the problem lasts.
+/// Scripts identify a problem by its `kind`, `reason` and `subjects`. Its `message` and `remedy`
+/// are only for users, and may change while the problem lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     /// Whether this is an actual problem or only a warning.
@@ -26,23 +26,25 @@ pub struct Problem {
     pub message: String,
     /// Advice for the user on how to fix the problem.
     pub remedy: String,
-    /// The arguments of the `raptor` command that the remedy suggests, if a user can paste that command on any
-    /// host. A command that loses data asks for confirmation.
+    /// The arguments of the `raptor` command that the remedy suggests, if a user can paste that
+    /// command on any host. A command that loses data asks for confirmation.
     #[serde(default)]
     pub command: Option<String>,
     /// The machine-readable code of the problem.
     #[serde(default)]
     pub reason: Reason,
-    /// The affected members, services and other objects. Empty if the problem is about the whole cluster.
+    /// The affected members, services and other objects. Empty if the problem is about the whole
+    /// cluster.
     #[serde(default)]
     pub subjects: BTreeSet<Subject>,
-    /// The problems that this problem causes, the worst first. They have no consequences themselves.
+    /// The problems that this problem causes, the worst first. They have no consequences
+    /// themselves.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub consequences: Vec<Problem>,
 }
 
-/// The stable identity of one subject's problem, for as long as the problem lasts. A [`Problem`] can have several
-/// keys, because subjects with the same fault share a problem.
+/// The stable identity of one subject's problem, for as long as the problem lasts. A [`Problem`]
+/// can have several keys, because subjects with the same fault share a problem.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProblemKey {
     /// The machine-readable code of the problem.
@@ -61,7 +63,8 @@ pub enum Severity {
     Warning,
 }
 
-/// The category of a [`Problem`]. Causes sort before their effects. `docs/reference/problems.md` describes each kind.
+/// The category of a [`Problem`]. Causes sort before their effects. `docs/reference/problems.md`
+/// describes each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
@@ -119,7 +122,8 @@ pub enum ProblemKind {
 }
 
 impl Problem {
-    /// Creates a problem with the severity [`Severity::Problem`], and without a command or consequences.
+    /// Creates a problem with the severity [`Severity::Problem`], and without a command or
+    /// consequences.
     pub fn new(
         reason: Reason,
         subjects: impl IntoIterator<Item = Subject>,
@@ -189,14 +193,14 @@ impl Problem {
         std::iter::once(self).chain(&self.consequences)
     }
 
-    /// Returns one key for each subject. The members count only if there are no other subjects, because a service or
-    /// a volume keeps its problem when it moves to another member.
+    /// Returns one key for each subject. The members count only if there are no other subjects,
+    /// because a service or a volume keeps its problem when it moves to another member.
     pub fn keys(&self) -> Vec<ProblemKey> {
         // A suspected member soon counts as failed, but its outage is still the same.
         let reason = if self.reason.is_outage() { Reason::MemberFailed } else { self.reason };
 
-        // A port only adds detail to its service. A module or an interface exists once on each member, and a worker
-        // could create any number of keys with their names.
+        // A port only adds detail to its service. A module or an interface exists once on each
+        // member, and a worker could create any number of keys with their names.
         let is_detail = |subject: &&Subject| {
             matches!(subject.kind, SubjectKind::Port | SubjectKind::Module | SubjectKind::Interface)
         };
@@ -228,8 +232,8 @@ impl fmt::Display for Problem {
     }
 }
 
-/// An error that has been converted to text, in order to be stored or sent. The advice is kept separate from the
-/// cause, because a [`Problem`] shows them separately.
+/// An error that has been converted to text, in order to be stored or sent. The advice is kept
+/// separate from the cause, because a [`Problem`] shows them separately.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ErrorWithAdvice {
     /// The description of what went wrong.

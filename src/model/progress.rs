@@ -2,22 +2,24 @@
 
 use std::sync::Arc;
 
-/// A receiver of progress updates from a long operation. The command line prints one line for each machine, and
-/// tests record the updates.
+/// A receiver of progress updates from a long operation. The command line prints one line for each
+/// machine, and tests record the updates.
 pub trait Progress: Send + Sync {
     /// Reports that `machine` starts `stage`, which is a few words such as `copying raptor`.
     fn stage(&self, machine: &str, stage: &str);
-    /// Reports that the current stage of `machine` has transferred `bytes` so far, out of `total` if that is known.
-    /// This may be called for every chunk. The next stage ends the transfer.
+    /// Reports that the current stage of `machine` has transferred `bytes` so far, out of `total`
+    /// if that is known. This may be called for every chunk. The next stage ends the transfer.
     fn transferred(&self, _machine: &str, _bytes: u64, _total: Option<u64>) {}
     /// Reports that the work on `machine` has succeeded, with a short `summary` of the result.
     fn done(&self, machine: &str, summary: &str);
-    /// Reports that the work on `machine` has failed. `summary` is only the outcome, such as `not copied`, because
-    /// the final report shows the cause.
+    /// Reports that the work on `machine` has failed. `summary` is only the outcome, such as
+    /// `not copied`, because the final report shows the cause.
     fn failed(&self, machine: &str, summary: &str);
-    /// Shows a warning about the whole operation. It is shown once, however many machines report it.
+    /// Shows a warning about the whole operation. It is shown once, however many machines report
+    /// it.
     fn warn(&self, _warning: &str) {}
-    /// Hides the progress display so that a prompt can use the terminal, or shows the display again.
+    /// Hides the progress display so that a prompt can use the terminal, or shows the display
+    /// again.
     fn hide(&self, _is_hidden: bool) {}
 }
 

@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-/// Returns the message of the innermost source of `error`. This helps with libraries whose outer errors only repeat
-/// the request.
+/// Returns the message of the innermost source of `error`. This helps with libraries whose outer
+/// errors only repeat the request.
 pub fn innermost_message(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -1,4 +1,5 @@
-//! The middleware of an HTTP route: redirects, IP allow lists, basic authentication and path rewriting.
+//! The middleware of an HTTP route: redirects, IP allow lists, basic authentication and path
+//! rewriting.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,12 +11,13 @@ use sha2::{Digest, Sha256};
 
 use crate::service::is_default;
 
-/// The middleware settings of one HTTP route. Only the gateway that the client connects to applies them.
+/// The middleware settings of one HTTP route. Only the gateway that the client connects to applies
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteOptions {
-    /// Whether the route listens on exactly the port from `ports`, instead of the standard HTTP ports.
-    /// `app_protocol: http` sets this.
+    /// Whether the route listens on exactly the port from `ports`, instead of the standard HTTP
+    /// ports. `app_protocol: http` sets this.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exact_port: bool,
     /// The host to which all requests are redirected.
@@ -49,8 +51,9 @@ impl RouteOptions {
 
 /// The settings for HTTP basic authentication.
 ///
-/// A revision contains only the name of the secret. Each member adds the digests for its gateway. A slow hash would
-/// protect nothing, because the gateway's table is on the same disk as the key that decrypts the secret.
+/// A revision contains only the name of the secret. Each member adds the digests for its gateway. A
+/// slow hash would protect nothing, because the gateway's table is on the same disk as the key that
+/// decrypts the secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BasicAuth {

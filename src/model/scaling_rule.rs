@@ -1,4 +1,5 @@
-//! Scaling rules, which say how many machines the cluster keeps running, and the limits on automatic changes.
+//! Scaling rules, which say how many machines the cluster keeps running, and the limits on
+//! automatic changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -51,8 +51,8 @@ impl Schedule {
 
     /// Returns the start of the current minute if the job must run in that minute, or else `None`.
     ///
-    /// `last` is when the job was last triggered. A local time that daylight saving time skips is missed, and a
-    /// daily time that it repeats counts once.
+    /// `last` is when the job was last triggered. A local time that daylight saving time skips is
+    /// missed, and a daily time that it repeats counts once.
     pub fn due_minute(&self, now: Timestamp, last: Option<Timestamp>) -> Option<Timestamp> {
         let (cron, zone) = self.parse().ok()?;
         let minute_of = |time: Timestamp| time.as_millis() / MINUTE_MS * MINUTE_MS;

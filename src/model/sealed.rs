@@ -1,8 +1,8 @@
-//! Sealed values: the parts of a revision that are stored encrypted, so that only the members that run the service
-//! can read them (decision 35).
+//! Sealed values: the parts of a revision that are stored encrypted, so that only the members that
+//! run the service can read them (decision 35).
 //!
-//! `raptor deploy` replaces each such value with `sealed://ID`, and stores all values of one service together as
-//! one secret. Plans and fingerprints use only the ids, so they need no key.
+//! `raptor deploy` replaces each such value with `sealed://ID`, and stores all values of one
+//! service together as one secret. Plans and fingerprints use only the ids, so they need no key.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,20 @@ use crate::service::{
 /// The prefix of the placeholder `sealed://ID`, which stands for an encrypted value in a revision.
 pub const SEALED_REFERENCE: &str = "sealed://";
 
-/// The flags of `docker run` that take free text, which may contain a secret such as the token of a log server.
+/// The flags of `docker run` that take free text, which may contain a secret such as the token of a
+/// log server.
 const FREE_TEXT_FLAGS: [&str; 2] = ["--log-opt=", "--annotation="];
 
-/// The sealed values of one service, by id. Each entry has the value's place in the app and its plain text.
+/// The sealed values of one service, by id. Each entry has the value's place in the app and its
+/// plain text.
 pub type SealedValues = BTreeMap<String, (String, String)>;
 
 impl AppSpec {
-    /// Replaces the sensitive values of the services that `is_selected` accepts with placeholders. Returns the
-    /// original values by service name, for the caller to encrypt.
+    /// Replaces the sensitive values of the services that `is_selected` accepts with placeholders.
+    /// Returns the original values by service name, for the caller to encrypt.
     ///
-    /// `id_of` computes the id of a value from its place and its text. It must be impossible to compute without a
-    /// key.
+    /// `id_of` computes the id of a value from its place and its text. It must be impossible to
+    /// compute without a key.
     pub fn seal(
         &mut self,
         is_selected: impl Fn(&String) -> bool,
@@ -65,7 +67,8 @@ impl AppSpec {
         by_service
     }
 
-    /// Masks the sensitive values of the unsealed `service` in a runtime's error message, which all members receive.
+    /// Masks the sensitive values of the unsealed `service` in a runtime's error message, which all
+    /// members receive.
     ///
     /// Single words are kept, because an error such as "pyhton: not found" must name the command.
     pub fn redact(&self, service: &str, mut error: String) -> String {
@@ -93,8 +96,8 @@ impl AppSpec {
 
     /// Replaces the placeholders of `service` with their original values.
     ///
-    /// `secret` is the decrypted value of the secret that [`ServiceSpec::sealed`] names. If it is malformed or lacks
-    /// a value, the service stays marked as sealed.
+    /// `secret` is the decrypted value of the secret that [`ServiceSpec::sealed`] names. If it is
+    /// malformed or lacks a value, the service stays marked as sealed.
     pub fn unseal(&mut self, service: &str, secret: &str) {
         let Ok(values) = serde_json::from_str::<SealedValues>(secret) else { return };
         let Some(service) = self.services.get_mut(service) else { return };
@@ -119,7 +122,8 @@ impl AppSpec {
     }
 }
 
-/// Replaces `text` with its original value if it is a placeholder. Returns `false` if `values` lacks that value.
+/// Replaces `text` with its original value if it is a placeholder. Returns `false` if `values`
+/// lacks that value.
 fn unseal(text: &mut String, values: &SealedValues) -> bool {
     let Some(reference) = text.strip_prefix(SEALED_REFERENCE) else { return true };
     let Some((_, value)) = reference.split(' ').next().and_then(|id| values.get(id)) else {
@@ -130,10 +134,11 @@ fn unseal(text: &mut String, values: &SealedValues) -> bool {
     true
 }
 
-/// Returns every string of `service` that only its tasks need to know, each with a description of its place.
+/// Returns every string of `service` that only its tasks need to know, each with a description of
+/// its place.
 ///
-/// This is not limited to strings that come from variables, because users also write passwords directly into the
-/// Compose file.
+/// This is not limited to strings that come from variables, because users also write passwords
+/// directly into the Compose file.
 fn sensitive_strings(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     fn words<'t>(place: &str, words: &'t mut [String]) -> Vec<(String, &'t mut String)> {
         words

@@ -21,8 +21,8 @@ pub const POOL_SSH_KEY_SECRET: &str = "pool-ssh";
 pub const BACKUP_MAC_KEY_SECRET: &str = "backup-proof";
 /// The name of the secret that holds the account at the ACME server.
 pub const ACME_ACCOUNT_SECRET: &str = "acme-account";
-/// The name of the secret that holds the key of the cluster's certificate authority. Its public part is the root
-/// certificate.
+/// The name of the secret that holds the key of the cluster's certificate authority. Its public
+/// part is the root certificate.
 pub const ROOT_CA_SECRET: &str = "tls-authority";
 
 /// The name prefix of each secret that holds the private key of a certificate.
@@ -49,7 +49,8 @@ pub struct SecretRecord {
     /// A free-text description of what the secret is for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
-    /// The encrypted values, by id. There are several if different members have set the secret concurrently.
+    /// The encrypted values, by id. There are several if different members have set the secret
+    /// concurrently.
     #[serde(default, deserialize_with = "skip_remnants")]
     pub values: BTreeMap<String, EncryptedValue>,
     /// The members that know a value although they may no longer read the secret. This is the
@@ -57,8 +58,8 @@ pub struct SecretRecord {
     /// [`EncryptedValue::exposed`] is the current format.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
-    /// A stolen member that knows the current value. The document does not store this field: [`mark_stolen`] sets
-    /// it.
+    /// A stolen member that knows the current value. The document does not store this field:
+    /// [`mark_stolen`] sets it.
     #[serde(skip)]
     pub stolen_by: Option<Name>,
     /// The fields that this version of raptor does not know, preserved for newer versions.
@@ -92,15 +93,16 @@ impl SecretOwner {
     }
 }
 
-/// Deserialises the values of a secret, and skips remnants. A remnant is left when one member replaces a value while
-/// another member adds a recipient to it. Fails if there are only remnants.
+/// Deserialises the values of a secret, and skips remnants. A remnant is left when one member
+/// replaces a value while another member adds a recipient to it. Fails if there are only remnants.
 fn skip_remnants<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, EncryptedValue>, D::Error> {
     let mut values = BTreeMap::new();
     let mut remnant_error = None;
     for (id, value) in Map::deserialize(deserializer)? {
-        // A value that has its ciphertext but cannot be parsed may be the current value, so it must not be skipped.
+        // A value that has its ciphertext but cannot be parsed may be the current value, so it must
+        // not be skipped.
         let is_remnant = value.get("sealed").is_none();
         match serde_json::from_value(value) {
             Ok(value) => {
@@ -117,8 +119,9 @@ fn skip_remnants<'de, D: Deserializer<'de>>(
     }
 }
 
-/// One value of a secret, with envelope encryption: the value has its own data key, which is encrypted for each
-/// recipient. Adding a recipient therefore adds only one entry, and two members can do so concurrently.
+/// One value of a secret, with envelope encryption: the value has its own data key, which is
+/// encrypted for each recipient. Adding a recipient therefore adds only one entry, and two members
+/// can do so concurrently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedValue {
     /// When the value was set. The latest value is the current value.
@@ -162,9 +165,11 @@ pub type SecretRecords = BTreeMap<Name, Arc<SecretRecord>>;
 /// theft known even if the member's record is gone, as in a restored cluster.
 pub const STOLEN_REASON: &str = "it was stolen";
 
-/// Sets [`SecretRecord::stolen_by`] for each secret whose current value is known to one of the `stolen` members.
+/// Sets [`SecretRecord::stolen_by`] for each secret whose current value is known to one of the
+/// `stolen` members.
 ///
-/// This includes a value that was encrypted for a stolen member by someone who did not know of the theft yet.
+/// This includes a value that was encrypted for a stolen member by someone who did not know of the
+/// theft yet.
 pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
     for record in secrets.values_mut() {
         let recipients =
@@ -181,8 +186,8 @@ pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>)
     }
 }
 
-/// Returns whether a stolen member knows the current value of the secret `name`. [`mark_stolen`] must have run
-/// first.
+/// Returns whether a stolen member knows the current value of the secret `name`. [`mark_stolen`]
+/// must have run first.
 pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
     secrets.get(name).is_some_and(|record| record.stolen_by.is_some())
 }
@@ -204,8 +209,8 @@ pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
 
 /// Returns true if `name` has a value that the members do not manage.
 ///
-/// A user or an app may have chosen the name that a host's certificate needs. The members must not overwrite such a
-/// secret, serve it, or give it to a worker as the key of that certificate.
+/// A user or an app may have chosen the name that a host's certificate needs. The members must not
+/// overwrite such a secret, serve it, or give it to a worker as the key of that certificate.
 pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
     secrets.get(name).is_some_and(|record| record.current().is_some() && !record.is_managed(name))
 }
@@ -280,13 +285,15 @@ impl SecretRecord {
         self.owner.is_unknown() && !INTERNAL_SECRETS.contains(&name)
     }
 
-    /// Returns the id and the content of the most recently set value, or `None` if the secret has no value.
+    /// Returns the id and the content of the most recently set value, or `None` if the secret has
+    /// no value.
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))
     }
 
-    /// Returns the former recipients that know the current value. If there are any, the secret should be rotated.
+    /// Returns the former recipients that know the current value. If there are any, the secret
+    /// should be rotated.
     pub fn current_value_exposures(&self) -> BTreeMap<NodeId, &SecretExposure> {
         let Some((current, value)) = self.current() else { return BTreeMap::new() };
         let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);

@@ -1,10 +1,10 @@
 //! The specification of an app and its services, which `raptor deploy` derives from a Compose file.
 //!
-//! A revision is self-contained: every member can run it without the files or the environment variables of the user
-//! who deployed it.
+//! A revision is self-contained: every member can run it without the files or the environment
+//! variables of the user who deployed it.
 //!
-//! Values that equal their default are left out of the JSON, so that adding a field does not change the hash of an
-//! old revision.
+//! Values that equal their default are left out of the JSON, so that adding a field does not change
+//! the hash of an old revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,14 +26,15 @@ use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotPolicy;
 
-/// The placeholder in the command or environment of a process service that is replaced with a free port number.
+/// The placeholder in the command or environment of a process service that is replaced with a free
+/// port number.
 pub const PORT_VARIABLE: &str = "$PORT";
 
 /// The flag in [`ServiceSpec::engine_options`] that is followed by a seccomp profile in JSON.
 pub const SECCOMP_FLAG: &str = "--security-opt=seccomp=";
 
-/// The maximum number of ports that a readiness check probes. A port range may have thousands of ports, and the
-/// check runs repeatedly.
+/// The maximum number of ports that a readiness check probes. A port range may have thousands of
+/// ports, and the check runs repeatedly.
 const READINESS_PORTS_MAX: usize = 64;
 
 /// The network of the services that list no networks.
@@ -47,19 +48,22 @@ pub struct ServiceSpec {
     /// Whether the service runs as a container or as a plain process.
     #[serde_with(skip_apply)]
     pub runtime: Runtime,
-    /// The runtime plug-in through which all commands of a process service run (`docs/guides/runtime-plugins.md`).
+    /// The runtime plug-in through which all commands of a process service run
+    /// (`docs/guides/runtime-plugins.md`).
     pub plugin: Option<Name>,
-    /// The command that overrides the image's command. For a process service, it is the executable and its
-    /// arguments.
+    /// The command that overrides the image's command. For a process service, it is the executable
+    /// and its arguments.
     pub command: Option<Vec<String>>,
     /// The entrypoint that overrides the image's entrypoint. An empty list removes the entrypoint.
     pub entrypoint: Option<Vec<String>>,
     /// The environment variables. A value `secret://NAME` refers to a secret of the cluster.
     pub environment: BTreeMap<String, String>,
-    /// The flags that raptor passes unchanged to `docker run`, such as `--shm-size=128m`, in a deterministic order.
+    /// The flags that raptor passes unchanged to `docker run`, such as `--shm-size=128m`, in a
+    /// deterministic order.
     pub engine_options: Vec<String>,
-    /// Whether a process service without a [`Self::user`] runs as `nobody` if the agent is root. This is false in
-    /// older revisions, which stay root and keep the old names of their [secret files](Self::secret_files).
+    /// Whether a process service without a [`Self::user`] runs as `nobody` if the agent is root.
+    /// This is false in older revisions, which stay root and keep the old names of their
+    /// [secret files](Self::secret_files).
     pub drops_root: bool,
     /// The labels to put on the service's containers.
     pub labels: BTreeMap<String, String>,
@@ -75,21 +79,25 @@ pub struct ServiceSpec {
 
     /// The ports that the gateways publish for the service.
     pub ports: Vec<PublishedPort>,
-    /// The key for `balance: hash`: HTTP requests with the same key go to the same task. `None` if hashing is off.
+    /// The key for `balance: hash`: HTTP requests with the same key go to the same task. `None` if
+    /// hashing is off.
     pub hash_key: Option<HashKey>,
     /// The TCP ports that only other services use.
     pub expose: BTreeSet<u16>,
     /// Whether the tasks use the app's networks, the host's network or no network.
     pub network_mode: NetworkMode,
-    /// The service whose network namespace the tasks share. Both services must run on the same member.
+    /// The service whose network namespace the tasks share. Both services must run on the same
+    /// member.
     pub network_of: Option<String>,
-    /// The keys of the app's networks that the service joins. Services with a common network can reach each other.
+    /// The keys of the app's networks that the service joins. Services with a common network can
+    /// reach each other.
     pub networks: BTreeSet<String>,
     /// Additional DNS names of the service in all its networks.
     pub aliases: BTreeSet<String>,
     /// Additional DNS names that apply in only one network, by the key of that network.
     pub network_aliases: BTreeMap<String, BTreeSet<String>>,
-    /// Whether the service's networks may reach the cloud's metadata service on the members where it runs.
+    /// Whether the service's networks may reach the cloud's metadata service on the members where
+    /// it runs.
     pub cloud_metadata: bool,
 
     /// The volumes, host paths, project files and other mounts of each task.
@@ -102,13 +110,14 @@ pub struct ServiceSpec {
     pub nested_mounts: BTreeMap<String, String>,
     /// The secrets of the cluster that are mounted as files.
     pub secrets: Vec<SecretMount>,
-    /// The name of the secret that holds the service's [encrypted values](crate::sealed). `None` once those values
-    /// have been put back in place.
+    /// The name of the secret that holds the service's [encrypted values](crate::sealed). `None`
+    /// once those values have been put back in place.
     pub sealed: Option<String>,
 
     /// The services that must start before this service, by name.
     pub depends_on: BTreeMap<String, Dependency>,
-    /// The commands that must succeed before the first task of a revision starts. One member runs them once.
+    /// The commands that must succeed before the first task of a revision starts. One member runs
+    /// them once.
     pub pre_start: Vec<LifecycleCommand>,
     /// The commands that run in each task after it has started.
     pub post_start: Vec<LifecycleCommand>,
@@ -169,7 +178,8 @@ pub enum PullPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Replicas {
-    /// The Compose file sets no number. The service has one task, or the number that `service scale` has set.
+    /// The Compose file sets no number. The service has one task, or the number that
+    /// `service scale` has set.
     #[default]
     Unset,
     /// The Compose file sets this number of tasks.
@@ -191,18 +201,19 @@ pub struct Placement {
     pub spread: Vec<String>,
     /// The maximum number of the service's tasks on one member. 0 means no limit.
     pub max_per_member: u32,
-    /// The CPU architectures for which the image exists, by Docker's names, as found during the deploy. Empty means
-    /// any.
+    /// The CPU architectures for which the image exists, by Docker's names, as found during the
+    /// deploy. Empty means any.
     pub architectures: BTreeSet<String>,
-    /// The workers that may run the service, in addition to those that `members` or a constraint names.
+    /// The workers that may run the service, in addition to those that `members` or a constraint
+    /// names.
     pub workers: Option<Selector>,
     /// The workers that publish the service's ports without running it.
     pub ingress_workers: Option<Selector>,
 }
 
 impl Placement {
-    /// Returns whether `member`, whose CPU has this `architecture`, may run the service. An empty `architecture` is
-    /// unknown, and satisfies every constraint on the architecture.
+    /// Returns whether `member`, whose CPU has this `architecture`, may run the service. An empty
+    /// `architecture` is unknown, and satisfies every constraint on the architecture.
     pub fn allows(&self, member: &MemberAttributes, architecture: &str) -> bool {
         let is_met = |constraint: &Constraint| {
             let value = match &constraint.subject {
@@ -223,8 +234,9 @@ impl Placement {
             && (!member.role.is_worker() || self.may_run_on_worker(member))
     }
 
-    /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the constraints. A
-    /// constraint on a label is not enough, because the file's author may never have thought of workers.
+    /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the
+    /// constraints. A constraint on a label is not enough, because the file's author may never have
+    /// thought of workers.
     fn may_run_on_worker(&self, worker: &MemberAttributes) -> bool {
         use ConstraintSubject::{Id, Name, Role};
 
@@ -264,7 +276,8 @@ pub enum ConstraintSubject {
     OperatingSystem,
     /// The value of the label with this key: `node.labels.KEY`.
     Label(String),
-    /// The member's role, `full` or `worker`: `node.role`. A constraint on the role is never negated.
+    /// The member's role, `full` or `worker`: `node.role`. A constraint on the role is never
+    /// negated.
     Role,
 }
 
@@ -291,7 +304,8 @@ pub struct Dependency {
     /// Whether this service is restarted after the other service has been replaced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restart: bool,
-    /// Whether this service waits indefinitely. If false, it starts even if the other service fails.
+    /// Whether this service waits indefinitely. If false, it starts even if the other service
+    /// fails.
     #[serde(default = "yes", skip_serializing_if = "is_true")]
     pub required: bool,
 }
@@ -333,8 +347,8 @@ pub struct LifecycleCommand {
 }
 
 impl ServiceSpec {
-    /// Returns whether `member` may publish `port` of this service. A worker needs an explicit permission, because
-    /// it sees the traffic of the ports that it publishes.
+    /// Returns whether `member` may publish `port` of this service. A worker needs an explicit
+    /// permission, because it sees the traffic of the ports that it publishes.
     pub fn may_be_published_by(&self, port: &PublishedPort, member: &MemberAttributes) -> bool {
         if !port.limits.members.is_empty() {
             return port.limits.members.contains(member.name.as_str());
@@ -346,7 +360,8 @@ impl ServiceSpec {
             || ingress_workers.is_some_and(|selector| selector.matches(member))
     }
 
-    /// Returns the names of the secrets that the service's tasks get, as files or as environment variables.
+    /// Returns the names of the secrets that the service's tasks get, as files or as environment
+    /// variables.
     pub fn task_secrets(&self) -> impl Iterator<Item = &str> {
         let hooks = self.pre_start.iter().flat_map(|command| command.environment.values());
         let variables = self.environment.values().chain(hooks);
@@ -365,21 +380,22 @@ impl ServiceSpec {
         own.into_iter().chain(self.pre_start.iter().filter_map(|command| command.image.as_deref()))
     }
 
-    /// Returns whether the tasks write to a volume or a directory on their machine. Such tasks stay where their
-    /// data is.
+    /// Returns whether the tasks write to a volume or a directory on their machine. Such tasks stay
+    /// where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
     }
 
-    /// Returns whether the service writes data that a recovery can assign to another member. That excludes host
-    /// paths and global services.
+    /// Returns whether the service writes data that a recovery can assign to another member. That
+    /// excludes host paths and global services.
     pub fn has_recoverable_data(&self) -> bool {
         let is_host_path = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
         self.replicas != Replicas::Global
             && self.mounts.iter().any(|mount| mount.is_local_data() && !is_host_path(mount))
     }
 
-    /// Returns the `USER` or `USER:GROUP`, by name or number, that the Compose file sets for the tasks.
+    /// Returns the `USER` or `USER:GROUP`, by name or number, that the Compose file sets for the
+    /// tasks.
     pub fn user(&self) -> Option<&str> {
         let mut options = self.engine_options.iter().rev();
         options.find_map(|option| option.strip_prefix("--user=")).filter(|user| !user.is_empty())
@@ -390,13 +406,14 @@ impl ServiceSpec {
         self.ports.iter().filter_map(|port| port.http.as_ref())
     }
 
-    /// Returns whether the Compose file defines its own health check, instead of inheriting or disabling the
-    /// image's.
+    /// Returns whether the Compose file defines its own health check, instead of inheriting or
+    /// disabling the image's.
     pub fn has_healthcheck(&self) -> bool {
         !matches!(self.healthcheck.test, HealthTest::Default | HealthTest::Disabled)
     }
 
-    /// Returns whether a task listens on a fixed port of the host, so that two tasks cannot run on one host.
+    /// Returns whether a task listens on a fixed port of the host, so that two tasks cannot run on
+    /// one host.
     pub fn owns_host_port(&self) -> bool {
         if self.ports.is_empty() && self.expose.is_empty() {
             return false;
@@ -407,24 +424,25 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns whether this is a process service that listens on an assigned port. That is the case if its command
-    /// or environment contains [`PORT_VARIABLE`].
+    /// Returns whether this is a process service that listens on an assigned port. That is the case
+    /// if its command or environment contains [`PORT_VARIABLE`].
     pub fn uses_assigned_port(&self) -> bool {
         let command = self.command.iter().flatten();
         self.runtime == Runtime::Process
             && command.chain(self.environment.values()).any(|text| text.contains(PORT_VARIABLE))
     }
 
-    /// Returns whether a task may listen on a port of the host. A container in the host's network can open any
-    /// port, including ports that the Compose file does not declare.
+    /// Returns whether a task may listen on a port of the host. A container in the host's network
+    /// can open any port, including ports that the Compose file does not declare.
     pub fn may_open_host_ports(&self) -> bool {
         self.network_mode == NetworkMode::Host || self.owns_host_port()
     }
 
     /// Returns whether an update starts the new task first or stops the old task first.
     ///
-    /// The old task always stops first if two tasks cannot run side by side. For a service with local data or in
-    /// the host's network, stopping first is the default, which the Compose file can override.
+    /// The old task always stops first if two tasks cannot run side by side. For a service with
+    /// local data or in the host's network, stopping first is the default, which the Compose file
+    /// can override.
     pub fn update_order(&self) -> UpdateOrder {
         if self.exclusive || self.owns_host_port() {
             return UpdateOrder::StopFirst;
@@ -434,8 +452,8 @@ impl ServiceSpec {
         self.update.order.unwrap_or(default)
     }
 
-    /// Returns the keys of the app's networks that the tasks join. That is `default` if the service lists no
-    /// network, and nothing unless the network mode is [`NetworkMode::App`].
+    /// Returns the keys of the app's networks that the tasks join. That is `default` if the service
+    /// lists no network, and nothing unless the network mode is [`NetworkMode::App`].
     pub fn network_keys(&self) -> impl Iterator<Item = &str> {
         let keys = if self.network_mode != NetworkMode::App {
             Vec::new()
@@ -453,8 +471,9 @@ impl ServiceSpec {
         self.aliases.iter().chain(own).map(String::as_str)
     }
 
-    /// Returns the ports that show whether a task without a health check is ready: the published TCP ports, or else
-    /// the exposed ports. The task is ready when any of them accepts a connection.
+    /// Returns the ports that show whether a task without a health check is ready: the published
+    /// TCP ports, or else the exposed ports. The task is ready when any of them accepts a
+    /// connection.
     pub fn readiness_ports(&self) -> Vec<u16> {
         let published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
         let mut ports: Vec<u16> = published.map(|port| port.target).collect();
@@ -465,15 +484,17 @@ impl ServiceSpec {
         ports.into_iter().filter(|port| seen.insert(*port)).take(READINESS_PORTS_MAX).collect()
     }
 
-    /// Returns the first readiness port, which is the port for an HTTP health check and for [`PORT_VARIABLE`].
+    /// Returns the first readiness port, which is the port for an HTTP health check and for
+    /// [`PORT_VARIABLE`].
     pub fn readiness_port(&self) -> Option<u16> {
         self.readiness_ports().first().copied()
     }
 
-    /// Returns each secret mount with the name of its file on the member. A secret that is mounted twice gets two
-    /// files, because each mount has its own mode and owner.
+    /// Returns each secret mount with the name of its file on the member. A secret that is mounted
+    /// twice gets two files, because each mount has its own mode and owner.
     pub fn secret_files(&self) -> impl Iterator<Item = (String, &SecretMount)> {
-        // A process reads the files by these names, so a name must not change when the secret's value changes.
+        // A process reads the files by these names, so a name must not change when the secret's
+        // value changes.
         let name_of = |mount: &SecretMount| match mount.target.rsplit_once('/') {
             Some((_, name)) if self.drops_root => name.to_owned(),
             _ => mount.secret.clone(),
@@ -485,10 +506,11 @@ impl ServiceSpec {
         })
     }
 
-    /// Finds a mount that a process service cannot have, and returns it with a message that explains the remedy.
+    /// Finds a mount that a process service cannot have, and returns it with a message that
+    /// explains the remedy.
     ///
-    /// The mounts of a process are symbolic links in its working directory. The exception is a host path whose
-    /// target is the same path.
+    /// The mounts of a process are symbolic links in its working directory. The exception is a host
+    /// path whose target is the same path.
     pub fn misplaced_process_mount(&self) -> Option<(&Mount, String)> {
         let is_link = |mount: &&Mount| match &mount.source {
             MountSource::HostPath { path } => *path != mount.target,
@@ -536,8 +558,8 @@ const fn is_true(value: &bool) -> bool {
     *value
 }
 
-/// The check that decides whether a task is ready. A field that is `None` comes from the image, or else has
-/// Docker's default: an interval of 30 s, a timeout of 30 s and 3 retries.
+/// The check that decides whether a task is ready. A field that is `None` comes from the image, or
+/// else has Docker's default: an interval of 30 s, a timeout of 30 s and 3 retries.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -560,8 +582,8 @@ pub struct Healthcheck {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthTest {
-    /// The image's health check is used. If the image has none, the task is ready when its port accepts
-    /// connections.
+    /// The image's health check is used. If the image has none, the task is ready when its port
+    /// accepts connections.
     #[default]
     Default,
     /// The image's health check is ignored. The task is ready when its port accepts connections.
@@ -581,7 +603,8 @@ pub enum HealthTest {
 pub struct RestartPolicy {
     /// The exits that lead to a restart.
     pub condition: RestartCondition,
-    /// The milliseconds to wait before a restart. `None` means exponential backoff from 0.5 s to 1 min.
+    /// The milliseconds to wait before a restart. `None` means exponential backoff from 0.5 s to 1
+    /// min.
     pub delay_ms: Option<u64>,
     /// The maximum number of restarts. `None` means no limit.
     pub max_attempts: Option<u32>,
@@ -609,15 +632,16 @@ pub enum RestartCondition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdatePolicy {
-    /// The order that the Compose file sets, if any. [`ServiceSpec::update_order`] returns the effective order.
+    /// The order that the Compose file sets, if any. [`ServiceSpec::update_order`] returns the
+    /// effective order.
     pub order: Option<UpdateOrder>,
     /// The number of tasks that are replaced at once. 0 means all.
     #[serde_with(skip_apply)]
     pub parallelism: u32,
     /// The milliseconds to wait between two batches of tasks.
     pub delay_ms: u64,
-    /// The milliseconds for which a new task is monitored after it has become ready. `None` means the planner's
-    /// default.
+    /// The milliseconds for which a new task is monitored after it has become ready. `None` means
+    /// the planner's default.
     pub monitor_ms: Option<u64>,
     /// What happens when a new task does not become ready.
     pub failure_action: FailureAction,
@@ -662,11 +686,12 @@ pub enum FailureAction {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
-    /// The address to listen on. `None` means all addresses, and `0.0.0.0` or `::` means all addresses of that
-    /// family.
+    /// The address to listen on. `None` means all addresses, and `0.0.0.0` or `::` means all
+    /// addresses of that family.
     #[serde(default, skip_serializing_if = "is_default")]
     pub host_ip: Option<IpAddr>,
-    /// The port to listen on. `None` means any free port, or the standard HTTP ports if there is an HTTP route.
+    /// The port to listen on. `None` means any free port, or the standard HTTP ports if there is an
+    /// HTTP route.
     #[serde(default, skip_serializing_if = "is_default")]
     pub published: Option<u16>,
     /// The port on which the task listens.
@@ -674,7 +699,8 @@ pub struct PublishedPort {
     /// Whether the port uses TCP or UDP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: PortProtocol,
-    /// The HTTP requests that are routed to this port. With `None`, all traffic is forwarded without parsing it.
+    /// The HTTP requests that are routed to this port. With `None`, all traffic is forwarded
+    /// without parsing it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub http: Option<HttpRoute>,
     /// The restrictions on which members open the port and which clients may connect.
@@ -686,7 +712,8 @@ pub struct PublishedPort {
 }
 
 impl PublishedPort {
-    /// Returns whether the port is published on `::`, which means all IPv6 addresses and no IPv4 address.
+    /// Returns whether the port is published on `::`, which means all IPv6 addresses and no IPv4
+    /// address.
     pub fn is_ipv6_only(&self) -> bool {
         self.host_ip == Some(Ipv6Addr::UNSPECIFIED.into())
     }
@@ -720,7 +747,8 @@ pub struct HttpRoute {
     pub options: RouteOptions,
 }
 
-/// A user-provided TLS certificate, stored in PEM format in secrets of the cluster. One secret may hold both parts.
+/// A user-provided TLS certificate, stored in PEM format in secrets of the cluster. One secret may
+/// hold both parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UserCertificate {
@@ -731,14 +759,16 @@ pub struct UserCertificate {
 }
 
 impl HttpRoute {
-    /// Returns the names of the secrets that the route needs for its certificate and for basic authentication.
+    /// Returns the names of the secrets that the route needs for its certificate and for basic
+    /// authentication.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let certificate = self.certificate.iter().flat_map(|own| [&own.chain, &own.key]);
         let logins = self.options.basic_auth.iter().map(|auth| &auth.secret);
         certificate.chain(logins).map(String::as_str)
     }
 
-    /// Returns mutable references to the names that [`Self::secrets`] returns, so that they can be replaced.
+    /// Returns mutable references to the names that [`Self::secrets`] returns, so that they can be
+    /// replaced.
     pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut String> {
         let certificate =
             self.certificate.iter_mut().flat_map(|own| [&mut own.chain, &mut own.key]);
@@ -756,7 +786,8 @@ impl fmt::Display for PortProtocol {
     }
 }
 
-/// The prefix of `secret://NAME`, with which an environment variable refers to a secret of the cluster.
+/// The prefix of `secret://NAME`, with which an environment variable refers to a secret of the
+/// cluster.
 pub const SECRET_REFERENCE: &str = "secret://";
 
 /// The number of hexadecimal digits in the id of a revision.
@@ -767,7 +798,8 @@ const REVISION_DIGITS: usize = 12;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSpec {
-    /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
+    /// The app's name. Services, volumes and networks of other apps may have the same names as its
+    /// own.
     #[serde_with(skip_apply)]
     pub name: String,
     /// The app's services, by name.
@@ -775,15 +807,16 @@ pub struct AppSpec {
     pub services: BTreeMap<String, ServiceSpec>,
     /// The app's volumes, by the key with which mounts refer to them.
     pub volumes: BTreeMap<String, VolumeSpec>,
-    /// The snapshot settings, by the key of a volume. The empty key holds the defaults, which also apply to volumes
-    /// without a key.
+    /// The snapshot settings, by the key of a volume. The empty key holds the defaults, which also
+    /// apply to volumes without a key.
     pub copy_policies: BTreeMap<String, SnapshotPolicy>,
     /// The app's networks, by the key with which services refer to them.
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// The SHA-256 of the manifest of the project directory. `None` if the app mounts nothing from that directory.
+    /// The SHA-256 of the manifest of the project directory. `None` if the app mounts nothing from
+    /// that directory.
     pub manifest: Option<String>,
-    /// The name of the secret that decrypts the manifest and its packs. `None` for old revisions with unencrypted
-    /// files.
+    /// The name of the secret that decrypts the manifest and its packs. `None` for old revisions
+    /// with unencrypted files.
     pub files_key: Option<String>,
 }
 
@@ -792,8 +825,8 @@ pub struct AppSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
-    /// An explicit name, which is not prefixed with the app's name. With `None`, the name is formed from the app's
-    /// name and the volume's key.
+    /// An explicit name, which is not prefixed with the app's name. With `None`, the name is formed
+    /// from the app's name and the volume's key.
     pub name: Option<String>,
     /// Whether the volume must already exist, and outlives the app.
     pub external: bool,
@@ -806,8 +839,8 @@ pub struct VolumeSpec {
 }
 
 impl VolumeSpec {
-    /// Returns the host directory that the driver options bind-mount, and whether the mount is recursive (`rbind`).
-    /// Returns `None` if the volume is not a bind mount.
+    /// Returns the host directory that the driver options bind-mount, and whether the mount is
+    /// recursive (`rbind`). Returns `None` if the volume is not a bind mount.
     pub fn bound_directory(&self) -> Option<(&str, bool)> {
         let mut mount_options = self.driver_options.get("o")?.split(',');
         let kind = mount_options.find(|option| ["bind", "rbind"].contains(option))?;
@@ -829,7 +862,8 @@ pub struct NetworkSpec {
 }
 
 impl AppSpec {
-    /// Serialises the app with sorted keys and without whitespace, so that equal content gives equal text.
+    /// Serialises the app with sorted keys and without whitespace, so that equal content gives
+    /// equal text.
     pub fn to_canonical_json(&self) -> String {
         // Every map has keys of text, so that this cannot fail.
         let value = serde_json::to_value(self).unwrap_or(Value::Null);
@@ -844,7 +878,8 @@ impl AppSpec {
         name.into()
     }
 
-    /// Returns the names of all secrets that the app needs for its tasks, its routes and its project files.
+    /// Returns the names of all secrets that the app needs for its tasks, its routes and its
+    /// project files.
     pub fn secrets(&self) -> BTreeSet<&str> {
         let services = self.services.values();
         services
@@ -860,16 +895,16 @@ impl AppSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
-    /// The path at which the task sees the mount. For a process service, a relative path is below its working
-    /// directory.
+    /// The path at which the task sees the mount. For a process service, a relative path is below
+    /// its working directory.
     pub target: String,
     /// The volume, path or content that is mounted.
     pub source: MountSource,
     /// Whether the task is prevented from writing to the mount.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// Docker's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of `--mount`, such as
-    /// `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
+    /// Docker's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of
+    /// `--mount`, such as `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: Vec<String>,
 }
@@ -880,8 +915,8 @@ pub struct Mount {
 pub enum MountSource {
     /// A named or anonymous volume.
     Volume {
-        /// The volume's key in [`AppSpec::volumes`]. Empty for an anonymous volume, of which each replica has its
-        /// own.
+        /// The volume's key in [`AppSpec::volumes`]. Empty for an anonymous volume, of which each
+        /// replica has its own.
         name: String,
         /// The directory inside the volume to mount. `None` means the whole volume.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -894,8 +929,8 @@ pub enum MountSource {
     },
     /// A file or directory from the app's project directory.
     Project {
-        /// The normalised relative path, such as `.`, `./data` or `../shared`. It has `.` or `..` only at its
-        /// start, and no trailing `/`.
+        /// The normalised relative path, such as `.`, `./data` or `../shared`. It has `.` or `..`
+        /// only at its start, and no trailing `/`.
         path: String,
         /// The hash of the user's files at this path. A change of the hash replaces the tasks.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -937,11 +972,12 @@ pub struct SecretMount {
     pub secret: String,
     /// The absolute path of the file in the task.
     pub target: String,
-    /// The numeric id of the file's owner. `None` means the user that the task runs as, who could not read the file
-    /// otherwise.
+    /// The numeric id of the file's owner. `None` means the user that the task runs as, who could
+    /// not read the file otherwise.
     #[serde(default, skip_serializing_if = "is_default")]
     pub uid: Option<u32>,
-    /// The numeric id of the file's group. `None` means the group of the user that the task runs as.
+    /// The numeric id of the file's group. `None` means the group of the user that the task runs
+    /// as.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gid: Option<u32>,
     /// The Unix permission bits of the file.
@@ -957,7 +993,8 @@ impl Mount {
         matches!(self.source, MountSource::Project { .. })
     }
 
-    /// Returns the key of the named volume that is mounted, or `None` for an anonymous volume or any other source.
+    /// Returns the key of the named volume that is mounted, or `None` for an anonymous volume or
+    /// any other source.
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             MountSource::Volume { name, .. } if !name.is_empty() => Some(name),
@@ -982,8 +1019,8 @@ impl Mount {
     }
 }
 
-/// Returns whether two paths are equal, or one is inside the other. Both paths must be absolute, or both must be
-/// normalised as in [`MountSource::Project`].
+/// Returns whether two paths are equal, or one is inside the other. Both paths must be absolute, or
+/// both must be normalised as in [`MountSource::Project`].
 pub fn paths_overlap(path: &str, other: &str) -> bool {
     let is_inside = |inner: &str, outer: &str| {
         let rest = inner.strip_prefix(outer.trim_end_matches('/'));

@@ -7,7 +7,8 @@ fn is_plain(character: char) -> bool {
     character.is_ascii_alphanumeric() || "_-./:,+@".contains(character)
 }
 
-/// Quotes `text` as one shell word. A shell word cannot contain NUL, so callers must reject that beforehand.
+/// Quotes `text` as one shell word. A shell word cannot contain NUL, so callers must reject that
+/// beforehand.
 pub fn quote(text: &str) -> String {
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
@@ -15,11 +16,11 @@ pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// Formats `value` as one argument of a command in a hint, which users paste into a shell. Use this for every
-/// value that is not a checked name, such as a path.
+/// Formats `value` as one argument of a command in a hint, which users paste into a shell. Use this
+/// for every value that is not a checked name, such as a path.
 ///
-/// Backticks and control characters are replaced. A hint shows its command between backticks and on one line,
-/// so these characters would let a part of the value pass for a separate command.
+/// Backticks and control characters are replaced. A hint shows its command between backticks and on
+/// one line, so these characters would let a part of the value pass for a separate command.
 pub fn quote_for_hint(value: impl Display) -> String {
     let is_delimiter = |character: char| character == '`' || character.is_control();
     quote(&value.to_string().replace(is_delimiter, "\u{fffd}"))

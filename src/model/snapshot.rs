@@ -1,4 +1,5 @@
-//! Snapshots of volumes: the settings in the Compose file, and the reports of the members that keep snapshots.
+//! Snapshots of volumes: the settings in the Compose file, and the reports of the members that keep
+//! snapshots.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -21,11 +22,12 @@ use crate::volume_history::ForkCheck;
 /// The shortest snapshot interval (`every`) that a Compose file may set.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// The size in bytes above which a volume gets snapshots only if the Compose file explicitly sets `copies`.
+/// The size in bytes above which a volume gets snapshots only if the Compose file explicitly sets
+/// `copies`.
 pub const AUTO_COPY_SIZE_MAX: u64 = 10_000_000_000;
 
-/// Returns whether `name` has only the characters that are allowed for volumes and snapshots: letters, digits, `_`,
-/// `.` and `-`.
+/// Returns whether `name` has only the characters that are allowed for volumes and snapshots:
+/// letters, digits, `_`, `.` and `-`.
 pub fn is_plain_name(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
@@ -33,16 +35,17 @@ pub fn is_plain_name(name: &str) -> bool {
 /// The longest name of a volume or a snapshot, in bytes. It is the limit for a file name.
 const NAME_LENGTH_MAX: usize = 255;
 
-/// Returns whether `name` is a valid name for a volume or a snapshot: it is [plain](is_plain_name), not too long,
-/// and begins with a letter or digit. Such a name is safe as a file name and as an unquoted argument of a command.
+/// Returns whether `name` is a valid name for a volume or a snapshot: it is [plain](is_plain_name),
+/// not too long, and begins with a letter or digit. Such a name is safe as a file name and as an
+/// unquoted argument of a command.
 pub fn is_valid_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= NAME_LENGTH_MAX
         && is_plain_name(name)
 }
 
-/// The name of a volume or a snapshot that has passed [`is_valid_name`]. A message with an invalid name in a
-/// field of this type cannot be parsed.
+/// The name of a volume or a snapshot that has passed [`is_valid_name`]. A message with an invalid
+/// name in a field of this type cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct DataName(String);
@@ -82,8 +85,8 @@ impl fmt::Display for DataName {
     }
 }
 
-/// The snapshot settings in the `x-raptor` section of a volume. A field that is `None` comes from the app's
-/// `x-raptor.volumes`, or else has its default.
+/// The snapshot settings in the `x-raptor` section of a volume. A field that is `None` comes from
+/// the app's `x-raptor.volumes`, or else has its default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SnapshotPolicy {
@@ -96,8 +99,9 @@ pub struct SnapshotPolicy {
     /// The maximum milliseconds for which a snapshot may pause the tasks that write to the volume.
     #[serde(skip_serializing_if = "is_default")]
     pub pause_ms: Option<u64>,
-    /// The milliseconds without contact to the owner after which the volume fails over. If any volume sets this, it
-    /// applies to all data of the app. With `None`, only a user can recover the volume.
+    /// The milliseconds without contact to the owner after which the volume fails over. If any
+    /// volume sets this, it applies to all data of the app. With `None`, only a user can recover
+    /// the volume.
     #[serde(skip_serializing_if = "is_default")]
     pub failover_ms: Option<u64>,
 }
@@ -114,8 +118,8 @@ impl SnapshotPolicy {
     }
 }
 
-/// The id of a snapshot repository, written as `APP.OWNER`. A repository holds the snapshots that one owner takes
-/// of one app.
+/// The id of a snapshot repository, written as `APP.OWNER`. A repository holds the snapshots that
+/// one owner takes of one app.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RepositoryId {
@@ -138,7 +142,8 @@ impl FromStr for RepositoryId {
         const INVALID: &str = "a repository id must have the form APP.OWNER";
 
         let (app, owner) = text.split_once('.').ok_or(INVALID)?;
-        // The id becomes the name of a directory, so the app's name must be as safe as in a task's id.
+        // The id becomes the name of a directory, so the app's name must be as safe as in a task's
+        // id.
         if TaskId::new(app, "a", 1, 1).is_err() {
             return Err(INVALID);
         }
@@ -162,10 +167,12 @@ impl From<RepositoryId> for String {
     }
 }
 
-/// The name prefix of the snapshot that is taken before a restore, so that the restore can be undone.
+/// The name prefix of the snapshot that is taken before a restore, so that the restore can be
+/// undone.
 pub const BEFORE_RESTORE_PREFIX: &str = "before-restore";
 
-/// The name prefix of the snapshot that saves the outdated files which a move or a recovery finds on the new owner.
+/// The name prefix of the snapshot that saves the outdated files which a move or a recovery finds
+/// on the new owner.
 pub const REPLACED_FILES_PREFIX: &str = "replaced";
 
 /// Why a snapshot was taken, which decides how long it is kept.
@@ -181,8 +188,8 @@ pub enum SnapshotKind {
     BeforeRestore,
     /// The snapshot holds writes that the current data of the volume lacks.
     Fork,
-    /// A user has requested the snapshot. An unknown kind from a newer version also maps here, so that it never
-    /// expires.
+    /// A user has requested the snapshot. An unknown kind from a newer version also maps here, so
+    /// that it never expires.
     #[serde(other)]
     Manual,
 }
@@ -193,15 +200,15 @@ impl SnapshotKind {
         matches!(self, Self::Scheduled | Self::BeforeDeploy)
     }
 
-    /// Returns whether the snapshot is an earlier state of the current data, as opposed to data that was replaced
-    /// or forked.
+    /// Returns whether the snapshot is an earlier state of the current data, as opposed to data
+    /// that was replaced or forked.
     pub fn is_of_live_data(self) -> bool {
         !matches!(self, Self::BeforeRestore | Self::Fork)
     }
 }
 
-/// A snapshot of some volumes of one app. Unless noted otherwise, its times are by the clock of the member that
-/// keeps it.
+/// A snapshot of some volumes of one app. Unless noted otherwise, its times are by the clock of the
+/// member that keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Snapshot {
@@ -213,12 +220,14 @@ pub struct Snapshot {
     pub name: String,
     /// When the snapshot was taken.
     pub at: Timestamp,
-    /// The last time at which the owner confirmed that the volumes had not changed since this snapshot.
+    /// The last time at which the owner confirmed that the volumes had not changed since this
+    /// snapshot.
     pub current_at: Timestamp,
-    /// When the snapshot was taken, by the owner's clock. This time orders snapshots that different members keep.
+    /// When the snapshot was taken, by the owner's clock. This time orders snapshots that different
+    /// members keep.
     pub taken_at: Timestamp,
-    /// When a manual snapshot was requested, by the owner's clock. Each standby gets a snapshot of its own,
-    /// whose content may differ, so only this time shows that they belong together.
+    /// When a manual snapshot was requested, by the owner's clock. Each standby gets a snapshot of
+    /// its own, whose content may differ, so only this time shows that they belong together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_at: Option<Timestamp>,
     /// The volumes in the snapshot, by name.
@@ -269,10 +278,11 @@ impl Snapshot {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotVolume {
-    /// The size of the volume's files. Holes in sparse files do not count, and hard-linked files count once.
+    /// The size of the volume's files. Holes in sparse files do not count, and hard-linked files
+    /// count once.
     pub size_bytes: u64,
-    /// A hash of the names, owners, modes and contents of the files, but not of their times. It is the same in all
-    /// repositories.
+    /// A hash of the names, owners, modes and contents of the files, but not of their times. It is
+    /// the same in all repositories.
     pub content: String,
     /// The number of the volume's ownership period in which the snapshot was taken: the epoch of
     /// its [`crate::volume_history::Generation`].
@@ -302,8 +312,8 @@ pub struct RepositoryReport {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReplicationReport {
-    /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots, the latest
-    /// snapshot of each volume, and the latest snapshot that does not expire.
+    /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots,
+    /// the latest snapshot of each volume, and the latest snapshot that does not expire.
     pub repositories: Vec<RepositoryReport>,
     /// Whether `repositories` lists all of the member's repositories. It is false until the agent
     /// has listed them, and while the listing fails.
@@ -344,7 +354,8 @@ pub struct OwnerReplicationReport {
     pub fork_checks: BTreeMap<String, ForkCheck>,
     /// The milliseconds for which the last snapshot paused the app's tasks.
     pub pause_ms: u64,
-    /// The estimated traffic per day, projected from the snapshots of the last day except the first snapshot.
+    /// The estimated traffic per day, projected from the snapshots of the last day except the first
+    /// snapshot.
     pub sent_bytes_per_day: Option<u64>,
 }
 
@@ -356,14 +367,16 @@ pub enum OmissionReason {
     NotCreated,
     /// The volume should exist, but is missing on its owner.
     Missing,
-    /// A writable mount such as `./data` has vanished from the project directory. No snapshot is taken, so that
-    /// the latest snapshot still contains that path.
+    /// A writable mount such as `./data` has vanished from the project directory. No snapshot is
+    /// taken, so that the latest snapshot still contains that path.
     PathMissing,
-    /// The volume is larger than [`AUTO_COPY_SIZE_MAX`], and the Compose file does not set `copies`.
+    /// The volume is larger than [`AUTO_COPY_SIZE_MAX`], and the Compose file does not set
+    /// `copies`.
     TooLarge,
     /// The owner's agent is not root, and so cannot read Docker's volumes.
     Unreadable,
-    /// The volume's changes need more space than the standby has, so nothing of the volume was sent.
+    /// The volume's changes need more space than the standby has, so nothing of the volume was
+    /// sent.
     DoesNotFit {
         /// The estimated size of the changes.
         needed_bytes: u64,
@@ -430,8 +443,8 @@ impl fmt::Display for OmissionReason {
     }
 }
 
-/// Shortens untrusted text and replaces its semicolons and backticks, so that it cannot pose as raptor's own
-/// advice. In messages, a semicolon starts the remedy and backticks mark a command.
+/// Shortens untrusted text and replaces its semicolons and backticks, so that it cannot pose as
+/// raptor's own advice. In messages, a semicolon starts the remedy and backticks mark a command.
 fn sanitise_untrusted_text(text: &str, length_max: usize) -> String {
     printable_prefix(text, length_max).replace(';', ",").replace('`', "'")
 }
@@ -439,7 +452,8 @@ fn sanitise_untrusted_text(text: &str, length_max: usize) -> String {
 /// The disk space that uploads may use in a snapshot repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepositorySpace {
-    /// The free space of the disk, minus the reserve and the space that must be left for other repositories.
+    /// The free space of the disk, minus the reserve and the space that must be left for other
+    /// repositories.
     pub free_bytes: u64,
     /// The part of `free_bytes` that only small uploads may use, so that one large volume cannot
     /// take the space that the other volumes need.
@@ -469,18 +483,20 @@ pub struct VolumeProtectionStatus {
     pub volume: String,
     /// The member that has the volume. `None` if that member has left the cluster.
     pub owner: Option<Name>,
-    /// The members that should keep snapshots. This is the owner itself if no other member is eligible.
+    /// The members that should keep snapshots. This is the owner itself if no other member is
+    /// eligible.
     pub standbys: Vec<Name>,
     /// The time of the data that a recovery would restore. `None` if there is no snapshot.
     pub copied_at: Option<Timestamp>,
-    /// The member that has the snapshot of `copied_at`. It may be a former standby, until a new standby has a newer
-    /// snapshot.
+    /// The member that has the snapshot of `copied_at`. It may be a former standby, until a new
+    /// standby has a newer snapshot.
     #[serde(default)]
     pub holder: Option<Name>,
     /// The members on other hosts than the owner's that have a snapshot, or are about to get one.
     #[serde(default)]
     pub protected_by: Vec<Name>,
-    /// The time of the data that would survive the loss of the owner's host. `None` if no data would survive.
+    /// The time of the data that would survive the loss of the owner's host. `None` if no data
+    /// would survive.
     #[serde(default)]
     pub protected_at: Option<Timestamp>,
     /// The interval between two snapshots, in milliseconds.
@@ -493,8 +509,8 @@ pub struct VolumeProtectionStatus {
     pub sent_bytes_per_day: Option<u64>,
     /// The names of the volume's forks: snapshots with writes that the current data lacks.
     pub forks: Vec<String>,
-    /// The time of the volume's data at each backup target that stores volumes. `None` if the target has no backup
-    /// of the volume.
+    /// The time of the volume's data at each backup target that stores volumes. `None` if the
+    /// target has no backup of the volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, Option<Timestamp>>,
     /// The state of automatic failover. `None` if only a user can recover the volume.
@@ -503,8 +519,8 @@ pub struct VolumeProtectionStatus {
 }
 
 impl VolumeProtectionStatus {
-    /// Returns the backup target with the newest data and the time of that data, if it is newer than the snapshots
-    /// of all reachable members.
+    /// Returns the backup target with the newest data and the time of that data, if it is newer
+    /// than the snapshots of all reachable members.
     pub fn newer_backup(&self) -> Option<(&String, Timestamp)> {
         let all = self.backups.iter().filter_map(|(target, at)| Some((target, (*at)?)));
         all.filter(|(_, at)| Some(*at) > self.copied_at).max_by_key(|(_, at)| *at)

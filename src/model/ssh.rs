@@ -8,7 +8,8 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// An SSH destination, written as `[USER@]HOST[:PORT]`. The user's `ssh_config` supplies the parts that are absent.
+/// An SSH destination, written as `[USER@]HOST[:PORT]`. The user's `ssh_config` supplies the parts
+/// that are absent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshDestination {
@@ -34,7 +35,8 @@ impl SshDestination {
         self.user.as_deref() == Some("root")
     }
 
-    /// Returns `[USER@]HOST`, as the `ssh` command takes it. The port must be passed separately with `-p`.
+    /// Returns `[USER@]HOST`, as the `ssh` command takes it. The port must be passed separately
+    /// with `-p`.
     pub fn user_at_host(&self) -> String {
         match &self.user {
             Some(user) => format!("{user}@{}", self.host),
@@ -45,8 +47,9 @@ impl SshDestination {
 
 /// Returns whether `name` is safe to pass to `ssh` as a user or host name.
 ///
-/// `ssh` inserts these names into the shell commands of `ProxyCommand` and `Match exec`, and validates them itself
-/// only since OpenSSH 9.6. An inner backslash is allowed, because Windows has users like `DOMAIN\ann`.
+/// `ssh` inserts these names into the shell commands of `ProxyCommand` and `Match exec`, and
+/// validates them itself only since OpenSSH 9.6. An inner backslash is allowed, because Windows has
+/// users like `DOMAIN\ann`.
 pub fn is_safe_user_or_host(name: &str) -> bool {
     let is_special = |character: char| {
         character.is_whitespace() || character.is_control() || "'`\";&<>|(){}".contains(character)
@@ -175,8 +178,9 @@ const KEY_TYPE: &[u8] = b"ssh-ed25519";
 /// The number of base64 characters per line in a private key file.
 const LINE_WIDTH: usize = 70;
 
-/// An Ed25519 SSH key pair that is derived from a seed: the cluster's own key, or a machine's first host key. The
-/// host key exists before the machine does, so even the first connection can be verified.
+/// An Ed25519 SSH key pair that is derived from a seed: the cluster's own key, or a machine's first
+/// host key. The host key exists before the machine does, so even the first connection can be
+/// verified.
 ///
 /// The format is the unencrypted `openssh-key-v1` from OpenSSH's `PROTOCOL.key`.
 pub struct SshKey {
@@ -195,7 +199,8 @@ impl SshKey {
         pair.extend_from_slice(&public);
 
         let mut secret = Zeroizing::new(Vec::with_capacity(160));
-        // The format starts with two equal check numbers, which show that decryption worked. Nothing is encrypted here.
+        // The format starts with two equal check numbers, which show that decryption worked.
+        // Nothing is encrypted here.
         secret.extend_from_slice(&[0; 8]);
         for part in [KEY_TYPE, &public, &pair, b"raptor"] {
             append_string(&mut secret, part);
@@ -248,7 +253,8 @@ fn public_blob(public: &[u8; 32]) -> Vec<u8> {
     blob
 }
 
-/// Appends `bytes` as an SSH string: a 32-bit big-endian length and the bytes (RFC 4251, section 5).
+/// Appends `bytes` as an SSH string: a 32-bit big-endian length and the bytes (RFC 4251, section
+/// 5).
 fn append_string(buffer: &mut Vec<u8>, bytes: &[u8]) {
     // Everything appended here is shorter than 1 KiB.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);

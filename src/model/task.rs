@@ -13,11 +13,12 @@ use crate::cluster::ClusterId;
 use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
 use crate::time::Timestamp;
 
-/// The maximum length of the name of an app or a service. Task ids become the names of directories and containers.
+/// The maximum length of the name of an app or a service. Task ids become the names of directories
+/// and containers.
 const NAME_LENGTH_MAX: usize = 100;
 
-/// The id of a task, written as `APP.SERVICE.SLOT.SERIAL`. The id is chosen before the task starts, and a runtime
-/// starts each id only once.
+/// The id of a task, written as `APP.SERVICE.SLOT.SERIAL`. The id is chosen before the task starts,
+/// and a runtime starts each id only once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
@@ -35,8 +36,8 @@ pub struct TaskIdError {
 }
 
 impl TaskId {
-    /// Creates the id of the task with this `serial` number in `slot` of a service. The slots of replicas count
-    /// from 1.
+    /// Creates the id of the task with this `serial` number in `slot` of a service. The slots of
+    /// replicas count from 1.
     ///
     /// # Errors
     ///
@@ -65,7 +66,8 @@ impl TaskId {
         &self.service
     }
 
-    /// Returns the number of the replica that this task runs, counting from 1. A one-off task has the slot 0.
+    /// Returns the number of the replica that this task runs, counting from 1. A one-off task has
+    /// the slot 0.
     pub fn slot(&self) -> u32 {
         self.slot
     }
@@ -135,7 +137,8 @@ pub struct TaskSpec {
     /// The hash of the task's settings, which shows whether a later revision can keep the task.
     #[serde(default)]
     pub fingerprint: Fingerprint,
-    /// The specification of the task's service. [`Self::environment`] replaces the environment variables in it.
+    /// The specification of the task's service. [`Self::environment`] replaces the environment
+    /// variables in it.
     pub service: ServiceSpec,
     /// The app's volumes that the service mounts, by key.
     #[serde(default)]
@@ -154,21 +157,23 @@ pub struct TaskSpec {
     /// The environment variables of the task. For a container, they include the values of secrets.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// For a process, the file in memory with the environment variables whose values are secrets, as a JSON
-    /// object. They are kept apart because this specification is written to disk.
+    /// For a process, the file in memory with the environment variables whose values are secrets,
+    /// as a JSON object. They are kept apart because this specification is written to disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_variables: Option<PathBuf>,
-    /// The directory with the service's secrets. Each secret has one file, with its final mode and owner.
+    /// The directory with the service's secrets. Each secret has one file, with its final mode and
+    /// owner.
     #[serde(default)]
     pub secrets: Option<PathBuf>,
     /// A directory with a Docker `config.json` whose logins are used to pull the image.
     #[serde(default)]
     pub registry_logins: Option<PathBuf>,
-    /// The host names that resolve to fixed addresses in the task, such as other services behind the gateway.
+    /// The host names that resolve to fixed addresses in the task, such as other services behind
+    /// the gateway.
     #[serde(default)]
     pub hosts: BTreeMap<String, IpAddr>,
-    /// The file that says when the member's lease expires, and the task must stop. `None` unless the task's data
-    /// has automatic failover.
+    /// The file that says when the member's lease expires, and the task must stop. `None` unless
+    /// the task's data has automatic failover.
     #[serde(default)]
     pub lease: Option<PathBuf>,
 }
@@ -185,11 +190,12 @@ pub struct TaskStatus {
     pub fingerprint: Fingerprint,
     /// Whether the task is starting, running or has exited.
     pub phase: TaskPhase,
-    /// Whether the task is ready, according to its health check or else to whether its port accepts connections.
+    /// Whether the task is ready, according to its health check or else to whether its port accepts
+    /// connections.
     #[serde(default)]
     pub health: Health,
-    /// The address at which the gateway reaches each of the service's ports. A container also has an entry for
-    /// [`crate::gateway::SAME_PORT_AS_CLIENT`].
+    /// The address at which the gateway reaches each of the service's ports. A container also has
+    /// an entry for [`crate::gateway::SAME_PORT_AS_CLIENT`].
     #[serde(default)]
     pub addresses: BTreeMap<u16, SocketAddr>,
     /// Whether the task is known to listen on a port.
@@ -232,19 +238,19 @@ pub enum TaskPhase {
 /// The details of how a task's process has exited.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskExit {
-    /// The exit status, which is 128 plus the signal's number after a signal. `None` if the process never started,
-    /// or if its exit was not observed.
+    /// The exit status, which is 128 plus the signal's number after a signal. `None` if the process
+    /// never started, or if its exit was not observed.
     #[serde(default)]
     pub code: Option<i32>,
     /// Why the task could not start, or a note that it ran out of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Whether the task exited with status 0 after `docker stop`. Such a status does not mean that its work is
-    /// done.
+    /// Whether the task exited with status 0 after `docker stop`. Such a status does not mean that
+    /// its work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
-    /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the kill of a child
-    /// process.
+    /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the
+    /// kill of a child process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
     /// When the process exited, if that is known.
@@ -252,8 +258,8 @@ pub struct TaskExit {
     pub at: Option<Timestamp>,
 }
 
-/// The result of a task's health check. Without a check, a task is healthy as soon as its port accepts connections,
-/// or as soon as it runs if it has no port.
+/// The result of a task's health check. Without a check, a task is healthy as soon as its port
+/// accepts connections, or as soon as it runs if it has no port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {

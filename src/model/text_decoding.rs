@@ -1,5 +1,5 @@
-//! Tolerant decoding of text that users have saved or pasted: byte order marks, UTF-16, Windows line endings, and
-//! tokens with quotes or invisible characters around them.
+//! Tolerant decoding of text that users have saved or pasted: byte order marks, UTF-16, Windows
+//! line endings, and tokens with quotes or invisible characters around them.
 
 use std::borrow::Cow;
 
@@ -65,7 +65,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextEnc
     characters.collect::<Result<String, _>>().map(Cow::Owned).map_err(|_| TextEncodingError::Utf16)
 }
 
-/// Returns whether `character` is whitespace or invisible. Nobody puts such a character around a token on purpose.
+/// Returns whether `character` is whitespace or invisible. Nobody puts such a character around a
+/// token on purpose.
 pub fn is_invisible(character: char) -> bool {
     character.is_whitespace()
         || character.is_control()
@@ -76,8 +77,8 @@ pub fn is_invisible(character: char) -> bool {
             | '\u{feff}' | '\u{ffa0}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// Trims line endings and invisible characters from both ends of a secret. Spaces and tabs are kept, because a
-/// password may contain them.
+/// Trims line endings and invisible characters from both ends of a secret. Spaces and tabs are
+/// kept, because a password may contain them.
 pub fn trim_invisible(text: &str) -> &str {
     text.trim_matches(|character| is_invisible(character) && !matches!(character, ' ' | '\t'))
 }
@@ -139,8 +140,8 @@ pub enum TokenError {
     },
 }
 
-/// Returns a token as its issuer wrote it, without quotes and invisible characters around it. The token may
-/// consist of up to `words` words.
+/// Returns a token as its issuer wrote it, without quotes and invisible characters around it. The
+/// token may consist of up to `words` words.
 ///
 /// # Errors
 ///

@@ -1,4 +1,5 @@
-//! Time as a plain value: wall-clock time for records, monotonic time for timers, and the delays between retries.
+//! Time as a plain value: wall-clock time for records, monotonic time for timers, and the delays
+//! between retries.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -6,7 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A wall-clock time, in milliseconds since 1970 (UTC). Human-readable formats serialise it as RFC 3339.
+/// A wall-clock time, in milliseconds since 1970 (UTC). Human-readable formats serialise it as
+/// RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(u64);
 
@@ -31,7 +33,8 @@ impl Timestamp {
         Self(self.0.saturating_sub(millis(duration)))
     }
 
-    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this time.
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this
+    /// time.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -46,14 +49,16 @@ impl Timestamp {
         self.format_date_time().replace(['-', ':'], "").replace(' ', "-")
     }
 
-    /// Formats the time as in `14:04:05 UTC`. The date is included if it differs from the date of `now`.
+    /// Formats the time as in `14:04:05 UTC`. The date is included if it differs from the date of
+    /// `now`.
     pub fn format_time_of_day(self, now: Self) -> String {
         let text = self.format_date_time();
         let today = now.format_date_time();
         format!("{} UTC", text.strip_prefix(&today[..11]).unwrap_or(&text))
     }
 
-    /// Formats the time like [`Self::format_time_of_day`] but without the seconds, as in `14:04 UTC`.
+    /// Formats the time like [`Self::format_time_of_day`] but without the seconds, as in
+    /// `14:04 UTC`.
     pub fn format_hour_and_minute(self, now: Self) -> String {
         let time = self.format_time_of_day(now);
         let minute = time.rsplit_once(':').map_or(time.as_str(), |(minute, _)| minute);
@@ -104,7 +109,8 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
-/// A monotonic time, measured from a fixed start such as the start of the process or of a simulation.
+/// A monotonic time, measured from a fixed start such as the start of the process or of a
+/// simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(Duration);
 
@@ -122,7 +128,8 @@ impl Moment {
         self.0
     }
 
-    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this moment.
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this
+    /// moment.
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -144,14 +151,14 @@ impl Sub for Moment {
     }
 }
 
-/// Returns the exponential backoff after `failures` failed attempts: `least`, doubled for each failure, up to
-/// `most`.
+/// Returns the exponential backoff after `failures` failed attempts: `least`, doubled for each
+/// failure, up to `most`.
 pub fn backoff(least: Duration, most: Duration, failures: u32) -> Duration {
     least.saturating_mul(1 << failures.min(16)).min(most)
 }
 
-/// Varies `pause` by up to a quarter in either direction, so that machines do not act at the same moment. `jitter`
-/// is a random number in `0.0..1.0`.
+/// Varies `pause` by up to a quarter in either direction, so that machines do not act at the same
+/// moment. `jitter` is a random number in `0.0..1.0`.
 pub fn with_jitter(pause: Duration, jitter: f64) -> Duration {
     pause.mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0)
 }

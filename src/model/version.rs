@@ -1,12 +1,13 @@
-//! The version of this binary, and its compatibility with other versions (`docs/internals/compatibility.md`).
+//! The version of this binary, and its compatibility with other versions
+//! (`docs/internals/compatibility.md`).
 
 use crate::field_path::FieldChange;
 
 /// The semantic version of this release of raptor.
 pub const RELEASE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The protocol version. It increases with each release that can write something which the previous release cannot
-/// read.
+/// The protocol version. It increases with each release that can write something which the previous
+/// release cannot read.
 pub const PROTOCOL: u32 = 1;
 
 /// The oldest protocol version that this binary still supports.
@@ -23,15 +24,15 @@ pub struct ProtocolAddition {
     pub word: &'static str,
 }
 
-/// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member supports its
-/// protocol.
+/// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member
+/// supports its protocol.
 pub const PROTOCOL_ADDITIONS: &[ProtocolAddition] = &[];
 
 impl ProtocolAddition {
     /// Returns whether `change` would write this addition to the document.
     ///
-    /// This also searches revisions, which are JSON inside a string. A user's own text that equals the word matches
-    /// too, which only delays that change until the upgrade is over.
+    /// This also searches revisions, which are JSON inside a string. A user's own text that equals
+    /// the word matches too, which only delays that change until the upgrade is over.
     pub fn is_written_by(&self, change: &FieldChange) -> bool {
         let FieldChange::Set { path, value } = change else { return false };
         if path.keys().first().is_some_and(|section| section != self.section) {
@@ -43,7 +44,8 @@ impl ProtocolAddition {
     }
 }
 
-/// Returns whether `version` is a later semantic version than `other`. Returns `false` if either cannot be parsed.
+/// Returns whether `version` is a later semantic version than `other`. Returns `false` if either
+/// cannot be parsed.
 pub fn is_newer(version: &str, other: &str) -> bool {
     match (semver::Version::parse(version), semver::Version::parse(other)) {
         (Ok(version), Ok(other)) => version.cmp_precedence(&other).is_gt(),

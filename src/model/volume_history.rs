@@ -1,8 +1,9 @@
-//! `volumes.<app>` in the document: which members have owned each volume, and what they started from.
+//! `volumes.<app>` in the document: which members have owned each volume, and what they started
+//! from.
 //!
 //! The histories are stored apart from the app's record, so they outlive `service rm`. A change of
-//! owner only adds an entry. If both sides of a network partition change the owner, the merged history
-//! is a tree, and every member picks the same branch.
+//! owner only adds an entry. If both sides of a network partition change the owner, the merged
+//! history is a tree, and every member picks the same branch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,8 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppVolumeHistories {
-    /// The ownership history of each volume. The keys are those of [`crate::DataOwnership::volumes`].
+    /// The ownership history of each volume. The keys are those of
+    /// [`crate::DataOwnership::volumes`].
     pub histories: BTreeMap<String, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
     pub app_removed_at: Option<Timestamp>,
@@ -53,8 +55,8 @@ pub struct PendingDeletion {
     pub is_container: bool,
 }
 
-/// The snapshots that one member keeps of a removed app. The removal records them, and the member keeps the record
-/// up to date.
+/// The snapshots that one member keeps of a removed app. The removal records them, and the member
+/// keeps the record up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptSnapshots {
@@ -102,8 +104,8 @@ impl AppVolumeHistories {
         }
     }
 
-    /// Returns whether the current data of the volume `key` descends from the fork `name`. That is no longer true
-    /// if a recovery has discarded the restore.
+    /// Returns whether the current data of the volume `key` descends from the fork `name`. That is
+    /// no longer true if a recovery has discarded the restore.
     pub fn continues_fork(&self, key: &str, name: &str) -> bool {
         let Some(restored) = self.restored_forks.get(key) else { return false };
         let Some(history) = self.histories.get(key) else { return false };
@@ -150,7 +152,8 @@ impl VolumeHistory {
         self.generations.values().max_by_key(|generation| generation.epoch)
     }
 
-    /// Returns the member that has the current data, or `None` if the volume has [ended](DataOrigin::Ended).
+    /// Returns the member that has the current data, or `None` if the volume has
+    /// [ended](DataOrigin::Ended).
     pub fn owner(&self) -> Option<NodeId> {
         self.current().filter(|current| !current.is_end()).map(|current| current.owner)
     }
@@ -188,8 +191,8 @@ impl VolumeHistory {
         })
     }
 
-    /// Returns the content hashes of earlier states of the current data. Files with such a hash hold no writes that
-    /// the current data lacks.
+    /// Returns the content hashes of earlier states of the current data. Files with such a hash
+    /// hold no writes that the current data lacks.
     pub fn earlier_content_hashes(&self) -> impl Iterator<Item = &String> {
         self.lineage().filter_map(|generation| match &generation.origin {
             DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
@@ -240,8 +243,8 @@ impl Generation {
         Self::id_of(self.epoch, self.owner)
     }
 
-    /// Formats the id `EPOCH-OWNER`. A snapshot records both parts, so it identifies the generation in which it was
-    /// taken.
+    /// Formats the id `EPOCH-OWNER`. A snapshot records both parts, so it identifies the generation
+    /// in which it was taken.
     pub fn id_of(epoch: u64, owner: NodeId) -> String {
         format!("{epoch}-{}", owner.short())
     }
@@ -301,8 +304,8 @@ pub enum DataOrigin {
         /// The id of the volume's last generation.
         parent: String,
     },
-    /// A new volume with the name of a volume that has [ended](Self::Ended). Whatever it starts with, the
-    /// writes of the old volume do not count as missing.
+    /// A new volume with the name of a volume that has [ended](Self::Ended). Whatever it starts
+    /// with, the writes of the old volume do not count as missing.
     Recreated {
         /// The id of the generation that ended the old volume.
         parent: String,
@@ -310,7 +313,8 @@ pub enum DataOrigin {
 }
 
 impl DataOrigin {
-    /// Returns the id of the generation that this origin follows, or `None` for [`Self::Unrelated`].
+    /// Returns the id of the generation that this origin follows, or `None` for
+    /// [`Self::Unrelated`].
     pub fn parent(&self) -> Option<&String> {
         match self {
             Self::Unrelated => None,
@@ -331,7 +335,8 @@ pub struct ForkCheck {
     /// The id of the volume's ownership period ([`Generation`]) that was current when the files
     /// were checked.
     pub compared_with: String,
-    /// Whether the former owner still had the files. If not, a snapshot may be the only trace of their writes.
+    /// Whether the former owner still had the files. If not, a snapshot may be the only trace of
+    /// their writes.
     pub had_files: bool,
     /// True if the fork lacks some paths, which therefore exist only in the old volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

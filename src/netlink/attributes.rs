@@ -1,5 +1,5 @@
-//! Writes and reads netlink attributes (`struct nlattr`), for the messages that `netlink_packet_route` does
-//! not handle.
+//! Writes and reads netlink attributes (`struct nlattr`), for the messages that
+//! `netlink_packet_route` does not handle.
 
 use netlink_packet_core::{NLA_ALIGNTO, NLA_F_NESTED, NLA_HEADER_SIZE, NlasIterator};
 

@@ -1,8 +1,9 @@
-//! Configures the Linux kernel's network through netlink (`netlink(7)`), without `ip` or `nft`: interfaces,
-//! addresses, routes and nftables. Calls are synchronous, and apply to the calling thread's network namespace.
+//! Configures the Linux kernel's network through netlink (`netlink(7)`), without `ip` or `nft`:
+//! interfaces, addresses, routes and nftables. Calls are synchronous, and apply to the calling
+//! thread's network namespace.
 //!
-//! It must not know what raptor uses them for: each feature defines its own tables and routes. On other
-//! operating systems the crate compiles, and opening a socket fails with `ENOSYS`.
+//! It must not know what raptor uses them for: each feature defines its own tables and routes. On
+//! other operating systems the crate compiles, and opening a socket fails with `ENOSYS`.
 
 mod attributes;
 pub mod link;

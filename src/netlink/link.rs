@@ -1,5 +1,5 @@
-//! Requests that configure a network interface and its addresses (`rtnetlink(7)`). An interface is identified
-//! by its index.
+//! Requests that configure a network interface and its addresses (`rtnetlink(7)`). An interface is
+//! identified by its index.
 
 use std::io;
 use std::net::IpAddr;
@@ -43,7 +43,8 @@ pub fn subscribe_to_changes() -> io::Result<OwnedFd> {
     Ok(os::open(Protocol::Route, RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR)?)
 }
 
-/// Returns a request that sets an interface's MTU, and the maximum number of GSO segments in one packet.
+/// Returns a request that sets an interface's MTU, and the maximum number of GSO segments in one
+/// packet.
 pub fn set_mtu_and_gso_segments(index: u32, mtu: u32, gso_segments: u32) -> Request {
     set_attributes(index, vec![LinkAttribute::Mtu(mtu), LinkAttribute::GsoMaxSegs(gso_segments)])
 }
@@ -53,7 +54,8 @@ pub fn set_queue_length(index: u32, packets: u32) -> Request {
     set_attributes(index, vec![LinkAttribute::TxQueueLen(packets)])
 }
 
-/// Returns a request that gives an interface no link-local IPv6 address, which also disables router discovery.
+/// Returns a request that gives an interface no link-local IPv6 address, which also disables router
+/// discovery.
 pub fn disable_link_local_address(index: u32) -> Request {
     let ipv6 = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
     set_attributes(index, vec![LinkAttribute::AfSpecUnspec(vec![ipv6])])
@@ -75,8 +77,8 @@ fn set_attributes(index: u32, attributes: Vec<LinkAttribute>) -> Request {
     Request::from_message(RTM_NEWLINK, 0, &message)
 }
 
-/// Returns a request that adds an address to an interface, without a route and without duplicate address detection.
-/// The request succeeds even if the interface already has the address.
+/// Returns a request that adds an address to an interface, without a route and without duplicate
+/// address detection. The request succeeds even if the interface already has the address.
 pub fn add_address(index: u32, address: IpAddr) -> Request {
     let mut message = address_message(index, address);
     let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
@@ -84,7 +86,8 @@ pub fn add_address(index: u32, address: IpAddr) -> Request {
     Request::from_message(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &message)
 }
 
-/// Returns a request that deletes an address. The request fails with `EADDRNOTAVAIL` if the interface lacks it.
+/// Returns a request that deletes an address. The request fails with `EADDRNOTAVAIL` if the
+/// interface lacks it.
 pub fn delete_address(index: u32, address: IpAddr) -> Request {
     Request::from_message(RTM_DELADDR, 0, &address_message(index, address))
 }

@@ -1,5 +1,5 @@
-//! Receives the packets that [`crate::nftables::Expr::Log`] copies to user space. The constants are from the
-//! kernel's `include/uapi/linux/netfilter/nfnetlink_log.h`.
+//! Receives the packets that [`crate::nftables::Expr::Log`] copies to user space. The constants are
+//! from the kernel's `include/uapi/linux/netfilter/nfnetlink_log.h`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,7 +20,8 @@ const NFULA_PAYLOAD: u16 = 9;
 /// The highest log group number that [`listen`] tries to bind.
 const LAST_GROUP: u16 = 16;
 
-/// A socket that receives one datagram for each packet that is logged to `group`. See [`packet_in`].
+/// A socket that receives one datagram for each packet that is logged to `group`. See
+/// [`packet_in`].
 #[derive(Debug)]
 pub struct Listener {
     /// The netlink socket from which the caller reads the datagrams.
@@ -54,7 +55,8 @@ pub fn packet_in(datagram: &[u8]) -> Option<&[u8]> {
     attributes::find(datagram.get(NLMSG_HDRLEN + NFGENMSG_LEN..)?, NFULA_PAYLOAD)
 }
 
-/// Returns the request that subscribes to a log group, so that each packet is delivered whole and without delay.
+/// Returns the request that subscribes to a log group, so that each packet is delivered whole and
+/// without delay.
 fn bind(group: u16) -> Request {
     // `struct nfulnl_msg_config_mode`: the most bytes to copy, the mode, and padding.
     let mode = [&u32::from(u16::MAX).to_be_bytes()[..], &[NFULNL_COPY_PACKET, 0]].concat();

@@ -1,4 +1,5 @@
-//! Writes nftables tables. A feature describes its [`Table`] as data, and [`Nftables`] installs it atomically.
+//! Writes nftables tables. A feature describes its [`Table`] as data, and [`Nftables`] installs it
+//! atomically.
 //!
 //! ```ignore
 //! let rule = Rule::new().protocol(TCP).destination_port(23).then(Expr::Drop);
@@ -36,8 +37,8 @@ pub struct ActiveRule {
 
 /// A connection to the kernel's nftables.
 ///
-/// Every method fails with `EPERM` without `CAP_NET_ADMIN`, and with another error if the kernel lacks
-/// nftables.
+/// Every method fails with `EPERM` without `CAP_NET_ADMIN`, and with another error if the kernel
+/// lacks nftables.
 #[derive(Debug)]
 pub struct Nftables(Netlink);
 
@@ -83,8 +84,8 @@ impl Nftables {
         }
     }
 
-    /// Returns whether the table is active and has as many rules as its definition. Other processes may flush
-    /// or reload the whole ruleset at any time.
+    /// Returns whether the table is active and has as many rules as its definition. Other processes
+    /// may flush or reload the whole ruleset at any time.
     ///
     /// # Errors
     ///

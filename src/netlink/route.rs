@@ -85,17 +85,20 @@ impl Route {
         }
     }
 
-    /// Returns the request that creates the route. The request fails with `EEXIST` if the route exists.
+    /// Returns the request that creates the route. The request fails with `EEXIST` if the route
+    /// exists.
     pub fn create_request(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }
 
-    /// Returns the request that creates the route, or replaces the route with the same destination and metric.
+    /// Returns the request that creates the route, or replaces the route with the same destination
+    /// and metric.
     pub fn replace_request(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &self.message())
     }
 
-    /// Returns the request that deletes the route. The request fails with `ESRCH` if the route does not exist.
+    /// Returns the request that deletes the route. The request fails with `ESRCH` if the route does
+    /// not exist.
     pub fn delete_request(&self) -> Request {
         Request::from_message(RTM_DELROUTE, 0, &self.message())
     }
@@ -145,8 +148,8 @@ pub struct RouteEntry {
 impl RouteEntry {
     /// Parses a route message, and reads only the attributes that raptor needs.
     ///
-    /// `RouteMessage::parse` rejects a whole route if any attribute has an unexpected format, which depends on the
-    /// kernel's version and on the routes of other software.
+    /// `RouteMessage::parse` rejects a whole route if any attribute has an unexpected format, which
+    /// depends on the kernel's version and on the routes of other software.
     fn parse(payload: &[u8]) -> Option<Self> {
         let header = RouteHeader::parse(payload).ok()?;
         let attributes = payload.get(header.buffer_len()..)?;
@@ -197,7 +200,8 @@ pub struct RoutingRule {
     pub destination: Network,
     /// The number of the routing table in which matching packets are looked up.
     pub table: u32,
-    /// The position among the rules, lowest first. A rule that is created with `None` comes before all others.
+    /// The position among the rules, lowest first. A rule that is created with `None` comes before
+    /// all others.
     pub priority: Option<u32>,
     /// Matches only packets with this firewall mark.
     pub mark: Option<u32>,
@@ -223,7 +227,8 @@ impl RoutingRule {
         }
     }
 
-    /// Returns the request that creates the rule. The request fails with `EEXIST` if the rule exists.
+    /// Returns the request that creates the rule. The request fails with `EEXIST` if the rule
+    /// exists.
     pub fn create_request(&self) -> Request {
         Request::from_message(RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }

@@ -17,7 +17,8 @@ use rustix::net::{RecvFlags, SendFlags};
 pub(crate) const NLMSG_HDRLEN: usize = 16;
 const NLMSG_ALIGNTO: usize = 4;
 
-/// The maximum number of independent requests in one send call. Their responses must fit into the socket's queue.
+/// The maximum number of independent requests in one send call. Their responses must fit into the
+/// socket's queue.
 const REQUESTS_PER_SEND: usize = 64;
 
 const RECEIVE_BUFFER_BYTES: usize = 65_536;
@@ -81,7 +82,8 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Returns the error that this message reports. An acknowledgement is an error message with the code 0.
+    /// Returns the error that this message reports. An acknowledgement is an error message with the
+    /// code 0.
     fn error(&self) -> Option<io::Error> {
         let code = i32::from_ne_bytes(*self.payload.first_chunk()?);
         if self.kind != NLMSG_ERROR || code == 0 {
@@ -160,7 +162,8 @@ impl Netlink {
         }
         rustix::net::send(&self.socket, &bytes, SendFlags::empty())?;
 
-        // The kernel handles requests during the system call, so there is no need to wait for responses.
+        // The kernel handles requests during the system call, so there is no need to wait for
+        // responses.
         let mut responses = Vec::new();
         let mut buffer = vec![0u8; RECEIVE_BUFFER_BYTES];
         loop {

@@ -1,7 +1,8 @@
-//! Decides when to order a TLS certificate, and diagnoses a hostname whose DNS record does not lead to the cluster.
+//! Decides when to order a TLS certificate, and diagnoses a hostname whose DNS record does not lead
+//! to the cluster.
 //!
-//! The diagnosis comes before an order, because an ACME server would hit the same problem and count it as a
-//! failure.
+//! The diagnosis comes before an order, because an ACME server would hit the same problem and count
+//! it as a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,8 @@ use x509_cert::der::Decode;
 /// The name of the issuer that stands for the cluster's own certificate authority.
 pub const INTERNAL_ISSUER: &str = "internal";
 
-/// The retry delays after the first failed orders. Let's Encrypt accepts five failures an hour for each hostname.
+/// The retry delays after the first failed orders. Let's Encrypt accepts five failures an hour for
+/// each hostname.
 const RETRY_DELAYS: [Duration; 6] = [
     Duration::from_secs(2 * 60),
     Duration::from_secs(10 * 60),
@@ -31,8 +33,8 @@ const RETRY_DELAYS: [Duration; 6] = [
 /// The retry delay once all of [`RETRY_DELAYS`] have been used.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The minimum age at which a certificate is replaced because an evicted member knows its key. Let's Encrypt issues
-/// at most five duplicate certificates a week.
+/// The minimum age at which a certificate is replaced because an evicted member knows its key.
+/// Let's Encrypt issues at most five duplicate certificates a week.
 const EXPOSED_KEY_AGE_MIN: Duration = Duration::from_secs(48 * 3600);
 
 /// The renewal time varies by up to the certificate's lifetime divided by this number.
@@ -53,7 +55,8 @@ pub struct HeldCertificate {
     pub is_exposed: bool,
 }
 
-/// Returns when the next certificate for `host` must be ordered from `issuer`. A time in the past means now.
+/// Returns when the next certificate for `host` must be ordered from `issuer`. A time in the past
+/// means now.
 pub fn next_order_at(
     host: &str,
     held: Option<&HeldCertificate>,
@@ -81,8 +84,8 @@ pub fn next_order_at(
     }
 }
 
-/// Returns when to renew a certificate: after two thirds of its lifetime, plus a jitter that differs between
-/// hostnames.
+/// Returns when to renew a certificate: after two thirds of its lifetime, plus a jitter that
+/// differs between hostnames.
 pub fn renewal_at(host: &str, validity: Validity) -> Timestamp {
     let lifetime = validity.until.since(validity.from);
     let digest =
@@ -98,8 +101,8 @@ fn retry_delay(failures: u32) -> Duration {
     RETRY_DELAYS.get(index).copied().unwrap_or(RETRY_DELAY_MAX)
 }
 
-/// Returns whether `host` is a private name, such as `nas` or `shop.local`, which only the cluster's own authority
-/// can certify.
+/// Returns whether `host` is a private name, such as `nas` or `shop.local`, which only the
+/// cluster's own authority can certify.
 pub fn is_private_host(host: &str) -> bool {
     let ends_with = |domain: &&str| {
         host.strip_suffix(*domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -107,7 +110,8 @@ pub fn is_private_host(host: &str) -> bool {
     !host.contains('.') || PRIVATE_DOMAINS.iter().any(ends_with)
 }
 
-/// Returns why an ACME server can never validate `host` with the HTTP-01 challenge, or `None` if it can.
+/// Returns why an ACME server can never validate `host` with the HTTP-01 challenge, or `None` if it
+/// can.
 pub fn acme_unsupported_reason(host: &str) -> Option<String> {
     if !host.contains('*') {
         return None;
@@ -137,7 +141,8 @@ pub enum HttpProbeResult {
 pub struct MemberAddresses {
     /// The name of the member that has each address.
     pub all: BTreeMap<IpAddr, Name>,
-    /// The addresses of the member that runs the check. Its router may not let it reach its own public address.
+    /// The addresses of the member that runs the check. Its router may not let it reach its own
+    /// public address.
     pub own: BTreeSet<IpAddr>,
 }
 
@@ -158,8 +163,8 @@ impl MemberAddresses {
     }
 }
 
-/// Returns what is wrong with the DNS record of `host` and how to fix it, or `None` if an ACME server would reach
-/// the cluster.
+/// Returns what is wrong with the DNS record of `host` and how to fix it, or `None` if an ACME
+/// server would reach the cluster.
 pub fn reachability_problem(
     host: &str,
     responses: &BTreeMap<IpAddr, HttpProbeResult>,
@@ -200,7 +205,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Reads the validity of the first certificate in a PEM chain. Returns `None` if it cannot be parsed.
+    /// Reads the validity of the first certificate in a PEM chain. Returns `None` if it cannot be
+    /// parsed.
     pub fn of_pem(chain: &str) -> Option<Self> {
         Self::of_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }

@@ -1,16 +1,16 @@
 //! Finds the members that share a host, and therefore fail together.
 //!
-//! `local` members share the host that spawned them, and so do the containers and virtual machines that raptor
-//! creates. A machine that was added with `slave` or `join` counts as a separate host, unless another member sees
-//! the same root directory.
+//! `local` members share the host that spawned them, and so do the containers and virtual machines
+//! that raptor creates. A machine that was added with `slave` or `join` counts as a separate host,
+//! unless another member sees the same root directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::{MachineRecord, MachineRecords, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 
-/// The key in a machine's record that lists the members running inside the machine. Unlike the facts that a member
-/// publishes, the record survives the member's eviction.
+/// The key in a machine's record that lists the members running inside the machine. Unlike the
+/// facts that a member publishes, the record survives the member's eviction.
 pub const GUESTS_KEY: &str = "guests";
 
 /// Returns the members that are recorded as running inside `machine`, under the key [`GUESTS_KEY`].
@@ -33,8 +33,8 @@ pub enum DriverSite {
 }
 
 impl DriverSite {
-    /// Returns the site of a driver's scope. Returns `None` if the scope is empty, or if the driver's machines may
-    /// be on different hosts, as in a cloud.
+    /// Returns the site of a driver's scope. Returns `None` if the scope is empty, or if the
+    /// driver's machines may be on different hosts, as in a cloud.
     pub fn new(driver: &str, scope: &str) -> Option<Self> {
         match driver {
             _ if scope.is_empty() => None,
@@ -177,7 +177,8 @@ impl HostGroups {
         data
     }
 
-    /// Returns the member that represents the host of `node`. The result is the same for all members of one host.
+    /// Returns the member that represents the host of `node`. The result is the same for all
+    /// members of one host.
     pub fn representative(&self, mut node: NodeId) -> NodeId {
         // The comparison rules out a cycle in a forest that was received from an agent.
         while let Some(parent) = self.parents.get(&node).filter(|parent| **parent < node) {

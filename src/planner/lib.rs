@@ -1,15 +1,15 @@
-//! Decides what should happen next in a cluster: which machines to create or destroy, where tasks run, how an
-//! update proceeds, and when a certificate is renewed.
+//! Decides what should happen next in a cluster: which machines to create or destroy, where tasks
+//! run, how an update proceeds, and when a certificate is renewed.
 //!
-//! This crate must stay pure: it has no clock, randomness, files or sockets. State and time come in as arguments,
-//! and a plan comes out as data. The agents and the command line execute those plans, and `--dry-run` prints the
-//! same plans.
+//! This crate must stay pure: it has no clock, randomness, files or sockets. State and time come in
+//! as arguments, and a plan comes out as data. The agents and the command line execute those plans,
+//! and `--dry-run` prints the same plans.
 //!
 //! # Tour
 //!
 //! - [`services`] places the tasks of apps, and plans rolling updates, replication and failover.
-//! - [`machines`] plans the commands that add and remove machines. [`machines::fleet::reconcile`] plans what the
-//!   members do by themselves to satisfy the scaling rules.
+//! - [`machines`] plans the commands that add and remove machines. [`machines::fleet::reconcile`]
+//!   plans what the members do by themselves to satisfy the scaling rules.
 //! - [`host_groups`] finds the members that share a host, and therefore fail together.
 //! - [`workers`] derives the services, secrets and ports that a worker may use.
 //! - [`secret_recipients`] decides which members can decrypt each secret.

@@ -1,7 +1,7 @@
 //! Plans the creation and removal of machines.
 //!
-//! [`spawn`], [`keep`] and [`remove`] plan an operator's commands from the request and the [`ClusterState`].
-//! [`fleet`] plans what the members do by themselves.
+//! [`spawn`], [`keep`] and [`remove`] plan an operator's commands from the request and the
+//! [`ClusterState`]. [`fleet`] plans what the members do by themselves.
 
 mod cluster_state;
 pub mod fleet;

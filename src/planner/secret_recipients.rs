@@ -1,4 +1,5 @@
-//! Decides which members may read which secret, and what to write when the encrypted copies differ from that.
+//! Decides which members may read which secret, and what to write when the encrypted copies differ
+//! from that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +14,8 @@ pub const REASON_EVICTED: &str = "it is not a member any more";
 /// The reason that is recorded when a secret's selector no longer matches a member.
 pub(crate) const REASON_NOT_SELECTED: &str = "the secret does not select it any more";
 
-/// The reason that is recorded when a machine loses access to a secret because its member record is lost.
+/// The reason that is recorded when a machine loses access to a secret because its member record is
+/// lost.
 const UNKNOWN: &str = "the cluster has no record of it";
 
 /// How long the record of a new member may take to arrive after a secret that it can read.
@@ -33,8 +35,8 @@ pub struct RecipientCandidate<'a> {
 }
 
 impl RecipientCandidate<'_> {
-    /// Returns whether the member may read the secret `name`, whose selector is `select`. Returns `None` if that
-    /// depends on attributes that the member has not reported yet.
+    /// Returns whether the member may read the secret `name`, whose selector is `select`. Returns
+    /// `None` if that depends on attributes that the member has not reported yet.
     pub fn may_read(&self, name: &Name, select: &Selector) -> Option<bool> {
         if self.role.is_worker()
             && !self.granted.is_some_and(|granted| granted.contains(name.as_str()))
@@ -45,14 +47,16 @@ impl RecipientCandidate<'_> {
     }
 }
 
-/// The current and former members and the recovery keys, which together decide who can decrypt each secret.
+/// The current and former members and the recovery keys, which together decide who can decrypt each
+/// secret.
 #[derive(Debug, Clone, Default)]
 pub struct Recipients<'a> {
     /// The current members.
     pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
     /// The names of the evicted members.
     pub gone: BTreeMap<NodeId, &'a Name>,
-    /// The machines that can decrypt a secret, but whose member record is lost. See [`UnknownRecipients`].
+    /// The machines that can decrypt a secret, but whose member record is lost. See
+    /// [`UnknownRecipients`].
     pub lost: BTreeSet<NodeId>,
     /// The public recovery keys for which every secret is encrypted.
     pub recovery: BTreeSet<String>,
@@ -60,7 +64,8 @@ pub struct Recipients<'a> {
 
 /// Tracks the machines that can decrypt a secret although the document has no record of them.
 ///
-/// Either the record is still on its way, or it was lost together with the only members that had it.
+/// Either the record is still on its way, or it was lost together with the only members that had
+/// it.
 #[derive(Debug, Clone, Default)]
 pub struct UnknownRecipients {
     /// When each unknown recipient was first noticed.
@@ -68,8 +73,8 @@ pub struct UnknownRecipients {
 }
 
 impl UnknownRecipients {
-    /// Updates the set of unknown recipients from `secrets`. Returns those that have had no record for so long that
-    /// the record counts as lost.
+    /// Updates the set of unknown recipients from `secrets`. Returns those that have had no record
+    /// for so long that the record counts as lost.
     pub fn update(
         &mut self,
         now: Moment,
@@ -91,8 +96,8 @@ impl UnknownRecipients {
     }
 }
 
-/// The changes that give a secret the right recipients, by encrypting its data key for them or deleting their copy
-/// of it.
+/// The changes that give a secret the right recipients, by encrypting its data key for them or
+/// deleting their copy of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewrap {
     /// The name of the secret.
@@ -112,7 +117,8 @@ pub struct Rewrap {
 }
 
 impl Rewrap {
-    /// Returns whether the change adds recipients, which only a member that can decrypt the value can do.
+    /// Returns whether the change adds recipients, which only a member that can decrypt the value
+    /// can do.
     pub fn needs_decryption(&self) -> bool {
         !self.add.is_empty() || !self.add_recovery.is_empty()
     }
@@ -141,7 +147,8 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
         takes_new_readers && !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
     });
 
-    // A machine without a record may come back and bring it. If it is the last reader, it keeps its access.
+    // A machine without a record may come back and bring it. If it is the last reader, it keeps its
+    // access.
     let is_readable = !value.recovery.is_empty()
         || value.keys.keys().any(|node| recipients.members.contains_key(node));
     let mut remove = BTreeMap::new();
@@ -181,12 +188,12 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
     })
 }
 
-/// Chooses the member that writes `rewrap`: the running full member with the lowest key among those that are able
-/// to. Returns `None` if no running member is able to write any part of it.
+/// Chooses the member that writes `rewrap`: the running full member with the lowest key among those
+/// that are able to. Returns `None` if no running member is able to write any part of it.
 ///
-/// Two members that see different members running may both write, which does no harm. If no running member can
-/// decrypt the value, another member writes the changes that need no decryption, such as removing and listing
-/// evicted members.
+/// Two members that see different members running may both write, which does no harm. If no running
+/// member can decrypt the value, another member writes the changes that need no decryption, such as
+/// removing and listing evicted members.
 pub fn choose_rewrap_writer(
     rewrap: &Rewrap,
     value: &EncryptedValue,

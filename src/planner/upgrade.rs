@@ -1,8 +1,9 @@
-//! Plans a rolling upgrade of the raptor binary: the order of the members, whose turn it is, and who lags behind
-//! (decision 37).
+//! Plans a rolling upgrade of the raptor binary: the order of the members, whose turn it is, and
+//! who lags behind (decision 37).
 //!
-//! The document says which binary all members must run. Each member publishes its progress in its facts, and
-//! decides from both whether it is its turn. No member has to drive an upgrade, so it survives any interruption.
+//! The document says which binary all members must run. Each member publishes its progress in its
+//! facts, and decides from both whether it is its turn. No member has to drive an upgrade, so it
+//! survives any interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +13,8 @@ use raptor_model::{Name, NodeId, Problem, Reason, Role, Status, Subject, Timesta
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The maximum size of a default batch. Up to this size, a batch has a quarter of the members, as in a Kubernetes
-/// rolling update.
+/// The maximum size of a default batch. Up to this size, a batch has a quarter of the members, as
+/// in a Kubernetes rolling update.
 const BATCH_SIZE_MAX: usize = 10;
 
 /// The maximum number of names in one message.
@@ -23,11 +24,12 @@ const NAMES_MAX: usize = 8;
 pub const REASON_UPGRADES_DISABLED: &str =
     "`accept` in its local configuration does not allow upgrades";
 
-/// An upgrade of the cluster, stored at `upgrades.<id>` in the document. The record stays after the upgrade has
-/// finished, so that members that were offline can catch up.
+/// An upgrade of the cluster, stored at `upgrades.<id>` in the document. The record stays after the
+/// upgrade has finished, so that members that were offline can catch up.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Upgrade {
-    /// A random id. Each run of `raptor upgrade` has a new id, so it also retries members that have failed.
+    /// A random id. Each run of `raptor upgrade` has a new id, so it also retries members that have
+    /// failed.
     pub id: String,
     /// The version of raptor that all members must run.
     pub version: String,
@@ -35,7 +37,8 @@ pub struct Upgrade {
     pub binaries: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     pub batches: Vec<Vec<NodeId>>,
-    /// The members that existed at the start but are in no batch. They follow the last batch, one at a time.
+    /// The members that existed at the start but are in no batch. They follow the last batch, one
+    /// at a time.
     pub later: BTreeSet<NodeId>,
     /// Whether the user has agreed to replace newer versions.
     pub is_downgrade: bool,
@@ -45,8 +48,8 @@ pub struct Upgrade {
     pub by: String,
     /// When the upgrade was started.
     pub at: Timestamp,
-    /// The first failure of a full member, which stops the upgrade. It is recorded here because the failed member
-    /// may not stay reachable to report it.
+    /// The first failure of a full member, which stops the upgrade. It is recorded here because the
+    /// failed member may not stay reachable to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped: Option<String>,
 }
@@ -61,8 +64,8 @@ pub struct BinaryFile {
 }
 
 impl Upgrade {
-    /// Returns the most recent upgrade in the document's `upgrades` section. The section has several if operators
-    /// started them concurrently.
+    /// Returns the most recent upgrade in the document's `upgrades` section. The section has
+    /// several if operators started them concurrently.
     pub fn latest(section: &Value) -> Option<Self> {
         let records =
             section.as_object()?.values().filter_map(|record| Self::deserialize(record).ok());
@@ -73,8 +76,8 @@ impl Upgrade {
         self.batches.iter().position(|batch| batch.contains(&node))
     }
 
-    /// Returns whether `member` must install this upgrade. A member that has joined since the start, or that was
-    /// upgraded by hand, must not lose a newer binary.
+    /// Returns whether `member` must install this upgrade. A member that has joined since the
+    /// start, or that was upgraded by hand, must not lose a newer binary.
     pub fn applies_to(&self, member: &UpgradeMember) -> bool {
         if self.batch_of(member.id).is_some() || self.later.contains(&member.id) {
             self.is_downgrade || !is_newer(&member.build, &self.version)
@@ -135,8 +138,8 @@ pub struct UpgradeProgress {
     pub upgrade: String,
     /// The stage that the member has reached.
     pub phase: UpgradePhase,
-    /// Why the member has failed, is skipped, or makes no progress. In the phase `Done`, why nothing had to change.
-    /// Empty if there is nothing to explain.
+    /// Why the member has failed, is skipped, or makes no progress. In the phase `Done`, why
+    /// nothing had to change. Empty if there is nothing to explain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
@@ -152,8 +155,8 @@ pub struct UpgradeMember {
     pub role: Role,
     /// The member's status according to the failure detector.
     pub status: Status,
-    /// The version that the member runs. Empty if the responding agent has not heard from the member since it
-    /// started.
+    /// The version that the member runs. Empty if the responding agent has not heard from the
+    /// member since it started.
     pub build: String,
     /// The member's CPU architecture. Empty whenever `build` is.
     pub architecture: String,
@@ -161,8 +164,8 @@ pub struct UpgradeMember {
     pub protocol: u32,
     /// Whether the member's local configuration accepts upgrades.
     pub takes_upgrades: bool,
-    /// The progress that the member has published. `None` if it is unknown, or if the member runs a build from
-    /// before the first release, which cannot upgrade itself.
+    /// The progress that the member has published. `None` if it is unknown, or if the member runs a
+    /// build from before the first release, which cannot upgrade itself.
     pub progress: Option<UpgradeProgress>,
 }
 
@@ -190,8 +193,8 @@ impl UpgradeMember {
 
     /// Returns whether the member became unreachable while it was replacing its agent.
     ///
-    /// The other members wait, because the new binary may be the cause. It does not count as a failure, because the
-    /// network may be the cause too.
+    /// The other members wait, because the new binary may be the cause. It does not count as a
+    /// failure, because the network may be the cause too.
     pub fn is_lost_in_switch(&self) -> bool {
         !self.is_reachable()
             && self.progress.as_ref().is_some_and(|progress| progress.phase.is_switching())
@@ -239,18 +242,20 @@ impl UpgradeView {
         self.members.iter().find(|member| member.id == node)
     }
 
-    /// Returns the members whose progress can delay a member with this role. A worker delays only other workers.
+    /// Returns the members whose progress can delay a member with this role. A worker delays only
+    /// other workers.
     fn members_that_count_for(&self, role: Role) -> impl Iterator<Item = &UpgradeMember> {
         self.members.iter().filter(move |member| role.is_worker() || !member.role.is_worker())
     }
 
-    /// Returns why the upgrade has stopped, for all members or only for the workers. Returns `None` if it has not
-    /// stopped.
+    /// Returns why the upgrade has stopped, for all members or only for the workers. Returns `None`
+    /// if it has not stopped.
     pub fn failure(&self) -> Option<String> {
         self.failure_for(Role::Full).or_else(|| self.failure_for(Role::Worker))
     }
 
-    /// Returns why the upgrade has stopped for the members with this role, or `None` if they can continue.
+    /// Returns why the upgrade has stopped for the members with this role, or `None` if they can
+    /// continue.
     pub fn failure_for(&self, role: Role) -> Option<String> {
         let upgrade = self.upgrade.as_ref()?;
         let mut members = self.members_that_count_for(role);
@@ -261,7 +266,8 @@ impl UpgradeView {
             .or_else(|| failed.map(|member| format!("{}: {}", member.name, member.reason())))
     }
 
-    /// Returns a member that must finish its upgrade before `me` can start, or `None` if `me` need not wait.
+    /// Returns a member that must finish its upgrade before `me` can start, or `None` if `me` need
+    /// not wait.
     pub fn member_to_wait_for(&self, me: NodeId) -> Option<&UpgradeMember> {
         let upgrade = self.upgrade.as_ref()?;
         // Members that are in no batch come last, in the order of their ids.
@@ -291,8 +297,8 @@ impl UpgradeView {
         waiting.filter(|member| self.failure_for(member.role).is_none()).collect()
     }
 
-    /// Returns whether the new binary has worked on some member. A worker counts only if no full member is in a
-    /// batch.
+    /// Returns whether the new binary has worked on some member. A worker counts only if no full
+    /// member is in a batch.
     fn is_proven(&self, upgrade: &Upgrade) -> bool {
         let is_done = |member: &&UpgradeMember| upgrade.phase_of(member) == UpgradePhase::Done;
         let has_full_member = self
@@ -305,8 +311,9 @@ impl UpgradeView {
             .any(|member| !member.role.is_worker() || !has_full_member)
     }
 
-    /// Returns the problems with the upgrade and with mixed versions. All are warnings, because members of two
-    /// versions work together, and a member whose upgrade has failed runs its old binary.
+    /// Returns the problems with the upgrade and with mixed versions. All are warnings, because
+    /// members of two versions work together, and a member whose upgrade has failed runs its old
+    /// binary.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut named = BTreeSet::new();
@@ -375,8 +382,8 @@ impl UpgradeView {
     }
 }
 
-/// Returns whether later members must wait for `member`. An unreachable member is skipped once the new binary has
-/// worked somewhere.
+/// Returns whether later members must wait for `member`. An unreachable member is skipped once the
+/// new binary has worked somewhere.
 fn blocks_later_members(upgrade: &Upgrade, member: &UpgradeMember, is_proven: bool) -> bool {
     match upgrade.phase_of(member) {
         UpgradePhase::Done | UpgradePhase::Skipped => false,

@@ -1,6 +1,7 @@
 //! Derives what a worker may access: only what the apps' Compose files assign to it (decision 32).
 //!
-//! Every member derives the grants from the document, and checks a worker's requests and reports against them.
+//! Every member derives the grants from the document, and checks a worker's requests and reports
+//! against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +15,8 @@ use raptor_model::{
 
 use crate::services::desired::owning_service;
 
-/// The prefix for advice that a worker wrote. It is needed because users paste the commands in raptor's messages
-/// into a root shell.
+/// The prefix for advice that a worker wrote. It is needed because users paste the commands in
+/// raptor's messages into a root shell.
 pub const WORKER_MARK: &str = "a worker wrote this, so check it first: ";
 
 /// The maximum number of characters in a text from a worker. The longest file path fits.
@@ -33,8 +34,9 @@ pub struct Worker {
     pub is_local: bool,
 }
 
-/// Turns a worker's text into one line of limited length, and puts [`WORKER_MARK`] before any advice in it.
-/// In raptor's messages, advice follows the first semicolon, and commands stand between backticks.
+/// Turns a worker's text into one line of limited length, and puts [`WORKER_MARK`] before any
+/// advice in it. In raptor's messages, advice follows the first semicolon, and commands stand
+/// between backticks.
 pub fn mark_worker_text(text: &str) -> String {
     let line = one_line(text);
 
@@ -79,8 +81,8 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Derives a worker's grant from all apps. The grant also covers each last good revision, whose tasks run until
-    /// their successors are ready.
+    /// Derives a worker's grant from all apps. The grant also covers each last good revision, whose
+    /// tasks run until their successors are ready.
     pub fn of(worker: &MemberAttributes, apps: &AppRecords) -> Self {
         let specs: Vec<&AppSpec> = apps.values().flat_map(|app| app.current_specs()).collect();
         Self::in_revisions(worker, &specs)
@@ -115,11 +117,11 @@ impl Grant {
         grant
     }
 
-    /// Returns the names of the secrets that the worker may read. Some may not exist, such as the login of a public
-    /// registry.
+    /// Returns the names of the secrets that the worker may read. Some may not exist, such as the
+    /// login of a public registry.
     ///
-    /// The result leaves out the secrets that [`access_denial_reason`] denies to their app. `raptor deploy` makes the same check, but
-    /// the owner of a secret can change after the deploy.
+    /// The result leaves out the secrets that [`access_denial_reason`] denies to their app.
+    /// `raptor deploy` makes the same check, but the owner of a secret can change after the deploy.
     pub fn secrets(&self, records: &SecretRecords) -> BTreeSet<String> {
         let mut secrets = self.certificate_keys.clone();
         secrets.retain(|name| !is_unmanaged_value(records, name));
@@ -132,7 +134,8 @@ impl Grant {
         secrets
     }
 
-    /// Returns whether the worker may run the tasks of `service`, which may also name one of a service's hooks.
+    /// Returns whether the worker may run the tasks of `service`, which may also name one of a
+    /// service's hooks.
     pub fn runs(&self, app: &str, service: &str) -> bool {
         self.services.contains(&format!("{app}/{}", owning_service(service)))
     }
@@ -178,8 +181,8 @@ pub fn task_protocol(port: &PublishedPort) -> Protocol {
     }
 }
 
-/// Returns the networks of `service` as pairs of app and network name. The app is `None` for a network with an
-/// explicit name, which several apps can share.
+/// Returns the networks of `service` as pairs of app and network name. The app is `None` for a
+/// network with an explicit name, which several apps can share.
 fn networks_of<'a>(
     app: &'a AppSpec,
     service: &'a ServiceSpec,

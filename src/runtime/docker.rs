@@ -1,8 +1,8 @@
-//! The `docker` runtime, which runs each task as a container. A container's name is derived from its task's ID, so
-//! the engine itself prevents two containers for one task.
+//! The `docker` runtime, which runs each task as a container. A container's name is derived from
+//! its task's ID, so the engine itself prevents two containers for one task.
 //!
-//! The Docker CLI creates containers and pulls images, because users configure it. Everything else goes through
-//! the engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
+//! The Docker CLI creates containers and pulls images, because users configure it. Everything else
+//! goes through the engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
 
 mod archive;
 mod arguments;
@@ -65,18 +65,19 @@ const START_STEP: &str = "start its container";
 pub struct DockerRuntimeSettings {
     /// The name or path of the Docker CLI binary.
     pub cli_binary: String,
-    /// The ID of this member, with which its containers are labelled. Several members on a host may share an
-    /// engine.
+    /// The ID of this member, with which its containers are labelled. Several members on a host may
+    /// share an engine.
     pub node: NodeId,
-    /// The agent's home directory. Containers are labelled with this path, so that they can be found and removed
-    /// together with the directory.
+    /// The agent's home directory. Containers are labelled with this path, so that they can be
+    /// found and removed together with the directory.
     pub home: PathBuf,
-    /// The file that is locked while networks are created. Members that share an engine must use the same
-    /// path. The file and its directory are created when they are needed.
+    /// The file that is locked while networks are created. Members that share an engine must use
+    /// the same path. The file and its directory are created when they are needed.
     pub network_lock: PathBuf,
 }
 
-/// The runtime that runs tasks as Docker or Podman containers. It connects to the engine on first use.
+/// The runtime that runs tasks as Docker or Podman containers. It connects to the engine on first
+/// use.
 #[derive(Clone)]
 pub struct DockerRuntime {
     shared: Arc<Shared>,
@@ -95,10 +96,12 @@ struct Shared {
     open_ports: Mutex<ListeningPortsCache>,
     has_adopted: AtomicBool,
     containers: Mutex<ContainerCache>,
-    /// The result of the latest listing. Unlike `containers`, it is never locked during a request to the engine.
+    /// The result of the latest listing. Unlike `containers`, it is never locked during a request
+    /// to the engine.
     summaries: std::sync::Mutex<Vec<ContainerSummary>>,
     events: Arc<Events>,
-    /// Held while networks are created, because the engine accepts concurrent requests for the same network name.
+    /// Held while networks are created, because the engine accepts concurrent requests for the same
+    /// network name.
     networks: Mutex<()>,
     /// The lock file that extends the `networks` lock to the other members that share the engine.
     network_lock: PathBuf,
@@ -118,8 +121,8 @@ impl DockerRuntime {
         Self::with_images(settings, DockerImages::new(&settings.cli_binary), None)
     }
 
-    /// Creates a runtime that manages images through `images`, which must use the same engine. If no registry
-    /// provides an image, the runtime copies it from `source`.
+    /// Creates a runtime that manages images through `images`, which must use the same engine. If
+    /// no registry provides an image, the runtime copies it from `source`.
     pub fn with_images(
         settings: &DockerRuntimeSettings,
         images: DockerImages,
@@ -175,7 +178,8 @@ impl DockerRuntime {
         self.shared.profile.get_or_try_init(|| engine.fetch_profile()).await.copied()
     }
 
-    /// Returns the engine. The first call connects to it and starts following its events in the background.
+    /// Returns the engine. The first call connects to it and starts following its events in the
+    /// background.
     async fn engine(&self) -> Result<&Engine, DockerError> {
         let find = async || {
             let engine = self.shared.client.engine().await?.clone();
@@ -213,8 +217,8 @@ impl DockerRuntime {
 
     /// Creates the task's container without starting it, unless it already exists.
     ///
-    /// `docker run` is avoided because it would start the container eventually, even if the task was cancelled
-    /// or the agent died in the meantime.
+    /// `docker run` is avoided because it would start the container eventually, even if the task
+    /// was cancelled or the agent died in the meantime.
     async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskErrorCause> {
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
@@ -223,7 +227,8 @@ impl DockerRuntime {
         }
 
         let found = self.shared.images.find_after_fetch(image_request(spec)?.image).await?;
-        // Create networks only after finding the image, so that a task without an image leaves nothing behind.
+        // Create networks only after finding the image, so that a task without an image leaves
+        // nothing behind.
         self.create_networks(spec.cluster, spec.id.app(), &arguments::networks(spec)).await?;
 
         let readiness = arguments::readiness_check(spec, found.healthcheck().as_ref());
@@ -250,8 +255,8 @@ impl DockerRuntime {
         self.run_create(&container).await.map_err(TaskErrorCause::from_create_error)
     }
 
-    /// Returns the name of the newest running container of `service`, so that another container can join its
-    /// network.
+    /// Returns the name of the newest running container of `service`, so that another container can
+    /// join its network.
     async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskErrorCause> {
         let tasks = self.list_tasks().await?;
         let is_candidate = |task: &&TaskStatus| {
@@ -303,7 +308,8 @@ impl DockerRuntime {
             let endpoint = json!({"Aliases": arguments::dns_aliases(spec, &network.key)});
             let body = json!({"Container": name, "EndpointConfig": endpoint});
             let response = engine.call(Method::POST, &path, Some(&body)).await?;
-            // The engine returns 403 if a previous agent already connected the container before it died.
+            // The engine returns 403 if a previous agent already connected the container before it
+            // died.
             if response.status() != StatusCode::FORBIDDEN {
                 response.into_body(format!("connect to the network {}", network.name)).await?;
             }
@@ -345,8 +351,8 @@ impl DockerRuntime {
         // An unsupported engine must not look usable to the scheduler.
         self.profile().await?;
 
-        // Hold the lock until the end, so that an older listing cannot cancel the health checks of a newer
-        // container.
+        // Hold the lock until the end, so that an older listing cannot cancel the health checks of
+        // a newer container.
         let mut cache = shared.containers.lock().await;
         let containers = cache.list(engine, shared.node, &shared.events).await?;
         *lock(&shared.summaries) = containers.iter().filter_map(Container::summary).collect();

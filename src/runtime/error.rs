@@ -30,7 +30,8 @@ pub enum TaskErrorCause {
         /// An explanation for the user of why the setting cannot be applied.
         message: String,
     },
-    /// The engine cannot mount [`crate::BOOT_MARKER`], because it sees a different file system from the agent's.
+    /// The engine cannot mount [`crate::BOOT_MARKER`], because it sees a different file system from
+    /// the agent's.
     #[error(transparent)]
     BootMarkerHidden(DockerError),
     /// The container engine is unreachable or rejected a request.
@@ -48,7 +49,8 @@ impl From<FileError> for TaskErrorCause {
 }
 
 impl TaskErrorCause {
-    /// Classifies an error of `docker create`. Only the engine's message says which mount it rejects.
+    /// Classifies an error of `docker create`. Only the engine's message says which mount it
+    /// rejects.
     pub(crate) fn from_create_error(error: DockerError) -> Self {
         if error
             .rejection_message()

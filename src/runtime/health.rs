@@ -1,5 +1,5 @@
-//! Health monitoring for all runtimes: repeats a task's health check, or tests whether its ports accept
-//! connections.
+//! Health monitoring for all runtimes: repeats a task's health check, or tests whether its ports
+//! accept connections.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shortest delay between checks of a new task. The delay grows with the task's age, so a fast task is
-/// ready soon.
+/// The shortest delay between checks of a new task. The delay grows with the task's age, so a fast
+/// task is ready soon.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest delay between checks of a task that has never been healthy.
 const START_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,8 +22,8 @@ const RETRIES: u32 = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check that a ready task still listens on its port.
 const PORT_INTERVAL: Duration = Duration::from_secs(8);
-/// The number of consecutive failed port checks that make a task unready. A server may close its port briefly
-/// to reload.
+/// The number of consecutive failed port checks that make a task unready. A server may close its
+/// port briefly to reload.
 const PORT_FAILURES: u32 = 4;
 const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The length of an HTTP status line up to the end of the status code, as in `HTTP/1.1 200`.
@@ -51,13 +51,14 @@ impl HealthSchedule {
         }
     }
 
-    /// Returns the delay before the next check of a task that has run for `age` and has never been healthy.
+    /// Returns the delay before the next check of a task that has run for `age` and has never been
+    /// healthy.
     fn start_pause(&self, age: Duration) -> Duration {
         (age / 8).max(PAUSE_MIN).min(self.start_interval)
     }
 
-    /// Returns how long a new task may fail its checks before it is unhealthy. Docker's retries take the same
-    /// time.
+    /// Returns how long a new task may fail its checks before it is unhealthy. Docker's retries
+    /// take the same time.
     fn start_timeout(&self) -> Duration {
         self.start_period + self.interval * self.retries
     }
@@ -97,10 +98,11 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
     }
 }
 
-/// Monitors a task that has no health check, and reports it as healthy while one of its ports accepts connections.
+/// Monitors a task that has no health check, and reports it as healthy while one of its ports
+/// accepts connections.
 ///
-/// Some servers log every connection. Once a task is ready, raptor therefore connects (`is_accepting`) only if
-/// inspecting the task's sockets (`is_listening`) finds no listener.
+/// Some servers log every connection. Once a task is ready, raptor therefore connects
+/// (`is_accepting`) only if inspecting the task's sockets (`is_listening`) finds no listener.
 pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = bool>>(
     is_accepting: impl Fn() -> A,
     is_listening: impl Fn() -> L,
@@ -114,8 +116,8 @@ pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = b
             sleep(if failures == 0 { PORT_INTERVAL } else { PORT_RETRY_INTERVAL }).await;
             failures = if is_listening().await || is_accepting().await { 0 } else { failures + 1 };
         }
-        // Report `Starting` rather than `Unhealthy`: no health check has failed, and the task is again waiting
-        // for a port.
+        // Report `Starting` rather than `Unhealthy`: no health check has failed, and the task is
+        // again waiting for a port.
         notify(Health::Starting);
     }
 }

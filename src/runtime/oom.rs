@@ -6,8 +6,8 @@ use crate::EXIT_KILLED;
 
 /// Describes the exit of a task in which the OOM killer has acted since the task's start.
 ///
-/// Docker also reports the kill of a child process, which a container may survive for days. So only an exit by
-/// `SIGKILL`, or with an unknown `code`, is blamed on memory.
+/// Docker also reports the kill of a child process, which a container may survive for days. So only
+/// an exit by `SIGKILL`, or with an unknown `code`, is blamed on memory.
 pub(crate) fn describe_oom_exit(code: Option<i32>, limit_bytes: Option<u64>) -> TaskExit {
     let mut reason = "killed for lack of memory".to_owned();
     if let Some(bytes) = limit_bytes {
@@ -28,12 +28,13 @@ pub(crate) fn describe_oom_exit(code: Option<i32>, limit_bytes: Option<u64>) -> 
 
 /// Detects whether the kernel has killed a process task for lack of memory.
 ///
-/// A process task has no cgroup, and the kernel's log needs privileges. But the kernel counts its OOM kills, so
-/// a `SIGKILL` just after that counter has increased almost certainly came from the OOM killer. The fields are
-/// the counts at the last two checks, or `None` if the system has no counter.
+/// A process task has no cgroup, and the kernel's log needs privileges. But the kernel counts its
+/// OOM kills, so a `SIGKILL` just after that counter has increased almost certainly came from the
+/// OOM killer. The fields are the counts at the last two checks, or `None` if the system has no
+/// counter.
 pub(crate) struct OomWatch {
-    /// The count at the second-to-last check. A large process takes time to exit, so `newer` may already include
-    /// its kill.
+    /// The count at the second-to-last check. A large process takes time to exit, so `newer` may
+    /// already include its kill.
     older: Option<u64>,
     newer: Option<u64>,
 }
@@ -43,14 +44,14 @@ impl OomWatch {
         Self { older: kills, newer: kills }
     }
 
-    /// Records the kernel's current count of OOM kills. Regular calls keep an old kill of another process from
-    /// being blamed.
+    /// Records the kernel's current count of OOM kills. Regular calls keep an old kill of another
+    /// process from being blamed.
     pub(crate) fn record_kill_count(&mut self, kills: Option<u64>) {
         self.older = std::mem::replace(&mut self.newer, kills);
     }
 
-    /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the kernel's current
-    /// count of OOM kills.
+    /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the kernel's
+    /// current count of OOM kills.
     pub(crate) fn describe_exit(&self, code: Option<i32>, kills: Option<u64>) -> TaskExit {
         let has_killed = self.older.is_some() && kills > self.older;
         if has_killed && code == Some(EXIT_KILLED) {

@@ -1,8 +1,8 @@
-//! The `process` runtime, which runs each task as a supervised process on the host. It needs neither Docker nor
-//! root.
+//! The `process` runtime, which runs each task as a supervised process on the host. It needs
+//! neither Docker nor root.
 //!
-//! Each task has a directory and a separate supervisor process. If the supervisor is killed, the task keeps
-//! running, and the agent starts a new supervisor.
+//! Each task has a directory and a separate supervisor process. If the supervisor is killed, the
+//! task keeps running, and the agent starts a new supervisor.
 
 mod checks;
 mod directory;
@@ -68,14 +68,16 @@ pub struct ProcessSettings {
     pub tasks: PathBuf,
     /// The directory that contains one subdirectory for each named volume.
     pub volumes: PathBuf,
-    /// The raptor binary that runs as supervisor. `/proc/self/exe` works even after the file has been replaced.
+    /// The raptor binary that runs as supervisor. `/proc/self/exe` works even after the file has
+    /// been replaced.
     pub binary: PathBuf,
-    /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the agent's unit
-    /// stops.
+    /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the
+    /// agent's unit stops.
     pub through_systemd: bool,
 }
 
-/// The runtime that runs tasks as plain processes, each watched by a supervisor that outlives the agent.
+/// The runtime that runs tasks as plain processes, each watched by a supervisor that outlives the
+/// agent.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     shared: Arc<Shared>,
@@ -89,13 +91,13 @@ struct Shared {
 }
 
 impl ProcessRuntime {
-    /// Opens the runtime, and adopts the tasks that an earlier agent started. Only one runtime may be open for
-    /// each tasks directory.
+    /// Opens the runtime, and adopts the tasks that an earlier agent started. Only one runtime may
+    /// be open for each tasks directory.
     ///
     /// # Errors
     ///
-    /// Fails if the tasks directory cannot be created or read, or if the notification socket in it cannot be
-    /// bound.
+    /// Fails if the tasks directory cannot be created or read, or if the notification socket in it
+    /// cannot be bound.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' directory";
@@ -127,8 +129,8 @@ impl ProcessRuntime {
         TaskDirectory::of(&self.shared.settings.tasks, id)
     }
 
-    /// Spawns a background loop that keeps the task supervised until it has exited for good, unless one is
-    /// running.
+    /// Spawns a background loop that keeps the task supervised until it has exited for good, unless
+    /// one is running.
     fn watch(&self, id: TaskId, directory: TaskDirectory) {
         let mut watched = lock(&self.shared.watched);
         if watched.insert(id.clone()) {
@@ -187,7 +189,8 @@ impl Shared {
         }
     }
 
-    /// Starts a supervisor. Without systemd, the supervisor is a child process, and this waits until it exits.
+    /// Starts a supervisor. Without systemd, the supervisor is a child process, and this waits
+    /// until it exits.
     async fn start_supervisor(&self, directory: &TaskDirectory) -> io::Result<()> {
         let ProcessSettings { binary: program, through_systemd, .. } = &self.settings;
         let mut command = if *through_systemd {
@@ -240,9 +243,11 @@ pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
     Ok(running)
 }
 
-/// Returns the PIDs of all processes of the tasks that run under the lease file `lease`, except their supervisors.
+/// Returns the PIDs of all processes of the tasks that run under the lease file `lease`, except
+/// their supervisors.
 ///
-/// On a full disk, a task's recorded state may name an earlier process, so the supervisor's descendants count too.
+/// On a full disk, a task's recorded state may name an earlier process, so the supervisor's
+/// descendants count too.
 pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
     let is_leased = |spec: &TaskSpec| spec.lease.as_deref() == Some(lease);
 
@@ -277,13 +282,14 @@ fn unit(directory: &TaskDirectory) -> io::Result<SystemdRun> {
     let name = directory.path().file_name().unwrap_or_default().to_string_lossy();
     Ok(SystemdRun::new(&format!("raptor-task-{name}-{number:08x}.service"), UnitRole::Workload)
         .option("--description=a task of raptor")
-        // The supervisor stops the task itself, and the task must keep running if only the supervisor is killed.
+        // The supervisor stops the task itself, and the task must keep running if only the
+        // supervisor is killed.
         .property("KillMode=process")
         .property("User=root"))
 }
 
-/// Replaces this process by `argv`, running with the user, environment and working directory of the task in the
-/// given task directory. Returns only on failure.
+/// Replaces this process by `argv`, running with the user, environment and working directory of the
+/// task in the given task directory. Returns only on failure.
 pub fn exec_in_task(directory: &Path, argv: &[String]) -> io::Error {
     let directory = TaskDirectory::new(directory);
     let run = || -> io::Result<Infallible> {
@@ -318,8 +324,8 @@ pub fn exec_in_task(directory: &Path, argv: &[String]) -> io::Error {
 #[async_trait]
 impl TaskRuntime for ProcessRuntime {
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        // The directory is created here and not in `create`, because a restarted agent starts every task that
-        // has one.
+        // The directory is created here and not in `create`, because a restarted agent starts every
+        // task that has one.
         let mut directory = self.directory(&spec.id);
         if !directory.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;

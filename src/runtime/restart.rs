@@ -1,4 +1,5 @@
-//! Applies a restart policy: decides whether a task that has exited is restarted, and after what delay.
+//! Applies a restart policy: decides whether a task that has exited is restarted, and after what
+//! delay.
 
 use std::time::Duration;
 
@@ -8,10 +9,12 @@ use raptor_model::time::backoff;
 /// The delay before the first restart. It doubles with each consecutive early exit.
 const DELAY_MIN: Duration = Duration::from_millis(500);
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// How long a task must run for its restart delay to be reset to the minimum. Docker uses the same value.
+/// How long a task must run for its restart delay to be reset to the minimum. Docker uses the same
+/// value.
 const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 
-/// The restart history of one task, from which its backoff delay and remaining attempts are computed.
+/// The restart history of one task, from which its backoff delay and remaining attempts are
+/// computed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestartCounter {
     /// The number of restarts that count towards the policy's `max_attempts`.
@@ -21,8 +24,8 @@ pub struct RestartCounter {
 }
 
 impl RestartCounter {
-    /// Records an exit, and returns the delay before the restart, or `None` if the task must not be restarted.
-    /// `code` is the exit code, or `None` if it is unknown, which counts as a failure.
+    /// Records an exit, and returns the delay before the restart, or `None` if the task must not be
+    /// restarted. `code` is the exit code, or `None` if it is unknown, which counts as a failure.
     pub fn record_exit_and_backoff(
         &mut self,
         policy: &RestartPolicy,

@@ -1,5 +1,5 @@
-//! Compares scanned volumes with the trees of a repository, and writes the trees and chunks that the repository
-//! lacks.
+//! Compares scanned volumes with the trees of a repository, and writes the trees and chunks that
+//! the repository lacks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -57,7 +57,8 @@ pub(crate) fn mark_unchanged_entries(
     directory.stored = Some(id);
     directory.content_hash = hash.finalize().into();
 
-    // Close this tree before descending, so that only one is in memory however deep the directories are.
+    // Close this tree before descending, so that only one is in memory however deep the directories
+    // are.
     drop(tree);
     for (inner, subtree) in subtrees {
         mark_unchanged_entries(inner, *subtree, packs)?;
@@ -168,7 +169,8 @@ impl Archiver<'_> {
         Ok(())
     }
 
-    /// Stores the content of an entry. Returns `None` if a running writer has removed or truncated it.
+    /// Stores the content of an entry. Returns `None` if a running writer has removed or truncated
+    /// it.
     fn write_entry(
         &mut self,
         path: &Path,
@@ -201,15 +203,15 @@ impl Archiver<'_> {
         if read.is_settled {
             entry.state = EntryState::Stored;
         } else {
-            // The file may still change unnoticed. Record a ctime that matches no real one, so that the next
-            // snapshot reads it again. A restore never sets the ctime.
+            // The file may still change unnoticed. Record a ctime that matches no real one, so that
+            // the next snapshot reads it again. A restore never sets the ctime.
             node.meta.ctime = Some(Timestamp::now());
         }
         Ok(Some(node))
     }
 
-    /// Stores the first `length` bytes of `file` and returns the IDs of their chunks, or `None` if the file is
-    /// shorter.
+    /// Stores the first `length` bytes of `file` and returns the IDs of their chunks, or `None` if
+    /// the file is shorter.
     fn write_chunks(
         &mut self,
         path: &Path,
@@ -220,7 +222,8 @@ impl Archiver<'_> {
         let mut ids = Vec::new();
         loop {
             let id = match chunks.next_chunk() {
-                // Split this chunk, because `rustic_core` cannot tell a chunk from a tree with the same bytes.
+                // Split this chunk, because `rustic_core` cannot tell a chunk from a tree with the
+                // same bytes.
                 Ok(Some(Chunk::Data(data))) if data.starts_with(TREE_PREFIX) => {
                     ids.push(self.packs.add_chunk(&data[..1])?.into());
                     self.packs.add_chunk(&data[1..])?
@@ -252,7 +255,8 @@ pub(crate) fn needs_new_tree(directory: &Directory) -> bool {
         || directory.entries.iter().any(|entry| !matches!(entry.state, EntryState::Stored))
 }
 
-/// Advances `tree` to the node called `name` and returns that node. Fails if the tree has no such node.
+/// Advances `tree` to the node called `name` and returns that node. Fails if the tree has no such
+/// node.
 fn find_node(tree: Option<&mut TreeReader>, name: &OsStr) -> Result<Node, SnapshotError> {
     if let Some(tree) = tree {
         while let Some(node) = tree.next_node()? {

@@ -1,7 +1,8 @@
 //! Keeps local copies of a repository's index files and tree packs, which every snapshot reads.
 //!
-//! The files are not synced, so a power cut can truncate them. Each is therefore checked against the hash in
-//! its name before a process uses it for the first time. Any failure here is only a cache miss.
+//! The files are not synced, so a power cut can truncate them. Each is therefore checked against
+//! the hash in its name before a process uses it for the first time. Any failure here is only a
+//! cache miss.
 
 use std::collections::HashSet;
 use std::fs::{self, File};

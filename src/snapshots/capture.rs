@@ -1,8 +1,10 @@
-//! Captures a point-in-time state of volumes that are being written, on file systems without native snapshots.
+//! Captures a point-in-time state of volumes that are being written, on file systems without native
+//! snapshots.
 //!
-//! Changed files are first copied into the *shadow*, a local directory, while their writers keep running. The
-//! writers are then paused, and only the blocks that have changed since are copied again. All other files are
-//! already in the repository. If a pass finds no change, no pause is needed.
+//! Changed files are first copied into the *shadow*, a local directory, while their writers keep
+//! running. The writers are then paused, and only the blocks that have changed since are copied
+//! again. All other files are already in the repository. If a pass finds no change, no pause is
+//! needed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,11 +23,12 @@ use crate::scan::{CapturedNode, Directory, Entry, EntryState, ScannedVolume};
 use crate::shadow::ShadowDirectory;
 use crate::watch::{Watch, open_inodes};
 
-/// How long a file must be unchanged before it has *settled*, which means that any later write changes its
-/// timestamps.
+/// How long a file must be unchanged before it has *settled*, which means that any later write
+/// changes its timestamps.
 ///
-/// A write updates the timestamps before the contents, and some file systems count only whole seconds. A file that
-/// changed more recently may therefore change again without getting a new timestamp.
+/// A write updates the timestamps before the contents, and some file systems count only whole
+/// seconds. A file that changed more recently may therefore change again without getting a new
+/// timestamp.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_millis(1100);
 
 /// The number of extra passes over the files before the writers are paused: one to reread recently
@@ -41,16 +44,16 @@ pub(crate) const WATCHED_FILES_MIN: usize = 10_000;
 
 /// Pauses and resumes the processes that write to the volumes of a snapshot.
 pub trait Writers {
-    /// Pauses all writers, and returns once none is running. They resume by themselves when their time limit
-    /// expires.
+    /// Pauses all writers, and returns once none is running. They resume by themselves when their
+    /// time limit expires.
     ///
     /// # Errors
     ///
     /// Fails if a writer cannot be paused, in which case the snapshot fails.
     fn pause(&mut self) -> Result<(), SnapshotError>;
 
-    /// Returns the PIDs of all paused processes, or `None` if they are unknown. Without them, every file has to be
-    /// scanned during the pause.
+    /// Returns the PIDs of all paused processes, or `None` if they are unknown. Without them, every
+    /// file has to be scanned during the pause.
     fn paused_processes(&self) -> Option<BTreeSet<i32>> {
         None
     }
@@ -68,7 +71,8 @@ pub trait Writers {
 pub enum PauseOutcome {
     /// The writers stayed paused until they were resumed, for this long in total.
     Lasted(Duration),
-    /// The pause reached its time limit and the writers resumed early, so the captured files may be inconsistent.
+    /// The pause reached its time limit and the writers resumed early, so the captured files may be
+    /// inconsistent.
     Expired,
 }
 
@@ -90,15 +94,16 @@ pub(crate) fn capture_to_shadow(
     let mut capture = Capture { volumes, watches, slowest: None };
     let no_inodes = BTreeSet::new();
 
-    // The first pass cannot prove consistency: it compares with a much older scan, and may have seen half of a
-    // change.
+    // The first pass cannot prove consistency: it compares with a much older scan, and may have
+    // seen half of a change.
     capture.pass(WriterState::Running, None)?;
     if capture.volumes.iter().any(|volume| volume.count_entries(|entry| !entry.is_settled()) > 0) {
         std::thread::sleep(SETTLING_TIME);
     }
 
     for _ in 0..REPEATED_PASSES {
-        // A watch can show that a volume is busy, but only a scan of every file shows that it is idle.
+        // A watch can show that a volume is busy, but only a scan of every file shows that it is
+        // idle.
         if is_watched && capture.pass(WriterState::Running, Some(&no_inodes))? {
             continue;
         }
@@ -110,7 +115,8 @@ pub(crate) fn capture_to_shadow(
 
     writers.pause()?;
     let at = Instant::now();
-    // List the open files before reading the events, so that a file that is closed in between appears in both.
+    // List the open files before reading the events, so that a file that is closed in between
+    // appears in both.
     let processes = if is_watched { writers.paused_processes() } else { None };
     let open = processes.as_ref().and_then(open_inodes);
     let passed = capture.pass(WriterState::Halted, open.as_ref());
@@ -143,7 +149,8 @@ pub(crate) enum WriterState {
 
 struct Capture<'a> {
     volumes: &'a mut [ScannedVolume],
-    /// The fanotify watch of each volume, in the order of `volumes`. `None` means that the volume is not watched.
+    /// The fanotify watch of each volume, in the order of `volumes`. `None` means that the volume
+    /// is not watched.
     watches: Vec<Option<Watch>>,
     /// The name of the volume that took the most time in the last pass.
     slowest: Option<String>,
@@ -153,8 +160,8 @@ impl Capture<'_> {
     /// Rescans the volumes and copies changed files to the shadow directory. Returns whether
     /// anything had changed.
     ///
-    /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file
-    /// is scanned.
+    /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`,
+    /// every file is scanned.
     fn pass(
         &mut self,
         phase: WriterState,
@@ -178,7 +185,8 @@ impl Capture<'_> {
                 NodeReader::new(&volume.root, phase, volume.trusts_times, differences.unread);
             let copied = copy_changed(&mut volume.tree, Path::new(""), &reader, &mut volume.shadow);
 
-            // A failed copy counts too, because the writers disturb a copy that outlasts their pause.
+            // A failed copy counts too, because the writers disturb a copy that outlasts their
+            // pause.
             let elapsed = started.elapsed();
             if elapsed >= longest {
                 longest = elapsed;
@@ -221,7 +229,8 @@ fn copy_changed(
 
 pub(crate) struct OpenNode {
     pub(crate) read: CapturedNode,
-    /// The open file to read the contents from. It is `None` unless the node is a non-empty regular file.
+    /// The open file to read the contents from. It is `None` unless the node is a non-empty regular
+    /// file.
     pub(crate) file: Option<File>,
 }
 
@@ -250,7 +259,8 @@ impl<'a> NodeReader<'a> {
         Self { root, phase, may_settle, started, is_flushed }
     }
 
-    /// Handles a file that has changed since the scan. That is an error unless the writers are running.
+    /// Handles a file that has changed since the scan. That is an error unless the writers are
+    /// running.
     pub(crate) fn tolerate_change(&self, path: &Path) -> Result<(), SnapshotError> {
         match self.phase {
             WriterState::Running => Ok(()),
@@ -258,8 +268,8 @@ impl<'a> NodeReader<'a> {
         }
     }
 
-    /// Opens the file of a scanned entry and reads its metadata. Returns `None` if a running writer has removed
-    /// the file.
+    /// Opens the file of a scanned entry and reads its metadata. Returns `None` if a running writer
+    /// has removed the file.
     pub(crate) fn open(
         &self,
         path: &Path,
@@ -294,7 +304,8 @@ impl<'a> NodeReader<'a> {
             file = None;
         }
 
-        // Flush the file, because writes to a dirty memory-mapped page do not update its timestamps.
+        // Flush the file, because writes to a dirty memory-mapped page do not update its
+        // timestamps.
         if is_settled
             && !self.is_flushed
             && let Some(file) = &file

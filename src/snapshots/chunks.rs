@@ -1,7 +1,7 @@
 //! Cuts a file into chunks without reading its holes.
 //!
-//! The result depends only on the file's bytes. Written zeros and holes give the same chunks, so a restored
-//! volume has the same content hash as its original.
+//! The result depends only on the file's bytes. Written zeros and holes give the same chunks, so a
+//! restored volume has the same content hash as its original.
 
 use std::fs::File;
 use std::io;
@@ -18,8 +18,8 @@ const CHUNK_BYTES: u64 = CHUNK_SIZE as u64;
 /// The largest chunk that restic itself writes.
 const ZERO_CHUNK_SIZE_MAX: usize = 8 << 20;
 
-/// The largest file that a snapshot can hold (4 TiB). Even if sparse, a larger file has too many chunk IDs for
-/// memory.
+/// The largest file that a snapshot can hold (4 TiB). Even if sparse, a larger file has too many
+/// chunk IDs for memory.
 pub(crate) const FILE_LENGTH_MAX: u64 = 4 << 40;
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -27,13 +27,14 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
 }
 
-/// Returns the length of the chunk that begins at `range.start`: [`CHUNK_SIZE`], or less if the range is shorter.
+/// Returns the length of the chunk that begins at `range.start`: [`CHUNK_SIZE`], or less if the
+/// range is shorter.
 pub(crate) fn chunk_length(range: Range<u64>) -> usize {
     usize::try_from(range.end - range.start).map_or(CHUNK_SIZE, |rest| rest.min(CHUNK_SIZE))
 }
 
-/// Returns the first part of `range` that may hold data. If there is none, the result is the empty range at
-/// the end. On a file system that does not report holes, everything is data.
+/// Returns the first part of `range` that may hold data. If there is none, the result is the empty
+/// range at the end. On a file system that does not report holes, everything is data.
 pub(crate) fn next_extent(file: &File, range: Range<u64>) -> Range<u64> {
     let start = match seek(file, SeekFrom::Data(range.start)) {
         Ok(start) if start < range.end => start.max(range.start),
@@ -47,8 +48,8 @@ pub(crate) fn next_extent(file: &File, range: Range<u64>) -> Range<u64> {
 
 pub(crate) enum Chunk<'a> {
     Data(&'a [u8]),
-    /// A run of this many zero bytes. The length is a power of two, so a repository has only a few distinct
-    /// zero chunks.
+    /// A run of this many zero bytes. The length is a power of two, so a repository has only a few
+    /// distinct zero chunks.
     Zeros(usize),
 }
 
@@ -80,7 +81,8 @@ impl<'a> Chunks<'a> {
             return Ok(Some(Chunk::Data(&self.data)));
         }
 
-        // Align the runs of zeros, so that they stay the same when a write splits the hole elsewhere.
+        // Align the runs of zeros, so that they stay the same when a write splits the hole
+        // elsewhere.
         let mut size = ZERO_CHUNK_SIZE_MAX;
         while !self.offset.is_multiple_of(size as u64)
             || self.offset + size as u64 > self.data_offset
@@ -95,8 +97,9 @@ impl<'a> Chunks<'a> {
     fn read_next_data(&mut self) -> io::Result<()> {
         self.data_offset = self.offset;
         loop {
-            // Do not skip the seek for small files. On ext4, a seek waits for a write in progress, and a read
-            // does not. A stalled write has set the file's times long ago, so nothing else would reveal it.
+            // Do not skip the seek for small files. On ext4, a seek waits for a write in progress,
+            // and a read does not. A stalled write has set the file's times long ago, so nothing
+            // else would reveal it.
             if self.data_offset >= self.extent.end {
                 self.extent = next_extent(self.file, self.data_offset..self.length);
                 self.data_offset = self.extent.start - self.extent.start % CHUNK_BYTES;

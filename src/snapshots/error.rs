@@ -9,13 +9,14 @@ use raptor_model::snapshot::OmissionReason;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
-/// The maximum length of a path or cause in an error. Containers choose their file names, and errors appear in
-/// `status`.
+/// The maximum length of a path or cause in an error. Containers choose their file names, and
+/// errors appear in `status`.
 const TEXT_LENGTH_MAX: usize = 200;
 
 /// An error from taking, unpacking or maintaining a snapshot.
 ///
-/// Causes are strings, because the error is serialised from the child process that does the work to the agent.
+/// Causes are strings, because the error is serialised from the child process that does the work to
+/// the agent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error, Serialize, Deserialize)]
 pub enum SnapshotError {
     /// An operation on a local file failed.

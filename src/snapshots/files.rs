@@ -1,5 +1,5 @@
-//! Accesses the files of a repository, in restic's layout. The files are encrypted, and each is named by its
-//! SHA-256.
+//! Accesses the files of a repository, in restic's layout. The files are encrypted, and each is
+//! named by its SHA-256.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -41,8 +41,8 @@ impl FileKind {
     ///
     /// # Errors
     ///
-    /// Fails unless `id` consists of 64 lower-case hexadecimal digits. The ID of the configuration file is
-    /// ignored.
+    /// Fails unless `id` consists of 64 lower-case hexadecimal digits. The ID of the configuration
+    /// file is ignored.
     pub fn path(self, id: &str) -> io::Result<String> {
         match self {
             Self::Config => Ok("config".to_owned()),
@@ -52,8 +52,8 @@ impl FileKind {
         }
     }
 
-    /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file, which has no
-    /// hash.
+    /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file,
+    /// which has no hash.
     pub fn matches_hash(self, id: &str, content: &[u8]) -> bool {
         self == Self::Config || id_of(content) == id
     }
@@ -73,7 +73,8 @@ impl From<FileType> for FileKind {
 
 /// Access to the files of a local or remote restic repository.
 ///
-/// A file's ID is its SHA-256 as 64 hexadecimal digits. The ID of the configuration file is ignored.
+/// A file's ID is its SHA-256 as 64 hexadecimal digits. The ID of the configuration file is
+/// ignored.
 pub trait RepositoryFiles: Send + Sync + 'static {
     /// Returns the ID and the size in bytes of each file of the given kind.
     ///
@@ -86,15 +87,16 @@ pub trait RepositoryFiles: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Fails with [`ErrorKind::NotFound`] only if the repository is reachable and lacks the file. Any other
-    /// error means that the repository is unavailable.
+    /// Fails with [`ErrorKind::NotFound`] only if the repository is reachable and lacks the file.
+    /// Any other error means that the repository is unavailable.
     fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes>;
 
     /// Writes a file durably: it is on disk when this returns.
     ///
     /// # Errors
     ///
-    /// Fails if the repository is unreachable or full, or if it rejects `content` because it does not match `id`.
+    /// Fails if the repository is unreachable or full, or if it rejects `content` because it does
+    /// not match `id`.
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()>;
 
     /// Deletes a file. Only the member that keeps a repository may delete from it.
@@ -122,15 +124,16 @@ fn is_id(text: &str) -> bool {
 pub struct LocalRepository(pub PathBuf);
 
 impl LocalRepository {
-    /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing of a huge
-    /// directory cannot be split over several packs.
+    /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing
+    /// of a huge directory cannot be split over several packs.
     pub const FILE_SIZE_MAX: usize = 128 << 20;
 
     fn path(&self, kind: FileKind, id: &str) -> io::Result<PathBuf> {
         Ok(self.0.join(kind.path(id)?))
     }
 
-    /// Returns the directory entries of all files of a kind, including partial files from interrupted writes.
+    /// Returns the directory entries of all files of a kind, including partial files from
+    /// interrupted writes.
     fn entries(&self, kind: FileKind) -> io::Result<Vec<fs::DirEntry>> {
         let read = |directory: &Path| match fs::read_dir(directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -176,7 +179,8 @@ impl RepositoryFiles for LocalRepository {
         read.map(Bytes::from).map_err(|error| error.source)
     }
 
-    /// Writes a file after checking it against its hash, so that a writer can never alter an existing file.
+    /// Writes a file after checking it against its hash, so that a writer can never alter an
+    /// existing file.
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
         let path = self.path(kind, id)?;
         let is_invalid =

@@ -1,7 +1,7 @@
 //! Checks that an upload fits into its repository before anything is sent.
 //!
-//! Usually all changed files fit even without deduplication and compression. Only if they do not are they read, to
-//! measure how much would really be uploaded.
+//! Usually all changed files fit even without deduplication and compression. Only if they do not
+//! are they read, to measure how much would really be uploaded.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,8 @@ use crate::repository::CHUNK_SIZE;
 use crate::scan::{Directory, EntryState, ScannedVolume};
 use crate::tree_blob::TREE_SIZE_MAX;
 
-/// The typical compressed size of one node in a tree. `CHUNK_ID_BYTES` is added for each of the node's chunks.
+/// The typical compressed size of one node in a tree. `CHUNK_ID_BYTES` is added for each of the
+/// node's chunks.
 const NODE_BYTES: u64 = 20;
 const CHUNK_ID_BYTES: u64 = 35;
 
@@ -31,10 +32,12 @@ const CHUNK_OVERHEAD: u64 = 130;
 /// time that the measurement took.
 const REUSE_FACTOR: u32 = 50;
 
-/// An estimate of how many bytes a volume would add to a repository, made by reading its changed files.
+/// An estimate of how many bytes a volume would add to a repository, made by reading its changed
+/// files.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct MeasuredUploadSize {
-    /// The bytes counted after deduplication and compression. Counting stops as soon as the volume cannot fit.
+    /// The bytes counted after deduplication and compression. Counting stops as soon as the volume
+    /// cannot fit.
     counted: u64,
     /// The sum of `counted` and the size of the files that were not read.
     estimate: u64,
@@ -45,8 +48,9 @@ struct MeasuredUploadSize {
 }
 
 impl MeasuredUploadSize {
-    /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has
-    /// expired, or if the volume has shrunk or the free space has grown enough to measure again.
+    /// Returns whether this measurement still shows that the volume does not fit. Returns `false`
+    /// if it has expired, or if the volume has shrunk or the free space has grown enough to measure
+    /// again.
     fn still_rejects(&self, upper_bound: u64, space: RepositorySpace) -> bool {
         let shrunk_by = self.upper_bound.saturating_sub(upper_bound);
         self.at.elapsed().is_ok_and(|age| age < self.valid_for)
@@ -54,7 +58,8 @@ impl MeasuredUploadSize {
     }
 }
 
-/// The size of an upload in bytes as estimated from metadata alone, without deduplication or compression.
+/// The size of an upload in bytes as estimated from metadata alone, without deduplication or
+/// compression.
 #[derive(Default)]
 struct UploadEstimate {
     trees: u64,
@@ -66,7 +71,8 @@ impl UploadEstimate {
         self.trees.saturating_add(self.changed_files)
     }
 
-    /// Adds the sizes of `directory` and everything below it. Returns whether the directory needs a new tree.
+    /// Adds the sizes of `directory` and everything below it. Returns whether the directory needs a
+    /// new tree.
     fn add(&mut self, directory: &Directory, path: &Path) -> Result<bool, SnapshotError> {
         let mut is_rewritten = needs_new_tree(directory);
         let mut tree_bytes = CHUNK_OVERHEAD;
@@ -92,8 +98,8 @@ impl UploadEstimate {
     }
 }
 
-/// Checks that the volumes together fit into `space`, and otherwise fails for the volume that needs the most.
-/// Measurements are cached in files whose paths start with `cache_prefix`.
+/// Checks that the volumes together fit into `space`, and otherwise fails for the volume that needs
+/// the most. Measurements are cached in files whose paths start with `cache_prefix`.
 pub(crate) fn check_fit(
     volumes: &[ScannedVolume],
     space: RepositorySpace,
@@ -120,7 +126,8 @@ pub(crate) fn check_fit(
             _ => measure(volume, estimate, space, packs),
         };
         if let Ok(json) = serde_json::to_vec(&measurement) {
-            // Ignore errors, because without the cached result the next snapshot simply measures again.
+            // Ignore errors, because without the cached result the next snapshot simply measures
+            // again.
             let _ = fs::write(cache_file, json);
         }
         needs.push(measurement.estimate);

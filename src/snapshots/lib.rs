@@ -1,19 +1,22 @@
-//! Takes point-in-time snapshots of volumes, stores them in restic repositories, and unpacks them again.
+//! Takes point-in-time snapshots of volumes, stores them in restic repositories, and unpacks them
+//! again.
 //!
-//! All functions block, and `rustic_core` may panic on damaged data, so the agent uses [`SnapshotRepository`] only in a
-//! child process. This crate knows nothing about members or containers.
+//! All functions block, and `rustic_core` may panic on damaged data, so the agent uses
+//! [`SnapshotRepository`] only in a child process. This crate knows nothing about members or
+//! containers.
 //!
 //! # Tour
 //!
-//! - [`SnapshotRepository`] is a repository. It reaches its files through [`RepositoryFiles`], which
-//!   [`LocalRepository`] implements for a local directory.
-//! - [`take_snapshot`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and
-//!   `capture` copies changing files to the `shadow`, pausing their [`Writers`] if necessary. `watch` keeps
-//!   that pause short. `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's
-//!   format.
-//! - [`SnapshotRepository::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
-//! - [`LocalRepository::prune`], [`LocalRepository::verify_and_remove_damaged`] and [`LocalRepository::copy_with_new_key`] maintain a
-//!   repository.
+//! - [`SnapshotRepository`] is a repository. It reaches its files through [`RepositoryFiles`],
+//!   which [`LocalRepository`] implements for a local directory.
+//! - [`take_snapshot`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that
+//!   the changes fit, and `capture` copies changing files to the `shadow`, pausing their
+//!   [`Writers`] if necessary. `watch` keeps that pause short. `archive` then writes the result,
+//!   using `chunks`, `tree_blob` and `packs` for restic's format.
+//! - [`SnapshotRepository::unpack`] restores a volume. `untrusted` defends it against forged
+//!   snapshots.
+//! - [`LocalRepository::prune`], [`LocalRepository::verify_and_remove_damaged`] and
+//!   [`LocalRepository::copy_with_new_key`] maintain a repository.
 //! - `room` keeps all of this from filling a disk.
 
 mod archive;

@@ -1,8 +1,9 @@
 //! Opens the files of volumes safely, and converts between file metadata and restic's nodes.
 //!
-//! Root reads a volume while a container changes it. Paths are therefore opened one component at a time,
-//! because a directory that was replaced by a symlink would lead to the host's files. `rustic_core`'s own
-//! walker resolves whole paths, and its lookup of user names crashes a statically linked binary.
+//! Root reads a volume while a container changes it. Paths are therefore opened one component at a
+//! time, because a directory that was replaced by a symlink would lead to the host's files.
+//! `rustic_core`'s own walker resolves whole paths, and its lookup of user names crashes a
+//! statically linked binary.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -26,20 +27,22 @@ use serde_json::json;
 
 use crate::error::{SnapshotError, display_path};
 
-/// The maximum length of a path in a snapshot. It leaves space for the target directory within the kernel's limit.
+/// The maximum length of a path in a snapshot. It leaves space for the target directory within the
+/// kernel's limit.
 pub(crate) const PATH_LENGTH_MAX: usize = 3500;
 
 /// The kernel's limit for the names of a file's extended attributes, and for each value.
 const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
 
-/// The setuid, setgid and sticky bits, each as a pair of the Unix bit and the bit in Go's `FileMode`, which
-/// restic uses.
+/// The setuid, setgid and sticky bits, each as a pair of the Unix bit and the bit in Go's
+/// `FileMode`, which restic uses.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 pub(crate) const DIRECTORY_FLAGS: OFlags =
     OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// The metadata by which a change to a file is detected. Times are in nanoseconds since the Unix epoch.
+/// The metadata by which a change to a file is detected. Times are in nanoseconds since the Unix
+/// epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     pub(crate) kind: FileType,
@@ -48,9 +51,9 @@ pub(crate) struct FileStamp {
     pub(crate) modified: i128,
     pub(crate) changed: i128,
     pub(crate) inode: u64,
-    /// The device number of a file with several hard links, or 0 for other files. A restore links the names
-    /// with equal device and inode. A reboot can renumber devices, so nodes from before and after it must not
-    /// be mixed.
+    /// The device number of a file with several hard links, or 0 for other files. A restore links
+    /// the names with equal device and inode. A reboot can renumber devices, so nodes from before
+    /// and after it must not be mixed.
     pub(crate) device: u64,
 }
 
@@ -93,7 +96,8 @@ impl From<&Node> for FileStamp {
 impl FileStamp {
     /// Returns a hash of this metadata, which takes an eighth of the memory.
     pub(crate) fn fingerprint(self) -> u64 {
-        // A node cannot hold a time after the year 9999, but must have the same fingerprint as its file.
+        // A node cannot hold a time after the year 9999, but must have the same fingerprint as its
+        // file.
         let modified =
             Timestamp::from_nanosecond(self.modified).map_or(0, Timestamp::as_nanosecond);
 
@@ -114,7 +118,8 @@ pub(crate) struct VolumeRoot {
     path: PathBuf,
 }
 
-/// Returns whether `error` means that a file was removed or replaced after its directory was listed.
+/// Returns whether `error` means that a file was removed or replaced after its directory was
+/// listed.
 pub(crate) fn is_file_gone_error(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
@@ -128,7 +133,8 @@ impl VolumeRoot {
         })
     }
 
-    /// Returns whether the volume is still at its path, and has not been deleted or moved since it was opened.
+    /// Returns whether the volume is still at its path, and has not been deleted or moved since it
+    /// was opened.
     pub(crate) fn is_in_place(&self) -> bool {
         match (fstat(&self.handle), rustix::fs::stat(&self.path)) {
             (Ok(open), Ok(named)) => open.st_dev == named.st_dev && open.st_ino == named.st_ino,
@@ -136,8 +142,8 @@ impl VolumeRoot {
         }
     }
 
-    /// Opens the parent directory of `path` without following symlinks, and returns it with the path's last
-    /// component.
+    /// Opens the parent directory of `path` without following symlinks, and returns it with the
+    /// path's last component.
     fn locate<'a>(&self, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
         let mut names = path.iter();
         let _volume = names.next();
@@ -149,8 +155,8 @@ impl VolumeRoot {
         Ok((directory, last))
     }
 
-    /// Opens a regular file or directory in the volume. Other types are rejected, because opening a device has
-    /// side effects.
+    /// Opens a regular file or directory in the volume. Other types are rejected, because opening a
+    /// device has side effects.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let mut names = path.iter();
         let _volume = names.next();
@@ -177,7 +183,8 @@ impl VolumeRoot {
     }
 }
 
-/// Returns the restic node for an open regular file or directory, including its extended attributes.
+/// Returns the restic node for an open regular file or directory, including its extended
+/// attributes.
 pub(crate) fn file_or_directory_node(path: &Path, file: &File) -> io::Result<Node> {
     let stat = fstat(file)?;
     let kind = if FileStamp::from(&stat).kind.is_dir() { NodeType::Dir } else { NodeType::File };
@@ -202,7 +209,8 @@ fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
     let mut found = Vec::new();
     for name in names {
         let length = match fgetxattr(&file, name, &mut value[..]) {
-            // A writer has just removed the attribute. That changes the file's ctime, so the file is read again.
+            // A writer has just removed the attribute. That changes the file's ctime, so the file
+            // is read again.
             Err(Errno::NODATA) => continue,
             length => length?,
         };
@@ -232,7 +240,8 @@ fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
     let meta = Metadata {
         mode: Some(unix & 0o777 | type_bits | special.sum::<u32>()),
         mtime: modified,
-        // Do not store the real access time: reading changes it, so every snapshot would get a new tree.
+        // Do not store the real access time: reading changes it, so every snapshot would get a new
+        // tree.
         atime: modified,
         ctime: Timestamp::from_nanosecond(stamp.changed).ok(),
         uid: Some(stat.st_uid),
@@ -254,8 +263,8 @@ pub(crate) fn unix_mode(node: &Node) -> u32 {
     go & 0o777 | special
 }
 
-/// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts with `path` and
-/// stays inside it, even if the snapshot is forged.
+/// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts
+/// with `path` and stays inside it, even if the snapshot is forged.
 pub(crate) fn walk_tree(
     repository: &Repository<impl IndexedTree>,
     tree: TreeId,

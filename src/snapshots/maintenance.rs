@@ -1,5 +1,5 @@
-//! Prunes unused data from a repository, and finds and repairs damage. Both need exclusive access to the
-//! repository.
+//! Prunes unused data from a repository, and finds and repairs damage. Both need exclusive access
+//! to the repository.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,13 +18,14 @@ use crate::verify::check_distinct_ids;
 const UNUSED_MAX: u64 = 15;
 
 impl LocalRepository {
-    /// Deletes all snapshots whose IDs are not in `kept`, including drafts, and all data that is then unused,
-    /// including the remains of interrupted uploads. `has_free_space` allows repacking 50 % of the repository
-    /// instead of 5 %.
+    /// Deletes all snapshots whose IDs are not in `kept`, including drafts, and all data that is
+    /// then unused, including the remains of interrupted uploads. `has_free_space` allows repacking
+    /// 50 % of the repository instead of 5 %.
     ///
     /// # Errors
     ///
-    /// Fails if files cannot be deleted or written, or if the repository is damaged or has a forged index.
+    /// Fails if files cannot be deleted or written, or if the repository is damaged or has a forged
+    /// index.
     pub fn prune(
         &self,
         password: &str,
@@ -60,13 +61,13 @@ impl LocalRepository {
 
     /// Verifies all data, and deletes damaged files and all snapshots whose IDs are not in `kept`.
     ///
-    /// Returns the damaged snapshots of `kept`. Each ID maps to the ID of a new snapshot with the surviving
-    /// data, or to `None` if the snapshot is lost entirely.
+    /// Returns the damaged snapshots of `kept`. Each ID maps to the ID of a new snapshot with the
+    /// surviving data, or to `None` if the snapshot is lost entirely.
     ///
     /// # Errors
     ///
-    /// Fails if the repository's files cannot be listed or deleted, or if it is too damaged to be opened and
-    /// repaired.
+    /// Fails if the repository's files cannot be listed or deleted, or if it is too damaged to be
+    /// opened and repaired.
     pub fn verify_and_remove_damaged(
         &self,
         password: &str,

@@ -1,7 +1,8 @@
-//! Adds blobs to a repository, as "Pack Format" and "Indexing" of restic's design document describe it.
+//! Adds blobs to a repository, as "Pack Format" and "Indexing" of restic's design document describe
+//! it.
 //!
-//! The archiver of `rustic_core` reads and hashes every hole of a sparse file, and holds several copies of a
-//! directory in memory. Its packer is private, so this module takes its place.
+//! The archiver of `rustic_core` reads and hashes every hole of a sparse file, and holds several
+//! copies of a directory in memory. Its packer is private, so this module takes its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader};
@@ -34,7 +35,8 @@ const COMPRESSED_FILE: u8 = 2;
 const COMPRESSED_DATA: u8 = 2;
 const COMPRESSED_TREE: u8 = 3;
 
-/// The number of blobs after which an index file is written. An interrupted upload resumes from the last index.
+/// The number of blobs after which an index file is written. An interrupted upload resumes from the
+/// last index.
 const BLOBS_PER_INDEX: usize = 4096;
 
 /// A compressed chunk or tree.
@@ -79,7 +81,8 @@ struct TreeLocation {
     length: u32,
 }
 
-/// Returns the first 128 bits of a chunk's ID. This halves memory use, and still rules out accidental collisions.
+/// Returns the first 128 bits of a chunk's ID. This halves memory use, and still rules out
+/// accidental collisions.
 pub(crate) fn short_id(id: Id) -> u128 {
     // An ID always has 64 hexadecimal digits.
     u128::from_str_radix(&id.to_hex()[..32], 16).unwrap_or_default()
@@ -89,8 +92,8 @@ pub(crate) fn hash_of(content: &[u8]) -> [u8; 32] {
     Sha256::digest(content).into()
 }
 
-/// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs with their
-/// index.
+/// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs
+/// with their index.
 pub(crate) struct PackStore {
     backend: Arc<Backend>,
     cipher: Aes256CtrPoly1305Aes,
@@ -98,8 +101,8 @@ pub(crate) struct PackStore {
     /// The sorted [`short_id`]s of the chunks that the repository had when it was opened.
     old_chunks: Vec<u128>,
     new_chunks: BTreeSet<u128>,
-    /// The location of each tree in the repository, keyed by tree ID. It is `None` while the tree's pack is
-    /// still open.
+    /// The location of each tree in the repository, keyed by tree ID. It is `None` while the tree's
+    /// pack is still open.
     trees: BTreeMap<Id, Option<TreeLocation>>,
     data_pack: OpenPack,
     tree_pack: OpenPack,
@@ -177,8 +180,8 @@ impl PackStore {
         Ok(id)
     }
 
-    /// Adds a tree unless the repository has it, and returns its ID. The tree can be read back after
-    /// [`Self::flush`].
+    /// Adds a tree unless the repository has it, and returns its ID. The tree can be read back
+    /// after [`Self::flush`].
     pub(crate) fn add_tree(&mut self, blob: Blob) -> Result<Id, SnapshotError> {
         let id = Id::new(blob.hash);
         if self.trees.contains_key(&id) {
@@ -294,8 +297,8 @@ impl PackStore {
         self.send(kind, self.encrypt(content)?, kind == FileType::Index)
     }
 
-    /// Starts uploading a file in the background, and returns its ID. Files arrive in the order of these calls,
-    /// so an index never refers to a pack that the repository lacks.
+    /// Starts uploading a file in the background, and returns its ID. Files arrive in the order of
+    /// these calls, so an index never refers to a pack that the repository lacks.
     fn send(
         &mut self,
         kind: FileType,
@@ -319,7 +322,8 @@ impl PackStore {
         Ok(())
     }
 
-    /// Encrypts `content`, and returns the nonce, the ciphertext and the authentication tag, concatenated.
+    /// Encrypts `content`, and returns the nonce, the ciphertext and the authentication tag,
+    /// concatenated.
     fn encrypt(&self, mut content: Vec<u8>) -> Result<Vec<u8>, SnapshotError> {
         let nonce = random_bytes::<NONCE_SIZE>().map_err(SnapshotError::encoding)?;
         content.reserve_exact(NONCE_SIZE + TAG_SIZE);

@@ -1,5 +1,5 @@
-//! Copies a repository into a new repository with another master key. Changing only the password would keep the
-//! old key.
+//! Copies a repository into a new repository with another master key. Changing only the password
+//! would keep the old key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +11,9 @@ use crate::untrusted::RewriteTarget;
 use crate::verify::{check_distinct_ids, verify_snapshots};
 
 impl LocalRepository {
-    /// Creates the repository `target` with a new master key, and copies the snapshots in `kept` into it.
-    /// Returns each snapshot's new ID, keyed by its old ID. This repository is only read, and both must be on
-    /// the same disk.
+    /// Creates the repository `target` with a new master key, and copies the snapshots in `kept`
+    /// into it. Returns each snapshot's new ID, keyed by its old ID. This repository is only read,
+    /// and both must be on the same disk.
     ///
     /// # Errors
     ///
@@ -56,7 +56,8 @@ impl LocalRepository {
                 })
             })?;
 
-        // The copy skips whatever the old index lacks, and the caller is about to delete the old repository.
+        // The copy skips whatever the old index lacks, and the caller is about to delete the old
+        // repository.
         target.with_open(|target| verify_snapshots(&target.to_indexed()?))?;
         Ok(new_ids)
     }

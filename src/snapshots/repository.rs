@@ -19,16 +19,17 @@ use crate::cache::Cache;
 use crate::error::SnapshotError;
 use crate::files::{FileKind, RepositoryFiles, id_of};
 
-/// The size of a chunk in bytes. Databases change single pages, so small chunks at fixed offsets upload a sixth
-/// of what restic's content-defined chunks do.
+/// The size of a chunk in bytes. Databases change single pages, so small chunks at fixed offsets
+/// upload a sixth of what restic's content-defined chunks do.
 pub(crate) const CHUNK_SIZE: usize = 64 * 1024;
 pub(crate) const PACK_SIZE: u32 = 4 << 20;
 
-/// An irreducible polynomial for restic's chunker, which the format requires and fixed chunks do not use.
+/// An irreducible polynomial for restic's chunker, which the format requires and fixed chunks do
+/// not use.
 const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
 
-/// The scrypt cost, which is low because the password is random. `rustic_core`'s default needs 128 MB for each
-/// open.
+/// The scrypt cost, which is low because the password is random. `rustic_core`'s default needs
+/// 128 MB for each open.
 const SCRYPT_LOG_N: u8 = 10;
 const SCRYPT_R: u32 = 8;
 
@@ -40,8 +41,8 @@ pub struct SnapshotRepository {
 }
 
 impl SnapshotRepository {
-    /// Creates a handle without accessing the repository. `cache` is a local directory for indexes and trees;
-    /// without it, each directory in a snapshot costs a request.
+    /// Creates a handle without accessing the repository. `cache` is a local directory for indexes
+    /// and trees; without it, each directory in a snapshot costs a request.
     pub fn new(files: impl RepositoryFiles, password: &str, cache: Option<&Path>) -> Self {
         let mut options = RepositoryOptions::default();
         // Disable the cache of `rustic_core`, which trusts files that a power cut has truncated.
@@ -57,8 +58,8 @@ impl SnapshotRepository {
 
     /// Opens the repository and calls `work` with it.
     ///
-    /// If the backend failed in the meantime, its first error replaces the result. `rustic_core` ignores some
-    /// backend errors, and reports the others as damage.
+    /// If the backend failed in the meantime, its first error replaces the result. `rustic_core`
+    /// ignores some backend errors, and reports the others as damage.
     pub(crate) fn with_open<T>(
         &self,
         work: impl FnOnce(Repository<OpenStatus>) -> Result<T, SnapshotError>,
@@ -84,7 +85,8 @@ impl SnapshotRepository {
     ///
     /// # Errors
     ///
-    /// Fails if the key or configuration cannot be written, or if the location already has a repository.
+    /// Fails if the key or configuration cannot be written, or if the location already has a
+    /// repository.
     pub fn create(&self) -> Result<(), SnapshotError> {
         let key = MasterKey::new();
         let written = key_file(&key, &self.password)
@@ -111,8 +113,8 @@ impl SnapshotRepository {
     }
 }
 
-/// Returns a restic key file with `key` encrypted by `password`, as specified in "Keys, Encryption and MAC" of
-/// restic's design document.
+/// Returns a restic key file with `key` encrypted by `password`, as specified in "Keys, Encryption
+/// and MAC" of restic's design document.
 fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
     let salt = random_bytes::<64>().map_err(|error| failed(&error))?;
@@ -140,8 +142,8 @@ fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
 pub(crate) struct Backend {
     files: Box<dyn RepositoryFiles>,
     cache: Option<Cache>,
-    /// The most recently read pack. Packs are fetched whole, because a request for each 64 KiB chunk would be
-    /// too slow.
+    /// The most recently read pack. Packs are fetched whole, because a request for each 64 KiB
+    /// chunk would be too slow.
     last_pack: Mutex<Option<(Id, Bytes)>>,
     failure: Mutex<Option<String>>,
 }
@@ -169,7 +171,8 @@ impl Backend {
         Ok(content)
     }
 
-    /// Converts an I/O result for `rustic_core`, and remembers the first error other than a missing file.
+    /// Converts an I/O result for `rustic_core`, and remembers the first error other than a missing
+    /// file.
     fn record_failure<T>(&self, result: io::Result<T>) -> RusticResult<T> {
         result.map_err(|error| {
             if error.kind() != ErrorKind::NotFound {

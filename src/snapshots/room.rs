@@ -6,7 +6,8 @@ use raptor_model::snapshot::RepositorySpace;
 
 use crate::error::{SnapshotError, display_path};
 
-/// The upper limit in bytes of a disk's *reserve*, the fifth of the disk that repositories leave free for apps.
+/// The upper limit in bytes of a disk's *reserve*, the fifth of the disk that repositories leave
+/// free for apps.
 const RESERVE_MAX: u64 = 10 << 30;
 
 /// The number of bytes that may be written between two checks of the free space.
@@ -15,7 +16,8 @@ const CHECK_STEP: u64 = 1 << 20;
 /// The disk space in bytes that is charged for even the smallest write.
 const FILE_SIZE_MIN: u64 = 4096;
 
-/// Returns the size of a file without its holes, given its length and its number of 512-byte blocks.
+/// Returns the size of a file without its holes, given its length and its number of 512-byte
+/// blocks.
 pub fn size_without_holes(length: u64, blocks: u64) -> u64 {
     length.min(blocks.saturating_mul(512))
 }
@@ -27,7 +29,8 @@ struct Disk {
 }
 
 impl Disk {
-    /// Measures the disk that holds `path`, which need not exist yet. Returns `None` if the disk reports no size.
+    /// Measures the disk that holds `path`, which need not exist yet. Returns `None` if the disk
+    /// reports no size.
     fn of(path: &Path) -> Option<Self> {
         let disk = path.ancestors().find_map(raptor_sys::disk::space)?;
         if disk.total_bytes == 0 {
@@ -43,11 +46,13 @@ fn reserve_of(disk_bytes: u64) -> u64 {
 
 /// Returns whether a disk is so full that unpacking a snapshot may have failed for lack of space.
 pub fn is_disk_nearly_full(free_bytes: u64, disk_bytes: u64) -> bool {
-    // This is slightly above the floor of `SpaceGuard`, because other processes also change the free space.
+    // This is slightly above the floor of `SpaceGuard`, because other processes also change the
+    // free space.
     free_bytes < reserve_of(disk_bytes) / 3
 }
 
-/// Returns whether the disk that holds `path` has less free space than its reserve (a fifth, but at most 10 GiB).
+/// Returns whether the disk that holds `path` has less free space than its reserve (a fifth, but at
+/// most 10 GiB).
 pub fn is_low_on_space(path: &Path) -> bool {
     Disk::of(path).is_some_and(|disk| disk.free < disk.reserve)
 }
@@ -58,7 +63,8 @@ pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
     space_for_uploads(path).is_none_or(|space| space.free_bytes >= bytes)
 }
 
-/// Returns how much uploads may add to the repositories in `path`, or `None` if the disk reports no size.
+/// Returns how much uploads may add to the repositories in `path`, or `None` if the disk reports no
+/// size.
 pub fn space_for_uploads(path: &Path) -> Option<RepositorySpace> {
     let disk = Disk::of(path)?;
     Some(RepositorySpace {
@@ -71,8 +77,9 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     Disk::of(path).map_or(0, |disk| disk.free)
 }
 
-/// Checks the free space while a shadow copy or a restore is written, and stops the writing before the disk is
-/// full. These writes may use most of the disk's reserve, because without them there is no snapshot, or no app.
+/// Checks the free space while a shadow copy or a restore is written, and stops the writing before
+/// the disk is full. These writes may use most of the disk's reserve, because without them there is
+/// no snapshot, or no app.
 pub(crate) struct SpaceGuard {
     path: PathBuf,
     /// The bytes that must stay free.
@@ -86,8 +93,8 @@ impl SpaceGuard {
         Self { path: path.to_owned(), floor, unchecked: CHECK_STEP }
     }
 
-    /// Creates a guard for a restore, which may always use half of the free space. The volume that is being
-    /// replaced may be what filled the disk.
+    /// Creates a guard for a restore, which may always use half of the free space. The volume that
+    /// is being replaced may be what filled the disk.
     pub(crate) fn for_restore(path: &Path) -> Self {
         let mut space_guard = Self::for_path(path);
         space_guard.floor = space_guard.floor.min(free_bytes(path) / 2);

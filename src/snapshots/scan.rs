@@ -1,7 +1,7 @@
 //! Scans a volume, and tracks the state of each of its files while a snapshot is taken.
 //!
-//! A volume can have millions of files, so an entry holds only what is needed to notice a change: about 100
-//! bytes with its name. The other metadata of an unchanged file stays in the repository.
+//! A volume can have millions of files, so an entry holds only what is needed to notice a change:
+//! about 100 bytes with its name. The other metadata of an unchanged file stays in the repository.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -33,14 +33,17 @@ pub(crate) struct ScannedVolume {
     pub(crate) name: String,
     pub(crate) root: VolumeRoot,
     pub(crate) shadow: ShadowDirectory,
-    /// The volume's part of the snapshot's root directory. Its only entry is the volume's top directory.
+    /// The volume's part of the snapshot's root directory. Its only entry is the volume's top
+    /// directory.
     pub(crate) tree: Directory,
-    /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes do not.
+    /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes
+    /// do not.
     pub(crate) trusts_times: bool,
     /// Whether another file system is mounted inside the volume. A fanotify watch covers only one
     /// file system, so it cannot be used then.
     has_mounts: bool,
-    /// The first path that was skipped because it is too long, too deep or too large for a snapshot.
+    /// The first path that was skipped because it is too long, too deep or too large for a
+    /// snapshot.
     pub(crate) skipped: Option<PathBuf>,
 }
 
@@ -58,7 +61,8 @@ pub(crate) struct Directory {
 
 pub(crate) struct Entry {
     pub(crate) name: Box<OsStr>,
-    /// The file type. It is `Unknown` from when the name is listed until the file is first examined.
+    /// The file type. It is `Unknown` from when the name is listed until the file is first
+    /// examined.
     pub(crate) kind: FileType,
     inode: u64,
     /// A hash of the metadata by which changes are detected, from [`FileStamp::fingerprint`].
@@ -76,7 +80,8 @@ pub(crate) struct Entry {
 pub(crate) enum EntryState {
     /// The file is new or has changed, and must be read from the volume.
     Changed,
-    /// The repository has the file's node and contents, and any write will change the file's fingerprint.
+    /// The repository has the file's node and contents, and any write will change the file's
+    /// fingerprint.
     Stored,
     /// The file's contents have been copied to the shadow directory.
     Captured(Box<CapturedNode>),
@@ -112,7 +117,8 @@ impl Entry {
         }
     }
 
-    /// Returns whether the contents that were read stay valid for as long as the file's fingerprint is unchanged.
+    /// Returns whether the contents that were read stay valid for as long as the file's fingerprint
+    /// is unchanged.
     pub(crate) fn is_settled(&self) -> bool {
         match &self.state {
             EntryState::Changed => false,
@@ -123,7 +129,8 @@ impl Entry {
 }
 
 impl Directory {
-    /// Calls `visit` with each entry at any depth, and the path of the directory that contains the entry.
+    /// Calls `visit` with each entry at any depth, and the path of the directory that contains the
+    /// entry.
     pub(crate) fn for_each(&self, path: &Path, visit: &mut impl FnMut(&Path, &Entry)) {
         for entry in &self.entries {
             visit(path, entry);
@@ -133,7 +140,8 @@ impl Directory {
         }
     }
 
-    /// Marks the entries that may have changed, and the directories above them. Returns whether there are any.
+    /// Marks the entries that may have changed, and the directories above them. Returns whether
+    /// there are any.
     fn mark(&mut self, inodes: &[u64]) -> bool {
         let mut has_marks = false;
         for entry in &mut self.entries {
@@ -246,7 +254,8 @@ impl ScannedVolume {
         count
     }
 
-    /// Returns the total size of all files. As with `du`, holes do not count, and hard links count once.
+    /// Returns the total size of all files. As with `du`, holes do not count, and hard links count
+    /// once.
     pub(crate) fn size_bytes(&self) -> u64 {
         let mut linked = BTreeSet::new();
         let mut size = 0_u64;
@@ -258,8 +267,9 @@ impl ScannedVolume {
         size
     }
 
-    /// Returns the hash of the volume's contents, for [`raptor_model::snapshot::SnapshotVolume::content`]. The
-    /// result is valid only after the volume has been archived.
+    /// Returns the hash of the volume's contents, for
+    /// [`raptor_model::snapshot::SnapshotVolume::content`]. The result is valid only after the
+    /// volume has been archived.
     pub(crate) fn content_hash(&self) -> String {
         let mut hash = Sha256::new_with_prefix(self.tree.content_hash);
         self.tree.for_each(Path::new(""), &mut |_, entry| {
@@ -271,8 +281,8 @@ impl ScannedVolume {
     }
 }
 
-/// Returns a hash of all paths and fingerprints, for [`raptor_model::snapshot::Snapshot::listing`]. Returns
-/// `None` if a volume's timestamps do not reliably show changes.
+/// Returns a hash of all paths and fingerprints, for [`raptor_model::snapshot::Snapshot::listing`].
+/// Returns `None` if a volume's timestamps do not reliably show changes.
 pub(crate) fn listing_hash(volumes: &[ScannedVolume]) -> Option<String> {
     let mut hash = Sha256::new();
     for volume in volumes {
@@ -304,7 +314,8 @@ impl Scan<'_> {
         self.differences.first.get_or_insert_with(|| self.path.clone());
     }
 
-    /// Rescans one entry of the directory `parent`. Returns `false` if the entry cannot be part of a snapshot.
+    /// Rescans one entry of the directory `parent`. Returns `false` if the entry cannot be part of
+    /// a snapshot.
     fn update(
         &mut self,
         parent: &OwnedFd,
@@ -315,7 +326,8 @@ impl Scan<'_> {
         let mut stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let mut handle = None;
         if FileType::from_raw_mode(stat.st_mode).is_dir() {
-            // Stat the open handle, because another directory may have taken the name in the meantime.
+            // Stat the open handle, because another directory may have taken the name in the
+            // meantime.
             stat = fstat(handle.insert(openat(parent, name, DIRECTORY_FLAGS, Mode::empty())?))?;
         }
 
@@ -333,8 +345,8 @@ impl Scan<'_> {
         }
         *self.has_mounts |= stat.st_dev != self.top.st_dev;
 
-        // Scan a replaced directory completely, because no event describes the contents of a directory that was
-        // moved here.
+        // Scan a replaced directory completely, because no event describes the contents of a
+        // directory that was moved here.
         if entry.inode != stamp.inode || entry.kind != stamp.kind {
             changes = None;
         }

@@ -1,5 +1,5 @@
-//! The shadow is a local directory with copies of the files that are being written. It is kept between
-//! snapshots, so that only the blocks that differ have to be written again.
+//! The shadow is a local directory with copies of the files that are being written. It is kept
+//! between snapshots, so that only the blocks that differ have to be written again.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,7 +24,8 @@ pub(crate) struct ShadowDirectory {
     old_block: Vec<u8>,
 }
 
-/// The two possible locations of a volume's shadow directory: in the scratch directory, or beside the volume.
+/// The two possible locations of a volume's shadow directory: in the scratch directory, or beside
+/// the volume.
 pub(crate) struct ShadowLocations {
     in_scratch: PathBuf,
     beside_volume: Option<PathBuf>,
@@ -32,8 +33,8 @@ pub(crate) struct ShadowLocations {
 
 impl ShadowLocations {
     pub(crate) fn new(scratch: &Path, name: &str, volume: &Path) -> Self {
-        // Docker and Podman keep a volume in `NAME/_data`, and delete all of `NAME` with it. Two apps can
-        // share a volume, so each scratch directory has its own shadow there.
+        // Docker and Podman keep a volume in `NAME/_data`, and delete all of `NAME` with it. Two
+        // apps can share a volume, so each scratch directory has its own shadow there.
         let mut beside_volume = None;
         if volume.ends_with(Path::new(name).join("_data")) {
             let user = id_of(scratch.as_os_str().as_bytes());
@@ -42,8 +43,8 @@ impl ShadowLocations {
         Self { in_scratch: scratch.join("shadow"), beside_volume }
     }
 
-    /// Creates the shadow directory: beside the volume if that is on another disk with more free space, and
-    /// otherwise in the scratch directory.
+    /// Creates the shadow directory: beside the volume if that is on another disk with more free
+    /// space, and otherwise in the scratch directory.
     pub(crate) fn create_shadow(&self) -> Result<ShadowDirectory, SnapshotError> {
         let mut directory = &self.in_scratch;
         create_directory(directory)
@@ -90,8 +91,8 @@ impl ShadowDirectory {
         self.directory.join(id_of(path.as_os_str().as_bytes()))
     }
 
-    /// Makes the shadow's copy equal to the first `length` bytes of `source`. Ranges that are holes in both
-    /// files are not read.
+    /// Makes the shadow's copy equal to the first `length` bytes of `source`. Ranges that are holes
+    /// in both files are not read.
     pub(crate) fn update_copy(
         &mut self,
         path: &Path,
@@ -133,7 +134,8 @@ impl ShadowDirectory {
             let length = chunk_length(offset..range.end);
             let new = &mut self.new_block[..length];
             match source.read_exact_at(new, offset) {
-                // The file was truncated. That has changed its stamp, so this copy will not be used.
+                // The file was truncated. That has changed its stamp, so this copy will not be
+                // used.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 read => read.map_err(SnapshotError::file("read", path))?,
             }
@@ -149,8 +151,8 @@ impl ShadowDirectory {
     }
 }
 
-/// Recursively deletes the files that have not been modified for `age`. Errors are ignored, as all are only
-/// caches.
+/// Recursively deletes the files that have not been modified for `age`. Errors are ignored, as all
+/// are only caches.
 pub(crate) fn remove_older(directory: &Path, age: Duration) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(found) = entry.metadata() else { continue };

@@ -1,4 +1,5 @@
-//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13 (decision 40).
+//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13
+//! (decision 40).
 
 mod sizes;
 
@@ -31,7 +32,8 @@ mod verify;
 
 const PASSWORD: &str = "password";
 
-/// A simulated connection to a repository. It counts reads, and fails all writes once `writes_left` reaches zero.
+/// A simulated connection to a repository. It counts reads, and fails all writes once `writes_left`
+/// reaches zero.
 #[derive(Clone)]
 struct Link {
     directory: LocalRepository,
@@ -89,8 +91,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates the fixture beside the test binary, because `/tmp` may be a tmpfs, whose timestamps are not
-    /// trusted.
+    /// Creates the fixture beside the test binary, because `/tmp` may be a tmpfs, whose timestamps
+    /// are not trusted.
     fn new() -> Self {
         let root =
             tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
@@ -531,8 +533,8 @@ fn forged_snapshot_writes_nothing_outside_its_directory() {
     }
 }
 
-/// Describes everything that a restore must reproduce, one line per path. Hard links show the first name of
-/// their file.
+/// Describes everything that a restore must reproduce, one line per path. Hard links show the first
+/// name of their file.
 fn tree(root: &Path) -> Vec<String> {
     let mut paths = vec![root.to_owned()];
     let mut lines = Vec::new();
@@ -553,8 +555,8 @@ fn tree(root: &Path) -> Vec<String> {
     lines
 }
 
-/// Applies one pseudo-random file operation, chosen by four bytes. Many operations fail, such as those below a
-/// file.
+/// Applies one pseudo-random file operation, chosen by four bytes. Many operations fail, such as
+/// those below a file.
 fn change(root: &Path, [kind, one, other, size]: [u8; 4]) -> io::Result<()> {
     let place = |index: u8| root.join(["a", "b", "c", "a/a", "a/b", "b/a"][usize::from(index % 6)]);
     let path = place(one);

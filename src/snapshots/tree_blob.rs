@@ -1,7 +1,7 @@
 //! Reads and writes restic's trees, the listings of directories, one node at a time.
 //!
-//! The tree of a directory with a million files is 300 MB of JSON, so only its compressed form is ever in
-//! memory. Each node is on a line of its own, which is still the JSON that restic expects.
+//! The tree of a directory with a million files is 300 MB of JSON, so only its compressed form is
+//! ever in memory. Each node is on a line of its own, which is still the JSON that restic expects.
 
 use std::io::{BufRead, Write as _};
 use std::path::Path;
@@ -21,7 +21,8 @@ pub(crate) const TREE_PREFIX: &[u8] = b"{\"nodes\":";
 const FIRST_LINE: &[u8] = b"{\"nodes\":[\n";
 const LAST_LINE: &[u8] = b"]}\n";
 
-/// The limit for a compressed tree, in bytes. A tree cannot be split, and may share its pack with others.
+/// The limit for a compressed tree, in bytes. A tree cannot be split, and may share its pack with
+/// others.
 pub(crate) const TREE_SIZE_MAX: usize = LocalRepository::FILE_SIZE_MAX - 2 * PACK_SIZE as usize;
 
 /// The limit in bytes for a tree's uncompressed JSON, which a restore and a prune hold in memory.
@@ -38,8 +39,8 @@ pub(crate) struct TreeReader {
 }
 
 impl TreeReader {
-    /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with a repaired
-    /// tree.
+    /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with
+    /// a repaired tree.
     pub(crate) fn open(packs: &PackStore, id: Id) -> Result<Option<Self>, SnapshotError> {
         let mut json = packs.read_tree(id)?;
         let mut line = vec![0; FIRST_LINE.len()];
@@ -68,14 +69,16 @@ impl TreeReader {
 pub(crate) struct TreeWriter {
     buffer: Vec<u8>,
     has_nodes: bool,
-    /// The compressor for the JSON that has been flushed from `buffer`. `hash` and `length` cover the same bytes.
+    /// The compressor for the JSON that has been flushed from `buffer`. `hash` and `length` cover
+    /// the same bytes.
     encoder: Option<zstd::Encoder<'static, Vec<u8>>>,
     hash: Sha256,
     length: usize,
 }
 
 impl TreeWriter {
-    /// Appends a node to the tree. Nodes must be added in name order. `directory` is used only in error messages.
+    /// Appends a node to the tree. Nodes must be added in name order. `directory` is used only in
+    /// error messages.
     pub(crate) fn add(&mut self, directory: &Path, node: &Node) -> Result<(), SnapshotError> {
         self.buffer.extend_from_slice(if self.has_nodes { b"," } else { FIRST_LINE });
         self.has_nodes = true;

@@ -1,7 +1,8 @@
-//! Restores one volume of a snapshot into an empty directory, or incrementally over an unmodified earlier restore.
+//! Restores one volume of a snapshot into an empty directory, or incrementally over an unmodified
+//! earlier restore.
 //!
-//! `rustic_core`'s own restore panics on a damaged pack, only logs an owner that it cannot set, and trusts
-//! the names in a snapshot, which a worker may have written.
+//! `rustic_core`'s own restore panics on a damaged pack, only logs an owner that it cannot set, and
+//! trusts the names in a snapshot, which a worker may have written.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -31,13 +32,16 @@ use crate::untrusted::{PrivilegePolicy, drop_privileges, verify_tree};
 
 const WARNINGS_MAX: usize = 5;
 
-/// The maximum number of threads that decrypt and verify chunks. Services are down until the restore has finished.
+/// The maximum number of threads that decrypt and verify chunks. Services are down until the
+/// restore has finished.
 const THREADS_MAX: usize = 4;
 
-/// The approximate number of files and chunks that are restored in one batch, which limits memory use.
+/// The approximate number of files and chunks that are restored in one batch, which limits memory
+/// use.
 const BATCH_SIZE: usize = if cfg!(test) { 100 } else { 50_000 };
 
-/// A chunk to write, with its destination. The sort order groups pieces by pack, so that each pack is read once.
+/// A chunk to write, with its destination. The sort order groups pieces by pack, so that each pack
+/// is read once.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ChunkToWrite {
     pack: PackId,
@@ -67,7 +71,8 @@ struct Unpacker<'a> {
     present: HashMap<PathBuf, ReusableEntry>,
     /// The files and links of the current batch.
     created: Nodes,
-    /// The restored directories. Their metadata is applied last, because creating a file changes its directory.
+    /// The restored directories. Their metadata is applied last, because creating a file changes
+    /// its directory.
     directories: Nodes,
     pieces: Vec<ChunkToWrite>,
     /// The first restored path of each hard-linked file, keyed by device and inode.
@@ -76,15 +81,16 @@ struct Unpacker<'a> {
 }
 
 impl SnapshotRepository {
-    /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and syncs it to disk.
+    /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and
+    /// syncs it to disk.
     ///
-    /// Returns warnings about owners and attributes that this user or file system cannot set, and about
-    /// devices, which are never created.
+    /// Returns warnings about owners and attributes that this user or file system cannot set, and
+    /// about devices, which are never created.
     ///
     /// # Errors
     ///
-    /// Fails if the directory is not empty or cannot be written, if the disk is too full, or if the repository is
-    /// unavailable or damaged.
+    /// Fails if the directory is not empty or cannot be written, if the disk is too full, or if the
+    /// repository is unavailable or damaged.
     pub fn unpack(
         &self,
         snapshot: &str,
@@ -94,8 +100,9 @@ impl SnapshotRepository {
         self.unpack_over(None, snapshot, volume, directory, PrivilegePolicy::Keep)
     }
 
-    /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot `base`. The
-    /// directory must be exactly as the restore of `base` left it, or empty if `base` is `None`.
+    /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot
+    /// `base`. The directory must be exactly as the restore of `base` left it, or empty if `base`
+    /// is `None`.
     ///
     /// # Errors
     ///
@@ -109,7 +116,8 @@ impl SnapshotRepository {
         privileges: PrivilegePolicy,
     ) -> Result<Vec<String>, SnapshotError> {
         let failed = || SnapshotError::file("fill", directory);
-        // Lock out other users until the end, so that nobody can plant a symlink where a file will be written.
+        // Lock out other users until the end, so that nobody can plant a symlink where a file will
+        // be written.
         fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(failed())?;
         if base.is_none() && fs::read_dir(directory).map_err(failed())?.next().is_some() {
             return Err(failed()(io::ErrorKind::DirectoryNotEmpty.into()));
@@ -165,7 +173,8 @@ fn list_nodes(
     Ok(nodes)
 }
 
-/// Calls `visit` with each node of a volume and its target path, visiting each directory before its contents.
+/// Calls `visit` with each node of a volume and its target path, visiting each directory before its
+/// contents.
 fn visit_nodes(
     repository: &Repository<IndexedFullStatus>,
     snapshot: &str,
@@ -189,7 +198,8 @@ fn visit_nodes(
         {
             verify_tree(repository, subtree)?;
         }
-        // In a draft, the hard links of one file may differ in content. Give them all the content of the first.
+        // In a draft, the hard links of one file may differ in content. Give them all the content
+        // of the first.
         let node = match link_identity(&node) {
             Some(identity) => firsts.entry(identity).or_insert(node).clone(),
             None => node,
@@ -210,7 +220,8 @@ fn zero_existing_data(file: &File, zeros: &[u8], offset: u64) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns the device and inode of a file that has several hard links, or `None` for any other node.
+/// Returns the device and inode of a file that has several hard links, or `None` for any other
+/// node.
 fn link_identity(node: &Node) -> Option<(u64, u64)> {
     if node.is_file() && node.meta.links > 1 {
         Some((node.meta.device_id, node.meta.inode))
@@ -224,8 +235,8 @@ fn is_same(old: &Node, new: &Node) -> bool {
     (&old.node_type, &old.content, meta(old)) == (&new.node_type, &new.content, meta(new))
 }
 
-/// Undoes the mode and extended attributes that [`Unpacker::apply_metadata`] applied to a file or directory.
-/// Otherwise new files would inherit a directory's ACL.
+/// Undoes the mode and extended attributes that [`Unpacker::apply_metadata`] applied to a file or
+/// directory. Otherwise new files would inherit a directory's ACL.
 fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
     let mode = Permissions::from_mode(if node.is_dir() { 0o700 } else { 0o600 });
     fs::set_permissions(path, mode).map_err(SnapshotError::file("change", path))?;
@@ -236,7 +247,8 @@ fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Fetches and verifies one chunk, and writes it to each of `pieces`, which must all refer to that chunk.
+/// Fetches and verifies one chunk, and writes it to each of `pieces`, which must all refer to that
+/// chunk.
 fn write_chunk(
     repository: &Repository<IndexedFullStatus>,
     pieces: &[ChunkToWrite],
@@ -274,11 +286,13 @@ fn write_chunk(
 }
 
 impl Unpacker<'_> {
-    /// Records which files of the earlier restore `old` can be reused for `new`, and deletes the others.
+    /// Records which files of the earlier restore `old` can be reused for `new`, and deletes the
+    /// others.
     fn reuse(&mut self, old: Nodes, new: &Nodes) -> Result<(), SnapshotError> {
         let wanted: HashMap<&PathBuf, &Node> =
             new.iter().map(|(path, node)| (path, node)).collect();
-        // With a duplicate name, a symlink that is kept could be mistaken for a directory of the same name.
+        // With a duplicate name, a symlink that is kept could be mistaken for a directory of the
+        // same name.
         if wanted.len() < new.len() {
             return Err(SnapshotError::Damaged(
                 "a directory contains the same name twice".to_owned(),
@@ -322,8 +336,8 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path exists and is
-    /// not recorded as [`ReusableEntry`], so that no operation follows a symlink.
+    /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path
+    /// exists and is not recorded as [`ReusableEntry`], so that no operation follows a symlink.
     fn create(&mut self, path: PathBuf, mut node: Node) -> Result<(), SnapshotError> {
         self.space_guard.account_for_write(0)?;
         let old_chunks = match self.present.remove(&path) {
@@ -379,8 +393,8 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    /// Queues the `chunks` of the next file, except those that its `old` contents have at the same offset.
-    /// Returns the file's new size in bytes.
+    /// Queues the `chunks` of the next file, except those that its `old` contents have at the same
+    /// offset. Returns the file's new size in bytes.
     fn add_pieces(&mut self, chunks: Vec<DataId>, old: Vec<DataId>) -> Result<u64, SnapshotError> {
         let mut present = HashSet::new();
         let mut old_size = 0;
@@ -418,7 +432,8 @@ impl Unpacker<'_> {
         let write =
             |pieces: &&[ChunkToWrite]| write_chunk(repository, pieces, created, &space_guard);
 
-        // All threads work on the same pack, because the backend caches only the last pack that it read.
+        // All threads work on the same pack, because the backend caches only the last pack that it
+        // read.
         for pack in self.pieces.chunk_by(|left, right| left.pack == right.pack) {
             let chunks: Vec<&[ChunkToWrite]> =
                 pack.chunk_by(|left, right| left.chunk == right.chunk).collect();
@@ -435,8 +450,8 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    /// Applies the owner, extended attributes, mode and times to the nodes of the current batch. The owner
-    /// comes first, because changing it clears setuid bits and capabilities.
+    /// Applies the owner, extended attributes, mode and times to the nodes of the current batch.
+    /// The owner comes first, because changing it clears setuid bits and capabilities.
     fn apply_metadata(&mut self, privileges: PrivilegePolicy) {
         while let Some((path, mut node)) = self.created.pop() {
             if privileges == PrivilegePolicy::Drop && drop_privileges(&mut node) {

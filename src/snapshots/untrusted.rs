@@ -1,4 +1,5 @@
-//! Defends against malicious snapshots, whose contents a worker or a container may have chosen (decision 46).
+//! Defends against malicious snapshots, whose contents a worker or a container may have chosen
+//! (decision 46).
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::error::SnapshotError;
 use crate::files::{FileKind, LocalRepository, RepositoryFiles, id_of};
 
-/// The bits `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, the format in which restic stores file modes.
+/// The bits `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, the format in which restic stores file
+/// modes.
 const GO_SET_ID_BITS: u32 = (1 << 23) | (1 << 22);
 
 /// Prefixes of the extended attributes that any owner of a file may set (xattr(7)).
@@ -29,7 +31,8 @@ pub enum PrivilegePolicy {
     Drop,
 }
 
-/// Removes setuid and setgid bits and privileged extended attributes from `node`. Returns whether it had any.
+/// Removes setuid and setgid bits and privileged extended attributes from `node`. Returns whether
+/// it had any.
 pub(crate) fn drop_privileges(node: &mut Node) -> bool {
     let old_mode = node.meta.mode;
     // On a directory, setgid only chooses the group of new files.
@@ -48,8 +51,8 @@ pub(crate) fn drop_privileges(node: &mut Node) -> bool {
 
 /// Checks that a directory's listing has the hash by which the snapshot refers to it.
 ///
-/// `rustic_core` trusts the index here. An owner can add index files at any time, so without this check it
-/// could change the snapshots that it took before it was compromised.
+/// `rustic_core` trusts the index here. An owner can add index files at any time, so without this
+/// check it could change the snapshots that it took before it was compromised.
 pub(crate) fn verify_tree(
     repository: &Repository<IndexedFullStatus>,
     tree: TreeId,
@@ -64,7 +67,8 @@ pub(crate) fn verify_tree(
 /// The repository that a prune or a copy writes to. It rejects further writes once their total is
 /// slightly above the size of the source repository.
 ///
-/// A forged index can list the same bytes under any number of IDs. Writing each of them would fill the disk.
+/// A forged index can list the same bytes under any number of IDs. Writing each of them would fill
+/// the disk.
 pub(crate) struct RewriteTarget {
     target: LocalRepository,
     bytes_max: u64,

@@ -41,20 +41,23 @@ pub struct SourceVolume {
     pub name: String,
     /// The local directory that holds the volume's data.
     pub directory: PathBuf,
-    /// The size in bytes, not counting holes, above which the volume is left out. `None` means no limit.
+    /// The size in bytes, not counting holes, above which the volume is left out. `None` means no
+    /// limit.
     pub size_max: Option<u64>,
 }
 
 /// The method by which a snapshot's files are made to reflect a single point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ConsistencyMethod {
-    /// Copy the changing files to a shadow directory, and briefly pause the writers if they keep changing.
+    /// Copy the changing files to a shadow directory, and briefly pause the writers if they keep
+    /// changing.
     #[default]
     Pause,
-    /// The caller has stopped the writers, so files are read directly and no shadow directory is needed.
+    /// The caller has stopped the writers, so files are read directly and no shadow directory is
+    /// needed.
     Stopped,
-    /// No consistency: files may be from different times, or missing. A draft only serves as the next
-    /// snapshot's parent.
+    /// No consistency: files may be from different times, or missing. A draft only serves as the
+    /// next snapshot's parent.
     Draft,
 }
 
@@ -65,19 +68,21 @@ pub struct SnapshotRequest {
     pub sources: Vec<SourceVolume>,
     /// The method that keeps the snapshot consistent while the volumes are read.
     pub consistency: ConsistencyMethod,
-    /// A directory that persists between snapshots. It holds the shadow copies, and the repository's cache in
-    /// `cache`.
+    /// A directory that persists between snapshots. It holds the shadow copies, and the
+    /// repository's cache in `cache`.
     pub scratch: PathBuf,
-    /// The ID of an earlier snapshot in the repository. Files that are unchanged since then are not read again.
+    /// The ID of an earlier snapshot in the repository. Files that are unchanged since then are not
+    /// read again.
     pub parent: Option<String>,
-    /// The [`Snapshot::listing`] of the previous snapshot. If the files still match it, no snapshot is taken,
-    /// and the repository is not even opened.
+    /// The [`Snapshot::listing`] of the previous snapshot. If the files still match it, no snapshot
+    /// is taken, and the repository is not even opened.
     pub unless_listing: Option<String>,
     /// The free space of the repository, which the upload must not exceed. `None` if it is unknown.
     pub space: Option<RepositorySpace>,
     /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
     pub may_leave_out: bool,
-    /// Whether the slowest volume may be left out if the pause is too short for all volumes. Requires `may_leave_out`.
+    /// Whether the slowest volume may be left out if the pause is too short for all volumes.
+    /// Requires `may_leave_out`.
     pub may_leave_out_slowest: bool,
     /// The host name that restic shows for the snapshot.
     pub host: String,
@@ -85,24 +90,27 @@ pub struct SnapshotRequest {
     pub tag: String,
 }
 
-/// The result of [`take_snapshot`]: the new snapshot, if one was needed, and the volumes that it lacks.
+/// The result of [`take_snapshot`]: the new snapshot, if one was needed, and the volumes that it
+/// lacks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TakenSnapshot {
-    /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if nothing has
-    /// changed, or if all volumes were left out.
+    /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if
+    /// nothing has changed, or if all volumes were left out.
     pub snapshot: Option<Snapshot>,
     /// The time that has passed since the point in time that the snapshot shows.
     pub age: Duration,
-    /// The reason for each volume that is wholly or partly missing from the snapshot, keyed by volume name.
+    /// The reason for each volume that is wholly or partly missing from the snapshot, keyed by
+    /// volume name.
     pub left_out: BTreeMap<String, OmissionReason>,
 }
 
-/// Takes a snapshot that shows all requested volumes at the same point in time, and uploads it to the repository.
+/// Takes a snapshot that shows all requested volumes at the same point in time, and uploads it to
+/// the repository.
 ///
 /// # Errors
 ///
-/// Fails if the repository is unavailable or damaged, if the writers cannot be paused for long enough, or if a
-/// volume cannot be copied and [`SnapshotRequest::may_leave_out`] is false.
+/// Fails if the repository is unavailable or damaged, if the writers cannot be paused for long
+/// enough, or if a volume cannot be copied and [`SnapshotRequest::may_leave_out`] is false.
 pub fn take_snapshot(
     repository: &SnapshotRepository,
     request: &SnapshotRequest,
@@ -118,7 +126,8 @@ pub fn take_snapshot(
     taken
 }
 
-/// Takes a snapshot, retrying without each volume that fails, so that the other volumes are still captured.
+/// Takes a snapshot, retrying without each volume that fails, so that the other volumes are still
+/// captured.
 fn take_what_can_be_copied(
     repository: &SnapshotRepository,
     request: &SnapshotRequest,
@@ -219,8 +228,8 @@ fn take_all(
     Ok(taken)
 }
 
-/// Marks the files that are unchanged since the parent snapshot, and checks that the others fit into the
-/// repository.
+/// Marks the files that are unchanged since the parent snapshot, and checks that the others fit
+/// into the repository.
 fn prepare(
     request: &SnapshotRequest,
     repository: &Repository<OpenStatus>,
@@ -303,7 +312,8 @@ fn write_snapshot(
     Ok(packs.save_snapshot(&file)?)
 }
 
-/// Returns the sizes and hashes of volumes that have been archived, as a snapshot record without an ID.
+/// Returns the sizes and hashes of volumes that have been archived, as a snapshot record without an
+/// ID.
 fn summarise(volumes: &[ScannedVolume]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for volume in volumes {

@@ -1,9 +1,10 @@
-//! Finds the files that may have changed, so that the other files need not be scanned while the writers are
-//! paused.
+//! Finds the files that may have changed, so that the other files need not be scanned while the
+//! writers are paused.
 //!
-//! fanotify reports changes by inode, whichever name or mount was used. It does not report writes through a
-//! memory mapping or asynchronous I/O. Those need an open file, though. If the file has been closed and
-//! unmapped, fanotify has reported that. Otherwise [`open_inodes`] finds it among the paused writers' files.
+//! fanotify reports changes by inode, whichever name or mount was used. It does not report writes
+//! through a memory mapping or asynchronous I/O. Those need an open file, though. If the file has
+//! been closed and unmapped, fanotify has reported that. Otherwise [`open_inodes`] finds it among
+//! the paused writers' files.
 //!
 //! Whenever the result could be incomplete it is `None`, and the caller looks at every file.
 
@@ -21,19 +22,21 @@ use std::time::Duration;
 
 use raptor_sys::sync::lock;
 
-/// How often to drain the event queue. The kernel queues 16,384 events, and merges repeated events while they
-/// wait.
+/// How often to drain the event queue. The kernel queues 16,384 events, and merges repeated events
+/// while they wait.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 const BUFFER_SIZE: usize = 256 << 10;
 const EVENT_SIZE_MAX: usize = 1024;
 const READS_MAX: usize = 100;
 
-/// The maximum number of changes to remember. Events come from the whole file system, including other volumes.
+/// The maximum number of changes to remember. Events come from the whole file system, including
+/// other volumes.
 const CHANGES_MAX: usize = 100_000;
 
 // From linux/fanotify.h.
 const FAN_Q_OVERFLOW: u64 = 0x4000;
-/// The mask of events that add or remove a name: `FAN_MOVED_FROM`, `FAN_MOVED_TO`, `FAN_CREATE` and `FAN_DELETE`.
+/// The mask of events that add or remove a name: `FAN_MOVED_FROM`, `FAN_MOVED_TO`, `FAN_CREATE` and
+/// `FAN_DELETE`.
 const NAME_EVENTS: u64 = 0x3C0;
 const INFO_TYPE_DFID_NAME: u8 = 2;
 
@@ -42,7 +45,8 @@ const FILEID_INO32_GEN: u32 = 1;
 const FILEID_BTRFS_WITHOUT_PARENT: u32 = 0x4D;
 const FILEID_INO64_GEN: u32 = 0x81;
 
-/// The inodes and names that may have changed. It can include files that are unchanged or outside the volume.
+/// The inodes and names that may have changed. It can include files that are unchanged or outside
+/// the volume.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) inodes: BTreeSet<u64>,
@@ -61,7 +65,8 @@ struct EventQueue {
 }
 
 impl Watch {
-    /// Watches the file system of `directory`. That needs root, Linux 5.9, and a suitable file system.
+    /// Watches the file system of `directory`. That needs root, Linux 5.9, and a suitable file
+    /// system.
     pub(crate) fn start(directory: &OwnedFd) -> io::Result<Self> {
         // Nothing is known about the time before now, so the first result is `None`.
         let queue = EventQueue {
@@ -82,7 +87,8 @@ impl Watch {
         Ok(Self(queue))
     }
 
-    /// Returns the changes since the previous call, or `None` if they are unknown, as on the first call.
+    /// Returns the changes since the previous call, or `None` if they are unknown, as on the first
+    /// call.
     pub(crate) fn take_changes(&self) -> Option<Changes> {
         let mut queue = lock(&self.0);
         queue.drain();
@@ -95,7 +101,8 @@ fn subscribe(directory: &OwnedFd) -> io::Result<File> {
     use nix::libc::{FAN_REPORT_DFID_NAME, FAN_REPORT_FID, OVERLAYFS_SUPER_MAGIC};
     use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 
-    // A mapping of a file in an overlay belongs to the file below it, whose events do not arrive here.
+    // A mapping of a file in an overlay belongs to the file below it, whose events do not arrive
+    // here.
     if i128::from(rustix::fs::fstatfs(directory)?.f_type) == i128::from(OVERLAYFS_SUPER_MAGIC) {
         return Err(io::ErrorKind::Unsupported.into());
     }
@@ -171,8 +178,8 @@ impl Changes {
         Some(self)
     }
 
-    /// Adds the inode and name from a `struct fanotify_event_info_fid`. Returns `None` if the record cannot be
-    /// parsed.
+    /// Adds the inode and name from a `struct fanotify_event_info_fid`. Returns `None` if the
+    /// record cannot be parsed.
     fn add_record(&mut self, mask: u64, record: &[u8]) -> Option<()> {
         let handle_length = u32::from_ne_bytes(field(record, 12)?);
         let handle_type = u32::from_ne_bytes(field(record, 16)?);
@@ -194,8 +201,8 @@ impl Changes {
     }
 }
 
-/// Returns the inodes of all files that these paused processes have open or mapped, on any file system. Returns
-/// `None` if the list could be incomplete.
+/// Returns the inodes of all files that these paused processes have open or mapped, on any file
+/// system. Returns `None` if the list could be incomplete.
 pub(crate) fn open_inodes(processes: &BTreeSet<i32>) -> Option<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for pid in processes {

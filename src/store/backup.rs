@@ -1,7 +1,7 @@
 //! Backups of a cluster's configuration, and the backup targets that store them.
 //!
-//! An [`Archive`] is the encrypted backup file. [`backend::open`] turns an address into a backup target, and
-//! [`catalog`] writes and finds archives there.
+//! An [`Archive`] is the encrypted backup file. [`backend::open`] turns an address into a backup
+//! target, and [`catalog`] writes and finds archives there.
 
 mod archive;
 pub mod backend;

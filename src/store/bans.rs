@@ -1,8 +1,9 @@
-//! The replicated list of banned IP addresses: a size-limited set of expiring entries, in which the last writer
-//! wins. This module does no I/O.
+//! The replicated list of banned IP addresses: a size-limited set of expiring entries, in which the
+//! last writer wins. This module does no I/O.
 //!
-//! The list is not in the document, because the document keeps every deletion forever. All times are on this
-//! member's clock, and are converted when entries arrive. See `docs/decisions/0023-bans-outside-the-document.md`.
+//! The list is not in the document, because the document keeps every deletion forever. All times
+//! are on this member's clock, and are converted when entries arrive. See
+//! `docs/decisions/0023-bans-outside-the-document.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,15 +30,17 @@ pub const ENTRIES_MAX: usize = 50_000;
 /// The maximum size in bytes of a ban's reason, source and operator name.
 pub const TEXT_SIZE_MAX: usize = 200;
 
-/// The number of buckets in which members compare their lists. Only the buckets that differ are sent.
+/// The number of buckets in which members compare their lists. Only the buckets that differ are
+/// sent.
 const BUCKETS: usize = 256;
 
-/// The kind of author of a ban list entry. Each origin has its own entry for an address, so that a tool cannot
-/// shorten or lift a ban that someone else has added.
+/// The kind of author of a ban list entry. Each origin has its own entry for an address, so that a
+/// tool cannot shorten or lift a ban that someone else has added.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// An operator has logged in from the address. This entry is not a ban, and protects the address from bans.
+    /// An operator has logged in from the address. This entry is not a ban, and protects the
+    /// address from bans.
     Login,
     /// A user has banned the address.
     Person,
@@ -57,17 +60,19 @@ pub struct BanEntry {
     pub address: IpAddr,
     /// The kind of author. Together with `address`, it is the entry's key.
     pub origin: Origin,
-    /// The number that decides between two entries with the same key. It is the writer's clock in milliseconds, or
-    /// one more than the replaced version if that is higher.
+    /// The number that decides between two entries with the same key. It is the writer's clock in
+    /// milliseconds, or one more than the replaced version if that is higher.
     pub version: u64,
     /// When the entry was written, on the clock of the member that stores this copy.
     pub written_at: Timestamp,
-    /// How long the entry is in effect after `written_at`, in milliseconds. It is 0 if the ban was lifted.
+    /// How long the entry is in effect after `written_at`, in milliseconds. It is 0 if the ban was
+    /// lifted.
     pub ttl_ms: u64,
-    /// How long the entry stays in the list after `written_at`, in milliseconds. An entry stays as long as any
-    /// entry that it replaced, because a returning member may still have one of those.
+    /// How long the entry stays in the list after `written_at`, in milliseconds. An entry stays as
+    /// long as any entry that it replaced, because a returning member may still have one of those.
     pub keep_ms: u64,
-    /// The operator or tool that wrote the entry. For a login, this is the member that the operator logged in to.
+    /// The operator or tool that wrote the entry. For a login, this is the member that the operator
+    /// logged in to.
     pub by: String,
     /// Why the address was banned, as free text.
     pub reason: String,
@@ -128,8 +133,8 @@ impl BanList {
         self.revision
     }
 
-    /// Returns whether the list has a ban, or a lifted ban that other members may not know yet. Logins alone do not
-    /// count.
+    /// Returns whether the list has a ban, or a lifted ban that other members may not know yet.
+    /// Logins alone do not count.
     pub fn is_in_use(&self) -> bool {
         self.entries().any(|entry| entry.origin != Origin::Login)
     }
@@ -147,7 +152,8 @@ impl BanList {
             .filter(move |entry| entry.is_ban(now))
     }
 
-    /// Adds or replaces the entry for `key`, which is an address and an origin. A `ttl` of zero lifts a ban.
+    /// Adds or replaces the entry for `key`, which is an address and an origin. A `ttl` of zero
+    /// lifts a ban.
     pub fn set_entry(&mut self, key: Key, ttl: Duration, by: &str, reason: &str, now: Timestamp) {
         let min_version =
             self.entries.get(&key).map_or(0, |(_, known)| known.version.saturating_add(1));
@@ -164,8 +170,8 @@ impl BanList {
         });
     }
 
-    /// Records that an operator has logged in to `member` from `address`, which protects the address from bans.
-    /// Does nothing if a login from there was recorded within [`LOGIN_RENEWAL`].
+    /// Records that an operator has logged in to `member` from `address`, which protects the
+    /// address from bans. Does nothing if a login from there was recorded within [`LOGIN_RENEWAL`].
     pub fn record_login(&mut self, address: IpAddr, member: &str, at: Timestamp) {
         let key = (address.to_canonical(), Origin::Login);
         let known = self.entries.get(&key);
@@ -174,8 +180,9 @@ impl BanList {
         }
     }
 
-    /// Merges entries from a member whose clock shows `clock`. Their times are converted to this member's clock, so
-    /// that each entry has as much time left here as there. Invalid entries are ignored.
+    /// Merges entries from a member whose clock shows `clock`. Their times are converted to this
+    /// member's clock, so that each entry has as much time left here as there. Invalid entries are
+    /// ignored.
     pub fn merge(&mut self, entries: Vec<BanEntry>, clock: Timestamp, now: Timestamp) {
         for mut entry in entries {
             let age = millis(clock.since(entry.written_at));
@@ -221,8 +228,8 @@ impl BanList {
         self.revision += u64::from(self.entries.len() != before);
     }
 
-    /// Drops entries beyond [`ENTRIES_MAX`]. All members drop the same entries: first the oldest bans by tools,
-    /// then those by users, and logins last.
+    /// Drops entries beyond [`ENTRIES_MAX`]. All members drop the same entries: first the oldest
+    /// bans by tools, then those by users, and logins last.
     fn trim(&mut self) {
         let surplus = self.entries.len().saturating_sub(ENTRIES_MAX);
         let rank = |(hash, entry): &(u64, BanEntry)| {
@@ -236,7 +243,8 @@ impl BanList {
         self.unsent.retain(|key| self.entries.contains_key(key));
     }
 
-    /// Returns the entries that have changed since the last call, so that they can be sent to other members.
+    /// Returns the entries that have changed since the last call, so that they can be sent to other
+    /// members.
     pub fn take_unsent(&mut self) -> Vec<BanEntry> {
         let unsent = std::mem::take(&mut self.unsent);
         unsent.iter().filter_map(|key| Some(self.entries.get(key)?.1.clone())).collect()
@@ -247,7 +255,8 @@ impl BanList {
         self.entries.values().fold(0, |digest, (hash, _)| digest ^ hash)
     }
 
-    /// Returns a hash of the entries in each bucket, with which another member finds out where the lists differ.
+    /// Returns a hash of the entries in each bucket, with which another member finds out where the
+    /// lists differ.
     pub fn bucket_digests(&self) -> Vec<u64> {
         let mut digests = vec![0; BUCKETS];
         for (hash, _) in self.entries.values() {
@@ -256,7 +265,8 @@ impl BanList {
         digests
     }
 
-    /// Returns the entries that a member with the [bucket digests](Self::bucket_digests) `theirs` may lack.
+    /// Returns the entries that a member with the [bucket digests](Self::bucket_digests) `theirs`
+    /// may lack.
     pub fn differing(&self, theirs: &[u64]) -> Vec<BanEntry> {
         let own = self.bucket_digests();
         let differs = |hash: u64| own.get(bucket(hash)) != theirs.get(bucket(hash));
@@ -285,7 +295,8 @@ impl BanList {
         }
     }
 
-    /// Returns the addresses that this member must block, each with the time at which its last ban expires.
+    /// Returns the addresses that this member must block, each with the time at which its last ban
+    /// expires.
     pub fn addresses_to_block(
         &self,
         own: &ProtectedAddresses,
@@ -313,8 +324,8 @@ pub struct ProtectedAddresses {
     pub networks: Vec<RangeInclusive<IpAddr>>,
 }
 
-/// Describes the kind of an address that can never be banned, such as "a loopback". Returns `None` for an ordinary
-/// address.
+/// Describes the kind of an address that can never be banned, such as "a loopback". Returns `None`
+/// for an ordinary address.
 fn special_kind(address: IpAddr) -> Option<&'static str> {
     match address {
         _ if address.is_loopback() => Some("a loopback"),

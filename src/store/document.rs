@@ -1,12 +1,13 @@
-//! The replicated document, which is the desired state of the cluster. Every member has a copy, and any full member
-//! can write to it.
+//! The replicated document, which is the desired state of the cluster. Every member has a copy, and
+//! any full member can write to it.
 //!
-//! A [`Document`] lives in memory, and uses no clock, randomness or files. Every write is a signed [`Batch`], and
-//! the same batches give the same document in any order. `docs/internals/document.md` has the rules and formats.
+//! A [`Document`] lives in memory, and uses no clock, randomness or files. Every write is a signed
+//! [`Batch`], and the same batches give the same document in any order.
+//! `docs/internals/document.md` has the rules and formats.
 //!
-//! [`Document::write`] and [`Document::receive`] apply batches and return them for the caller to save with the
-//! [`store`]. Until then, the batches are "staged". After [`Document::commit`], other members can get them. If they
-//! cannot be saved, [`Document::roll_back_unsaved`] undoes them.
+//! [`Document::write`] and [`Document::receive`] apply batches and return them for the caller to
+//! save with the [`store`]. Until then, the batches are "staged". After [`Document::commit`], other
+//! members can get them. If they cannot be saved, [`Document::roll_back_unsaved`] undoes them.
 
 mod authorship;
 mod batch;
@@ -62,8 +63,8 @@ pub use typed_records::{
     UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 
-/// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected, but batches
-/// from other members are still accepted.
+/// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected,
+/// but batches from other members are still accepted.
 pub(crate) const DOCUMENT_SIZE_MAX: usize = 64 * 1024 * 1024;
 
 /// One member's in-memory copy of the cluster's replicated JSON document.
@@ -95,8 +96,8 @@ pub struct ReceiveResult {
     /// The number of batches that were ignored because they are dated too far in the future. Their
     /// author keeps them, and the caller should notify the sender.
     pub ahead: usize,
-    /// The members that wrote a batch without knowing one of their own earlier batches. Either their disk was reset
-    /// to an older state, or two machines use the same key.
+    /// The members that wrote a batch without knowing one of their own earlier batches. Either
+    /// their disk was reset to an older state, or two machines use the same key.
     pub reverted: BTreeSet<NodeId>,
 }
 
@@ -110,8 +111,8 @@ pub struct CommitResult {
 }
 
 impl Document {
-    /// Creates the empty document of the cluster `genesis` for the member `me`. The founder may write at once, and
-    /// other members after a batch has admitted them.
+    /// Creates the empty document of the cluster `genesis` for the member `me`. The founder may
+    /// write at once, and other members after a batch has admitted them.
     pub fn new(genesis: Genesis, me: NodeId) -> Self {
         let cluster = genesis.cluster_id();
         let admitted = BTreeMap::from([(*genesis.founder.as_bytes(), genesis.founder)]);
@@ -135,30 +136,33 @@ impl Document {
         &self.genesis
     }
 
-    /// Returns whether `node` was ever a full member. The batches of such a member stay valid forever, even after
-    /// an eviction.
+    /// Returns whether `node` was ever a full member. The batches of such a member stay valid
+    /// forever, even after an eviction.
     pub fn is_admitted(&self, node: NodeId) -> bool {
         self.admitted.contains_key(node.as_bytes())
     }
 
-    /// Returns the paths that have changed since the last call, including changes that are not on disk yet.
+    /// Returns the paths that have changed since the last call, including changes that are not on
+    /// disk yet.
     pub fn take_changes(&mut self) -> ChangedPaths {
         std::mem::replace(&mut self.changes, ChangedPaths::NOTHING)
     }
 
-    /// Clears the cached digest and marks all paths as changed. Call this after replacing the merged tree.
+    /// Clears the cached digest and marks all paths as changed. Call this after replacing the
+    /// merged tree.
     fn invalidate_all(&mut self) {
         self.digest.take();
         self.changes = ChangedPaths::Everything;
     }
 
-    /// Returns whether the document already reflects `batch`, because it contains the batch or has replaced all its
-    /// changes.
+    /// Returns whether the document already reflects `batch`, because it contains the batch or has
+    /// replaced all its changes.
     pub fn covers(&self, batch: &Batch) -> bool {
         self.merged.contains(batch) || !self.would_change(batch)
     }
 
-    /// Returns whether applying `batch` would have an effect: it admits a key, or one of its changes would win.
+    /// Returns whether applying `batch` would have an effect: it admits a key, or one of its
+    /// changes would win.
     fn would_change(&self, batch: &Batch) -> bool {
         let mut counts = batch.certificates().next().is_some();
         batch.for_each_change(|path, _, change| {
@@ -203,7 +207,8 @@ impl Document {
         self.json(&FieldPath::root()).unwrap_or_else(|| Json::from_checked(EMPTY_OBJECT))
     }
 
-    /// Returns the document as JSON text with only the top-level keys `sections`, or the whole document for `None`.
+    /// Returns the document as JSON text with only the top-level keys `sections`, or the whole
+    /// document for `None`.
     pub fn text_of(&self, sections: Option<&BTreeSet<String>>) -> Json {
         let Some(sections) = sections else { return self.text() };
 
@@ -216,7 +221,8 @@ impl Document {
         Json::from_checked(&format!("{{{}}}", entries.join(",")))
     }
 
-    /// Returns the value at `path`, which may lead into a list, or `None` if there is no such value.
+    /// Returns the value at `path`, which may lead into a list, or `None` if there is no such
+    /// value.
     pub fn get(&self, path: &FieldPath) -> Option<Value> {
         self.json(path).map(|json| json.to_value())
     }
@@ -226,7 +232,8 @@ impl Document {
         let nodes = self.merged.nodes_along(path.keys());
         let depth = nodes.len() - 1;
         let node = *nodes.last()?;
-        // The path leaves the tree here, so it can only lead into a list. Do not serialise a whole object to learn that.
+        // The path leaves the tree here, so it can only lead into a list. Do not serialise a whole
+        // object to learn that.
         if depth < path.keys().len()
             && self.merged.own_value(node).is_none_or(|value| value == EMPTY_OBJECT)
         {
@@ -245,13 +252,13 @@ impl Document {
     /// Applies `changes`, and returns them as one signed batch. Save the batch to disk, then call
     /// [`Document::commit`].
     ///
-    /// Returns `None` if the changes make no difference. While [`Document::has_unsaved_batches`] is true, that result only
-    /// holds once the earlier batches are on disk.
+    /// Returns `None` if the changes make no difference. While [`Document::has_unsaved_batches`] is
+    /// true, that result only holds once the earlier batches are on disk.
     ///
     /// # Errors
     ///
-    /// Fails if `key` is not admitted, if a change is invalid, or if the batch or the document would be too large.
-    /// The document is unchanged after an error.
+    /// Fails if `key` is not admitted, if a change is invalid, or if the batch or the document
+    /// would be too large. The document is unchanged after an error.
     pub fn write(
         &mut self,
         key: &SecretKey,
@@ -331,7 +338,8 @@ impl Document {
         }
     }
 
-    /// Verifies and applies batches from other members. `now` must be the time that [`agreed_time`] returns.
+    /// Verifies and applies batches from other members. `now` must be the time that [`agreed_time`]
+    /// returns.
     pub fn receive(&mut self, batches: Vec<Batch>, now: Timestamp) -> ReceiveResult {
         let mut received = ReceiveResult::default();
         let horizon = Hlc::latest_acceptable(now);
@@ -349,8 +357,8 @@ impl Document {
         new.extend(self.unadmitted.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
 
-        // A batch can admit the author of another batch, and they arrive in any order. Repeat until no more batches
-        // are accepted.
+        // A batch can admit the author of another batch, and they arrive in any order. Repeat until
+        // no more batches are accepted.
         loop {
             self.admit_certified(&new);
             let count = new.len();
@@ -381,7 +389,8 @@ impl Document {
         records_history: bool,
         received: &mut ReceiveResult,
     ) {
-        // A new member's document is empty, so it is normal for that member to receive its own earlier writes.
+        // A new member's document is empty, so it is normal for that member to receive its own
+        // earlier writes.
         let is_own_and_unknown = author == self.me
             && !self.authors.0.is_empty()
             && batch.time() > self.authors.newest(author.as_bytes());
@@ -397,15 +406,15 @@ impl Document {
         }
     }
 
-    /// Confirms that `batches` are on disk, so that other members can get them. Commit batches in the order in
-    /// which they were returned.
+    /// Confirms that `batches` are on disk, so that other members can get them. Commit batches in
+    /// the order in which they were returned.
     pub fn commit(&mut self, batches: &[Batch]) -> CommitResult {
         self.digest.take();
         self.staging.mark_saved(batches)
     }
 
-    /// Undoes all batches that are not on disk yet, after one of them could not be saved. Later batches build on
-    /// earlier ones, so the store must reject them too.
+    /// Undoes all batches that are not on disk yet, after one of them could not be saved. Later
+    /// batches build on earlier ones, so the store must reject them too.
     pub fn roll_back_unsaved(&mut self) {
         let stored: Vec<Batch> = self.saved_batches().cloned().collect();
         self.staging = UnsavedBatches::default();
@@ -414,8 +423,8 @@ impl Document {
         self.load_saved_batches(&stored);
     }
 
-    /// Applies batches that were read from this machine's disk. They are not verified again, because they were
-    /// verified before they were saved.
+    /// Applies batches that were read from this machine's disk. They are not verified again,
+    /// because they were verified before they were saved.
     pub fn load_saved_batches(&mut self, batches: &[Batch]) {
         for batch in batches {
             self.admit(batch);
@@ -424,7 +433,8 @@ impl Document {
             self.merged.apply(batch);
         }
         self.merged.take_superseded_batches();
-        // Admit all authors, because the batch that admitted an author may have been lost to disk damage.
+        // Admit all authors, because the batch that admitted an author may have been lost to disk
+        // damage.
         for author in self.authors.0.keys() {
             if let Ok(node) = NodeId::from_bytes(author) {
                 self.admitted.insert(*author, node);
@@ -438,8 +448,8 @@ impl Document {
         self.batches_between(Hlc::default(), Hlc(u64::MAX)).into_iter()
     }
 
-    /// Returns the batches on disk whose time is in `from..=to`, oldest first. They include batches that only a
-    /// staged batch has replaced.
+    /// Returns the batches on disk whose time is in `from..=to`, oldest first. They include batches
+    /// that only a staged batch has replaced.
     fn batches_between(&self, from: Hlc, to: Hlc) -> Vec<&Batch> {
         let mut batches: Vec<&Batch> = self.merged.batches(from, to).collect();
         if self.has_unsaved_batches() {
@@ -451,7 +461,8 @@ impl Document {
         batches
     }
 
-    /// Returns the SHA-256 of the ids of [`Document::saved_batches`]. Equal documents have equal digests.
+    /// Returns the SHA-256 of the ids of [`Document::saved_batches`]. Equal documents have equal
+    /// digests.
     pub fn digest(&self) -> [u8; 32] {
         *self.digest.get_or_init(|| {
             let mut hash = Sha256::new();
@@ -460,7 +471,8 @@ impl Document {
         })
     }
 
-    /// Applies everything that the store has read from disk. The batches were verified before they were saved.
+    /// Applies everything that the store has read from disk. The batches were verified before they
+    /// were saved.
     fn load(&mut self, snapshot: Snapshot) {
         for (author, latest) in snapshot.authors.0 {
             self.authors.merge(author, latest);
@@ -469,7 +481,8 @@ impl Document {
         self.load_saved_batches(&snapshot.batches);
     }
 
-    /// Returns the state from which the store can rewrite the document's file. The batches are shared, not copied.
+    /// Returns the state from which the store can rewrite the document's file. The batches are
+    /// shared, not copied.
     ///
     /// The snapshot includes staged batches, so pass it to the store only after those batches.
     pub fn snapshot(&self) -> Snapshot {
@@ -510,16 +523,18 @@ pub enum DocumentError {
         /// The key that tried to write.
         author: NodeId,
     },
-    /// A batch was dropped, because too many batches are already waiting for their authors to be admitted.
+    /// A batch was dropped, because too many batches are already waiting for their authors to be
+    /// admitted.
     #[error("too many updates from unknown authors are pending; dropped one")]
     StrangersFull,
-    /// The write would exceed the document's size limit. The number is the current size in bytes. Writes that only
-    /// delete values still succeed.
+    /// The write would exceed the document's size limit. The number is the current size in bytes.
+    /// Writes that only delete values still succeed.
     #[error("the document has {0} bytes; the limit is 64 MiB")]
     Full(usize),
 }
 
-/// The document's complete state at one moment, from which [`DocumentStore::rewrite`] writes a new file.
+/// The document's complete state at one moment, from which [`DocumentStore::rewrite`] writes a new
+/// file.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     authors: VersionVector,

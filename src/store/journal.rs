@@ -1,12 +1,12 @@
-//! The journal: a replicated, size-limited log of the signed events of all members. `docs/internals/journal.md` has its rules
-//! and formats.
+//! The journal: a replicated, size-limited log of the signed events of all members.
+//! `docs/internals/journal.md` has its rules and formats.
 //!
-//! A [`Journal`] is the index in memory, and does no I/O. The events' texts are only in the file of the [`store`].
-//! The same events give the same journal in any order, even if they exceed its limits. Therefore no member keeps an
-//! event that another member drops.
+//! A [`Journal`] is the index in memory, and does no I/O. The events' texts are only in the file of
+//! the [`store`]. The same events give the same journal in any order, even if they exceed its
+//! limits. Therefore no member keeps an event that another member drops.
 //!
-//! The events of one kind by one author form a series. When space runs out, each series is limited to a number of
-//! bytes, called the level, and loses its oldest events.
+//! The events of one kind by one author form a series. When space runs out, each series is limited
+//! to a number of bytes, called the level, and loses its oldest events.
 
 mod event;
 mod exchange;
@@ -44,16 +44,16 @@ const USER_WEIGHT: usize = 4;
 /// The maximum time after a user event at which its hooks may still start.
 const HOOK_DELAY_MAX: Duration = Duration::from_millis(DAY_MS);
 
-/// The maximum number of bytes of user events that one member may write within [`HOOK_DELAY_MAX`]. Events of other
-/// kinds cannot displace this much.
+/// The maximum number of bytes of user events that one member may write within [`HOOK_DELAY_MAX`].
+/// Events of other kinds cannot displace this much.
 const USER_DAILY_MAX: usize = 256 * 1024;
 
-/// The number of recent user events that are remembered as handled even after they were dropped, because they may
-/// arrive again.
+/// The number of recent user events that are remembered as handled even after they were dropped,
+/// because they may arrive again.
 const HANDLED_KEPT: usize = 4096;
 
-/// The clock difference that is tolerated when deciding which machines were members at the time of an event, in
-/// milliseconds.
+/// The clock difference that is tolerated when deciding which machines were members at the time of
+/// an event, in milliseconds.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Returns the time before which events are dropped, about 30 days before `now`.
@@ -83,8 +83,8 @@ impl Entry {
         EventKey { sequence: self.sequence, hash: self.hash, series }
     }
 
-    /// Returns the key by which events are sorted. An event from the future sorts as the oldest, because it could
-    /// otherwise be the latest for years.
+    /// Returns the key by which events are sorted. An event from the future sorts as the oldest,
+    /// because it could otherwise be the latest for years.
     fn rank(&self, now: Timestamp) -> (Timestamp, u64, u64) {
         let is_ahead = self.time.since(now) > CLOCK_LEAD_MAX;
         let time = if is_ahead { Timestamp::default() } else { self.time };
@@ -164,13 +164,14 @@ impl Journal {
         self.series().map(|(_, series)| series.size).sum()
     }
 
-    /// Returns how many events have been added since the journal was opened. See [`JournalFilter::after_arrivals`].
+    /// Returns how many events have been added since the journal was opened. See
+    /// [`JournalFilter::after_arrivals`].
     pub fn arrival_count(&self) -> u32 {
         self.arrivals
     }
 
-    /// Builds the header for this member's next event in `series`. `last_admission` is the admission time of the
-    /// newest member that this member knows.
+    /// Builds the header for this member's next event in `series`. `last_admission` is the
+    /// admission time of the newest member that this member knows.
     pub fn next_event_header(
         &self,
         series: SeriesId,
@@ -182,8 +183,8 @@ impl Journal {
         let surely_past = Timestamp::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));
         EventHeader {
             series,
-            // The sequence number is at least the time, because after the loss of a disk other members know higher
-            // numbers than `last`.
+            // The sequence number is at least the time, because after the loss of a disk other
+            // members know higher numbers than `last`.
             sequence: last.saturating_add(1).max(now.as_millis()),
             previous: self.get(series).map_or(0, Series::last_sequence),
             time: now,
@@ -191,8 +192,8 @@ impl Journal {
         }
     }
 
-    /// Returns whether `event` can be added without displacing a user event whose hooks a member may still have to
-    /// run.
+    /// Returns whether `event` can be added without displacing a user event whose hooks a member
+    /// may still have to run.
     pub fn has_space_for(&self, event: &SignedEvent) -> bool {
         let EventHeader { series, time, .. } = event.header;
         if event.content.kind != EventKind::User {
@@ -213,8 +214,8 @@ impl Journal {
             .map(|(series, entry)| entry.key(series))
     }
 
-    /// Returns the keys of the events that match `selection`, oldest first. Of several events with the same id,
-    /// only the first is returned.
+    /// Returns the keys of the events that match `selection`, oldest first. Of several events with
+    /// the same id, only the first is returned.
     pub fn select(&self, selection: &JournalFilter, now: Timestamp) -> Vec<EventKey> {
         let is_new = |entry: &Entry| entry.arrival >= selection.after_arrivals;
         let mut found: Vec<_> =
@@ -245,7 +246,8 @@ impl Journal {
         due.map(|(series, entry)| entry.key(series)).min()
     }
 
-    /// Forgets the handled ids whose events have been dropped, except for the latest [`HANDLED_KEPT`] ids.
+    /// Forgets the handled ids whose events have been dropped, except for the latest
+    /// [`HANDLED_KEPT`] ids.
     fn forget_handled(&mut self) {
         let present: BTreeSet<u64> =
             self.entries(Some(EventKind::User)).map(|(_, entry)| entry.id).collect();
@@ -279,8 +281,8 @@ impl Journal {
         series.entries.get(series.search(key).ok()?)
     }
 
-    /// Adds an event whose record is at `offset` in the file, unless the index has it. The caller must call
-    /// [`Self::trim`] afterwards.
+    /// Adds an event whose record is at `offset` in the file, unless the index has it. The caller
+    /// must call [`Self::trim`] afterwards.
     fn insert(&mut self, event: &SignedEvent, offset: u32) {
         let key @ EventKey { sequence, hash: own_hash, series } = event.key();
         let series = self.authors.entry(series.author).or_default().entry(series.kind).or_default();

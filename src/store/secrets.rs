@@ -1,11 +1,12 @@
 //! The encryption of secrets and backups.
 //!
 //! Encrypted files have the format of age (version 1, X25519), so the `age` tool can decrypt them.
-//! `docs/decisions/0012-sealing-with-age-files.md` says why raptor does not use a library for it. In names, "seal"
-//! means encrypt and "open" means decrypt. This module does no I/O, and callers provide the randomness.
+//! `docs/decisions/0012-sealing-with-age-files.md` says why raptor does not use a library for it.
+//! In names, "seal" means encrypt and "open" means decrypt. This module does no I/O, and callers
+//! provide the randomness.
 //!
-//! A member's X25519 key is derived from its node key. In the document, each secret value is encrypted with its own
-//! key, and that key is encrypted for each recipient.
+//! A member's X25519 key is derived from its node key. In the document, each secret value is
+//! encrypted with its own key, and that key is encrypted for each recipient.
 
 pub mod age;
 mod app_key;
@@ -71,8 +72,8 @@ pub enum SealError {
 const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
 
-/// The length of the longest encoded key: the prefix, the separator `1`, 52 characters of content and 6 of
-/// checksum.
+/// The length of the longest encoded key: the prefix, the separator `1`, 52 characters of content
+/// and 6 of checksum.
 const TEXT_LENGTH_MAX: usize = 15 + 1 + 52 + 6;
 
 /// A public X25519 key for which data can be encrypted. Its text form is `age1...`.
@@ -80,7 +81,8 @@ const TEXT_LENGTH_MAX: usize = 15 + 1 + 52 + 6;
 pub struct AgeRecipient([u8; 32]);
 
 impl AgeRecipient {
-    /// Returns the key for encrypting data for the member `node`, which is the X25519 form of its node id.
+    /// Returns the key for encrypting data for the member `node`, which is the X25519 form of its
+    /// node id.
     pub fn of(node: NodeId) -> Self {
         Self(node.to_x25519())
     }
@@ -105,7 +107,8 @@ impl FromStr for AgeRecipient {
     }
 }
 
-/// A secret X25519 key that decrypts age files. It is wiped from memory when dropped, and `Debug` does not show it.
+/// A secret X25519 key that decrypts age files. It is wiped from memory when dropped, and `Debug`
+/// does not show it.
 #[derive(Clone)]
 pub struct AgeIdentity(Zeroizing<[u8; 32]>);
 
@@ -130,7 +133,8 @@ impl AgeIdentity {
         Zeroizing::new(encode(IDENTITY_PREFIX, &self.0).to_ascii_uppercase())
     }
 
-    /// Parses the text of a key file as `age-keygen` writes it: one key, and comment lines that begin with `#`.
+    /// Parses the text of a key file as `age-keygen` writes it: one key, and comment lines that
+    /// begin with `#`.
     ///
     /// # Errors
     ///
@@ -150,8 +154,8 @@ impl AgeIdentity {
         self.0.as_slice()
     }
 
-    /// Computes the X25519 shared secret with the public key `theirs` (RFC 7748). Fails for a weak point, which
-    /// gives everybody the same secret.
+    /// Computes the X25519 shared secret with the public key `theirs` (RFC 7748). Fails for a weak
+    /// point, which gives everybody the same secret.
     fn agree(&self, theirs: &[u8; 32]) -> Result<Zeroizing<[u8; 32]>, SealError> {
         let shared = MontgomeryPoint(*theirs).mul_clamped(*self.0).to_bytes();
         if shared == [0; 32] { Err(SealError::WeakKey) } else { Ok(Zeroizing::new(shared)) }
@@ -203,12 +207,13 @@ impl Decryptor {
         Self::Member(key.node_id(), AgeIdentity::of(key))
     }
 
-    /// Decrypts the key with which `value` is encrypted. Pass the result to [`seal_key`] to add a recipient.
+    /// Decrypts the key with which `value` is encrypted. Pass the result to [`seal_key`] to add a
+    /// recipient.
     ///
     /// # Errors
     ///
-    /// Fails with [`SealError::WrongKey`] if this decryptor is not a recipient of `value`, and with other errors if
-    /// the encrypted key is damaged.
+    /// Fails with [`SealError::WrongKey`] if this decryptor is not a recipient of `value`, and with
+    /// other errors if the encrypted key is damaged.
     pub fn decrypt_value_key(&self, value: &EncryptedValue) -> Result<AgeIdentity, SealError> {
         let (sealed, identity) = match self {
             Self::Member(node, identity) => (value.keys.get(node), identity),
@@ -224,14 +229,15 @@ impl Decryptor {
     ///
     /// # Errors
     ///
-    /// Fails if this decryptor is not a recipient of `value`, or if the value is damaged or is not UTF-8 text.
+    /// Fails if this decryptor is not a recipient of `value`, or if the value is damaged or is not
+    /// UTF-8 text.
     pub fn open(&self, value: &EncryptedValue) -> Result<Zeroizing<String>, SealError> {
         open_text(&value.sealed, &self.decrypt_value_key(value)?)
     }
 }
 
-/// Encrypts `text` as a secret value that `members` and the `recovery` keys can decrypt. Use a new random `seed`
-/// for each call.
+/// Encrypts `text` as a secret value that `members` and the `recovery` keys can decrypt. Use a new
+/// random `seed` for each call.
 ///
 /// # Errors
 ///
@@ -272,8 +278,8 @@ pub fn seal(
     })
 }
 
-/// Encrypts a secret value's `key` for the additional recipient `to`, and returns it as base64. Use a new random
-/// `seed` for each call.
+/// Encrypts a secret value's `key` for the additional recipient `to`, and returns it as base64. Use
+/// a new random `seed` for each call.
 ///
 /// # Errors
 ///

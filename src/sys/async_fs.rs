@@ -1,5 +1,5 @@
-//! The functions of [`tokio::fs`] that the agent's controllers use, built on [`spawn_blocking`] so that they also
-//! work in a simulation.
+//! The functions of [`tokio::fs`] that the agent's controllers use, built on [`spawn_blocking`] so
+//! that they also work in a simulation.
 
 use std::fs::{self, Metadata};
 use std::io;

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use crate::os::clock_change_timer;
 use crate::simulation;
 
-/// The smallest change of the wall clock that counts as a jump. Some time services correct the clock in smaller
-/// steps every few seconds.
+/// The smallest change of the wall clock that counts as a jump. Some time services correct the
+/// clock in smaller steps every few seconds.
 const JUMP_MIN: Duration = Duration::from_secs(2);
 
-/// A monotonic clock that measures the time since its creation. It uses tokio's clock, so tests that pause tokio's
-/// timers pause this clock too.
+/// A monotonic clock that measures the time since its creation. It uses tokio's clock, so tests
+/// that pause tokio's timers pause this clock too.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,
@@ -53,8 +53,8 @@ pub fn wall_clock() -> Timestamp {
     SystemTime::now().into()
 }
 
-/// A detector of jumps of the wall clock. A jump is the only sign that all virtual machines give when they resume
-/// from a snapshot.
+/// A detector of jumps of the wall clock. A jump is the only sign that all virtual machines give
+/// when they resume from a snapshot.
 #[derive(Debug)]
 pub struct ClockJumpDetector {
     /// A timer that becomes readable when the clock is set. It is read like a pipe.
@@ -86,7 +86,8 @@ impl ClockJumpDetector {
         Ok(Self { changes, last: ClockReading::now() })
     }
 
-    /// Waits for the next jump in either direction, and returns its size. This method is cancel safe.
+    /// Waits for the next jump in either direction, and returns its size. This method is cancel
+    /// safe.
     pub async fn wait_for_jump(&mut self) -> Duration {
         while self.changes.readable().await.is_ok() {
             // A change is reported as the error `ECANCELED`.

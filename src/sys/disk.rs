@@ -17,7 +17,8 @@ pub struct DiskSpace {
     pub free_files: Option<u64>,
 }
 
-/// Measures the file system that contains `path`. Returns `None` if the path is missing or inaccessible.
+/// Measures the file system that contains `path`. Returns `None` if the path is missing or
+/// inaccessible.
 pub fn space(path: &Path) -> Option<DiskSpace> {
     if let Some(kernel) = simulation::current() {
         return Some(kernel.disk_space());

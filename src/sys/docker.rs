@@ -1,10 +1,11 @@
 //! The only way in which raptor talks to Docker.
 //!
-//! [`DockerClient`] runs the `docker` command, which knows the user's contexts, logins and flags. [`Engine`] sends
-//! HTTP requests to the daemon's socket, which takes one millisecond instead of 25
+//! [`DockerClient`] runs the `docker` command, which knows the user's contexts, logins and flags.
+//! [`Engine`] sends HTTP requests to the daemon's socket, which takes one millisecond instead of 25
 //! (`docs/decisions/0002-docker-through-its-cli.md`).
 //!
-//! Calls of the client have a timeout and a limit on their output. Dropping a call kills the `docker` process.
+//! Calls of the client have a timeout and a limit on their output. Dropping a call kills the
+//! `docker` process.
 
 use std::fmt;
 use std::io::{self, PipeReader, PipeWriter};
@@ -83,7 +84,8 @@ pub enum DockerError {
 }
 
 impl DockerError {
-    /// Returns whether the error means that no usable engine exists, as opposed to one failed operation.
+    /// Returns whether the error means that no usable engine exists, as opposed to one failed
+    /// operation.
     pub fn has_no_engine(&self) -> bool {
         matches!(
             self,
@@ -94,7 +96,8 @@ impl DockerError {
         )
     }
 
-    /// Returns Docker's own error message if Docker understood the request but did not carry it out.
+    /// Returns Docker's own error message if Docker understood the request but did not carry it
+    /// out.
     pub fn rejection_message(&self) -> Option<&str> {
         match self {
             Self::ImageUnavailable { message, .. }
@@ -123,7 +126,8 @@ impl DockerError {
             }
             Self::Unsupported(reason) => reason.hint().to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
-            // The error has only the first words of the command, so the user cannot be told to repeat it.
+            // The error has only the first words of the command, so the user cannot be told to
+            // repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
                 "check the Docker engine's log for details".to_owned()
             }
@@ -132,10 +136,11 @@ impl DockerError {
     }
 }
 
-/// The default timeout of a command. A `docker run` on a busy host takes a few seconds, so after this time the
-/// engine is assumed to hang.
+/// The default timeout of a command. A `docker run` on a busy host takes a few seconds, so after
+/// this time the engine is assumed to hang.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// The maximum size of a command's output, in bytes. The description of a thousand containers has about 8 MB.
+/// The maximum size of a command's output, in bytes. The description of a thousand containers has
+/// about 8 MB.
 const OUTPUT_SIZE_MAX: usize = 64 * 1024 * 1024;
 /// The maximum number of bytes that [`DockerClient::run_until_line`] reads.
 const LINES_SIZE_MAX: u64 = 64 * 1024;
@@ -197,7 +202,8 @@ impl DockerClient {
         &self.program
     }
 
-    /// Returns the engine that the `docker` command uses, for direct requests. The result is cached.
+    /// Returns the engine that the `docker` command uses, for direct requests. The result is
+    /// cached.
     ///
     /// # Errors
     ///
@@ -206,7 +212,8 @@ impl DockerClient {
         self.engine.get_or_try_init(|| Engine::find(self)).await
     }
 
-    /// Returns the engine's address in the current Docker context, such as `unix:///var/run/docker.sock`.
+    /// Returns the engine's address in the current Docker context, such as
+    /// `unix:///var/run/docker.sock`.
     ///
     /// # Errors
     ///
@@ -225,12 +232,13 @@ impl DockerClient {
         Ok(String::from_utf8_lossy(&stdout).trim_end_matches('\n').to_owned())
     }
 
-    /// Runs a command that the user watches: without a timeout, in the terminal's process group, and with its
-    /// progress going to `stderr`.
+    /// Runs a command that the user watches: without a timeout, in the terminal's process group,
+    /// and with its progress going to `stderr`.
     ///
     /// # Errors
     ///
-    /// Fails if the command cannot be started or waited for. An unsuccessful exit status is not an error.
+    /// Fails if the command cannot be started or waited for. An unsuccessful exit status is not an
+    /// error.
     pub async fn run_in_foreground(
         &self,
         call: DockerCommand<'_>,
@@ -256,11 +264,13 @@ impl DockerClient {
         if status == Some(0) { Ok(stdout) } else { Err(classify(command, status, &stderr)) }
     }
 
-    /// Runs a command, and calls `on_line` for each line of its standard output as soon as the line arrives.
+    /// Runs a command, and calls `on_line` for each line of its standard output as soon as the line
+    /// arrives.
     ///
     /// # Errors
     ///
-    /// Fails if the command cannot be started, times out, prints invalid UTF-8 or exits with an error.
+    /// Fails if the command cannot be started, times out, prints invalid UTF-8 or exits with an
+    /// error.
     pub async fn run_with_lines(
         &self,
         call: DockerCommand<'_>,
@@ -294,11 +304,13 @@ impl DockerClient {
             .map_err(|_| SystemError::TimedOut { what, after })?
     }
 
-    /// Runs a command, while `work` writes its standard input and reads its standard output on a separate thread.
+    /// Runs a command, while `work` writes its standard input and reads its standard output on a
+    /// separate thread.
     ///
     /// # Errors
     ///
-    /// Fails if the command cannot be started, times out or exits with an error, or if `work` fails.
+    /// Fails if the command cannot be started, times out or exits with an error, or if `work`
+    /// fails.
     pub async fn run_piped<T: Send + 'static>(
         &self,
         call: DockerCommand<'_>,
@@ -331,8 +343,8 @@ impl DockerClient {
         let status = status.map_err(fail)?.code();
         let result = joined.unwrap_or_else(|error| Err(io::Error::other(error)));
 
-        // When either side fails, the other side only reports a broken pipe. So the command's error is preferred,
-        // unless `work` has filled the disk.
+        // When either side fails, the other side only reports a broken pipe. So the command's error
+        // is preferred, unless `work` has filled the disk.
         let is_disk_full =
             result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         if status != Some(0) && !is_disk_full {
@@ -341,7 +353,8 @@ impl DockerClient {
         Ok(result.map_err(|source| SystemError::io("use the archive of", &self.program, source))?)
     }
 
-    /// Runs a command, and returns the last lines of its standard output followed by its standard error.
+    /// Runs a command, and returns the last lines of its standard output followed by its standard
+    /// error.
     ///
     /// # Errors
     ///
@@ -356,8 +369,8 @@ impl DockerClient {
         Ok(last_lines(&stdout))
     }
 
-    /// Runs a command until it prints the line `last`, kills it, and returns the output before that line. Returns
-    /// `None` if the output ends without that line.
+    /// Runs a command until it prints the line `last`, kills it, and returns the output before that
+    /// line. Returns `None` if the output ends without that line.
     ///
     /// # Errors
     ///
@@ -388,11 +401,13 @@ impl DockerClient {
         Ok(lines.map_err(|_| SystemError::TimedOut { what, after })?)
     }
 
-    /// Runs an `inspect` command, and parses the JSON array that it prints. Objects that do not exist are omitted.
+    /// Runs an `inspect` command, and parses the JSON array that it prints. Objects that do not
+    /// exist are omitted.
     ///
     /// # Errors
     ///
-    /// Fails if the command fails for another reason than a missing object, or if its output cannot be parsed.
+    /// Fails if the command fails for another reason than a missing object, or if its output cannot
+    /// be parsed.
     pub async fn inspect<T: DeserializeOwned>(
         &self,
         call: DockerCommand<'_>,
@@ -407,7 +422,8 @@ impl DockerClient {
         parse_json(command, &stdout)
     }
 
-    /// Returns the engine's version for use in a message, or "of an unknown version" if it reports none.
+    /// Returns the engine's version for use in a message, or "of an unknown version" if it reports
+    /// none.
     ///
     /// # Errors
     ///
@@ -448,7 +464,8 @@ impl DockerClient {
         [self.program.as_str()].into_iter().chain(words).collect::<Vec<_>>().join(" ")
     }
 
-    /// Runs a command to its exit within its timeout. An unsuccessful exit status is not an error here.
+    /// Runs a command to its exit within its timeout. An unsuccessful exit status is not an error
+    /// here.
     async fn call(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let what = format!("`{}`", self.command_text(&call));
         let after = call.timeout;
@@ -477,13 +494,15 @@ impl DockerClient {
         self.command(call)
             .stdout(Stdio::piped())
             .stderr(stderr)
-            // In its own process group, the client does not get the terminal's Ctrl-C, which raptor handles itself.
+            // In its own process group, the client does not get the terminal's Ctrl-C, which raptor
+            // handles itself.
             .process_group(0)
             .spawn()
             .map_err(|source| self.failed(source))
     }
 
-    /// Starts a command, feeds its input, and collects its output and exit status, without a timeout.
+    /// Starts a command, feeds its input, and collects its output and exit status, without a
+    /// timeout.
     async fn finish(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let fail = |source| self.failed(source);
         let mut child = self.start(&call, Stdio::piped())?;
@@ -521,8 +540,8 @@ fn parse_json<T: DeserializeOwned>(command: String, json: &[u8]) -> Result<T, Do
         .map_err(|source| SystemError::UnreadableOutput { command, source }.into())
 }
 
-/// Converts the error output of a failed command to a specific error. The phrases are those of Docker 20.10 to 28,
-/// and of Podman 4 and 5.
+/// Converts the error output of a failed command to a specific error. The phrases are those of
+/// Docker 20.10 to 28, and of Podman 4 and 5.
 fn classify(command: String, status: Option<i32>, stderr: &[u8]) -> DockerError {
     let message = last_lines(stderr);
     let mentions = |phrases: &[&str]| mentions(stderr, phrases);
@@ -555,13 +574,15 @@ fn mentions(stderr: &[u8], phrases: &[&str]) -> bool {
 
 /// The time after which an engine that has not responded is assumed to hang.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum size of a buffered response body, in bytes. The description of a container has a few kilobytes.
+/// The maximum size of a buffered response body, in bytes. The description of a container has a few
+/// kilobytes.
 const RESPONSE_SIZE_MAX: usize = 16 * 1024 * 1024;
 
 /// The path of Podman's socket when Podman runs as root.
 pub const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 
-/// The default sockets of Docker and Podman, which are tried if the client does not know the engine's address.
+/// The default sockets of Docker and Podman, which are tried if the client does not know the
+/// engine's address.
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", PODMAN_SOCKET];
 
 /// A container engine on this host, reached through the HTTP API on its Unix socket.
@@ -582,8 +603,8 @@ struct ErrorBody {
 }
 
 impl Engine {
-    /// Finds the socket of the engine that `client` uses. An engine on another host is rejected, because the
-    /// addresses of its containers are unreachable from here.
+    /// Finds the socket of the engine that `client` uses. An engine on another host is rejected,
+    /// because the addresses of its containers are unreachable from here.
     async fn find(client: &DockerClient) -> Result<Self, DockerError> {
         // A missing client means that there is no engine to use, whatever `DOCKER_HOST` says.
         let binary = Path::new(&client.program);
@@ -613,7 +634,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Fails if the engine is unreachable, or with [`DockerError::Unsupported`] if it cannot run tasks.
+    /// Fails if the engine is unreachable, or with [`DockerError::Unsupported`] if it cannot run
+    /// tasks.
     pub async fn fetch_profile(&self) -> Result<EngineProfile, DockerError> {
         let info: Value = self.call(Method::GET, "/info", None).await?.json("/info").await?;
         Ok(EngineProfile::from_info(&info)?)
@@ -626,19 +648,21 @@ impl Engine {
 
     /// Returns when the engine started, or `None` if that cannot be determined.
     ///
-    /// The API does not report this time, so it is taken from the pid file beside the socket. The socket's own time
-    /// is not enough, because systemd creates the socket at boot.
+    /// The API does not report this time, so it is taken from the pid file beside the socket. The
+    /// socket's own time is not enough, because systemd creates the socket at boot.
     pub fn started_at(&self) -> Option<Timestamp> {
         let files = [self.socket.with_extension("pid"), self.socket.clone()];
         let times = files.iter().filter_map(|file| file.metadata().ok()?.modified().ok());
         times.max().map(Timestamp::from)
     }
 
-    /// Sends a request, and waits for the headers of the response. `path` includes the percent-encoded query.
+    /// Sends a request, and waits for the headers of the response. `path` includes the
+    /// percent-encoded query.
     ///
     /// # Errors
     ///
-    /// Fails if the engine is unreachable or does not respond in time. An HTTP error status is not an error here.
+    /// Fails if the engine is unreachable or does not respond in time. An HTTP error status is not
+    /// an error here.
     pub async fn call(
         &self,
         method: Method,
@@ -649,8 +673,8 @@ impl Engine {
         self.response_within(RESPONSE_TIMEOUT, &method, path, sent).await
     }
 
-    /// Sends a `GET` request for which the engine must contact a registry. `login` is the value of the header
-    /// `X-Registry-Auth`.
+    /// Sends a `GET` request for which the engine must contact a registry. `login` is the value of
+    /// the header `X-Registry-Auth`.
     ///
     /// # Errors
     ///
@@ -734,7 +758,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Fails if the engine is unreachable, responds with another error than 404, or sends unexpected JSON.
+    /// Fails if the engine is unreachable, responds with another error than 404, or sends
+    /// unexpected JSON.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, DockerError> {
         let response = self.call(Method::GET, path, None).await?;
         if response.status() == StatusCode::NOT_FOUND {
@@ -780,12 +805,13 @@ impl EngineResponse {
         Ok(body)
     }
 
-    /// Checks that the request has succeeded, and returns the body. `what` names the request in errors.
+    /// Checks that the request has succeeded, and returns the body. `what` names the request in
+    /// errors.
     ///
     /// # Errors
     ///
-    /// Fails with [`DockerError::Refused`] if the status is an error. Also fails if the body is incomplete, too
-    /// large or too slow.
+    /// Fails with [`DockerError::Refused`] if the status is an error. Also fails if the body is
+    /// incomplete, too large or too slow.
     pub async fn into_body(self, what: impl fmt::Display) -> Result<Vec<u8>, DockerError> {
         let request = what.to_string();
         let status = self.status();
@@ -804,7 +830,8 @@ impl EngineResponse {
         Err(DockerError::Refused { request, status, message })
     }
 
-    /// Checks that the request has succeeded, and parses the body as JSON. `path` names the request in errors.
+    /// Checks that the request has succeeded, and parses the body as JSON. `path` names the request
+    /// in errors.
     ///
     /// # Errors
     ///
@@ -816,7 +843,8 @@ impl EngineResponse {
     }
 }
 
-/// Percent-encodes `text` for use in a path or a query. Only the unreserved characters of RFC 3986 are kept.
+/// Percent-encodes `text` for use in a path or a query. Only the unreserved characters of RFC 3986
+/// are kept.
 pub fn percent_encode(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

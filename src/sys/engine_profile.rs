@@ -2,18 +2,20 @@
 
 use serde_json::Value;
 
-/// The properties of a container engine that affect how tasks must be run. The default describes Docker with its
-/// default settings.
+/// The properties of a container engine that affect how tasks must be run. The default describes
+/// Docker with its default settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct EngineProfile {
     /// Whether the engine is Podman instead of Docker.
     pub is_podman: bool,
-    /// Whether `SELinux` is in use, so that containers can read only files that are labelled for them.
+    /// Whether `SELinux` is in use, so that containers can read only files that are labelled for
+    /// them.
     pub uses_selinux: bool,
     /// Whether systemd stops the containers at a shutdown, because the engine leaves them running.
     pub systemd_stops_containers: bool,
-    /// Whether `:ro` also covers the file systems below the source. That needs Docker 25 and Linux 5.12.
+    /// Whether `:ro` also covers the file systems below the source. That needs Docker 25 and Linux
+    /// 5.12.
     pub is_read_only_recursive: bool,
 }
 
@@ -88,7 +90,8 @@ impl EngineProfile {
     }
 }
 
-/// Returns whether the major and minor number of a version such as `6.1.0-18-amd64` are at least `minimum`.
+/// Returns whether the major and minor number of a version such as `6.1.0-18-amd64` are at least
+/// `minimum`.
 fn is_at_least(version: &Value, minimum: [u32; 2]) -> bool {
     let parts = version.as_str().unwrap_or_default().split(['.', '-']);
     parts.map_while(|part| part.parse::<u32>().ok()).ge(minimum)

@@ -68,7 +68,8 @@ pub enum SystemError {
     },
 }
 
-/// Returns whether an error message, such as one from another process or member, says that a disk is full.
+/// Returns whether an error message, such as one from another process or member, says that a disk
+/// is full.
 pub fn mentions_full_disk(error: &str) -> bool {
     let error = error.to_ascii_lowercase();
     error.contains("no space left") || error.contains("disk quota exceeded")
@@ -81,7 +82,8 @@ impl From<FileError> for SystemError {
 }
 
 impl SystemError {
-    /// Wraps the I/O error from performing `action` on `path`. A full disk becomes [`Self::NoSpace`].
+    /// Wraps the I/O error from performing `action` on `path`. A full disk becomes
+    /// [`Self::NoSpace`].
     pub fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();
         match source.kind() {
@@ -92,7 +94,8 @@ impl SystemError {
         }
     }
 
-    /// Wraps the I/O error from running `program`. A missing executable becomes [`Self::ProgramMissing`].
+    /// Wraps the I/O error from running `program`. A missing executable becomes
+    /// [`Self::ProgramMissing`].
     pub fn cannot_run(program: &str, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotFound => Self::ProgramMissing { program: program.to_owned() },

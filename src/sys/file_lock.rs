@@ -1,4 +1,5 @@
-//! Exclusive locks between processes, with `flock(2)`. The kernel releases a lock when its process exits.
+//! Exclusive locks between processes, with `flock(2)`. The kernel releases a lock when its process
+//! exits.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
@@ -9,7 +10,8 @@ use crate::files::{FileError, create_directory, open_or_create};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// An exclusive lock on a file or directory, which is held until this value is dropped or the process exits.
+/// An exclusive lock on a file or directory, which is held until this value is dropped or the
+/// process exits.
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
@@ -42,8 +44,8 @@ impl FileLock {
     ///
     /// # Errors
     ///
-    /// Fails with [`LockError::Held`] if another process has the lock, in which case the file is unchanged. Also
-    /// fails if the file cannot be opened or written.
+    /// Fails with [`LockError::Held`] if another process has the lock, in which case the file is
+    /// unchanged. Also fails if the file cannot be opened or written.
     pub fn acquire(path: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::Io { path: path.to_owned(), source };
         let mut file = open_or_create(path).map_err(failed)?;
@@ -63,7 +65,8 @@ impl FileLock {
         Ok(Self { file })
     }
 
-    /// Waits for the lock on the file at `path`, without blocking the thread. A missing file is created.
+    /// Waits for the lock on the file at `path`, without blocking the thread. A missing file is
+    /// created.
     ///
     /// # Errors
     ///
@@ -98,15 +101,16 @@ impl FileLock {
 }
 
 impl Drop for FileLock {
-    /// Unlocks the file explicitly. Closing the file is not enough, because a child process that is being started
-    /// has a copy of the descriptor until it calls `exec`.
+    /// Unlocks the file explicitly. Closing the file is not enough, because a child process that is
+    /// being started has a copy of the descriptor until it calls `exec`.
     fn drop(&mut self) {
         // If unlocking fails, closing the file still releases the lock.
         let _ = self.file.unlock();
     }
 }
 
-/// Blocks the thread until it gets the lock on the file at `path`. Use this only for locks that are held briefly.
+/// Blocks the thread until it gets the lock on the file at `path`. Use this only for locks that are
+/// held briefly.
 ///
 /// # Errors
 ///
@@ -117,8 +121,8 @@ pub fn wait(path: &Path) -> Result<FileLock, FileError> {
     Ok(FileLock { file })
 }
 
-/// Blocks like [`wait`], but locks the directory at `path` itself, so no lock file is needed. A missing directory
-/// is created.
+/// Blocks like [`wait`], but locks the directory at `path` itself, so no lock file is needed. A
+/// missing directory is created.
 ///
 /// # Errors
 ///

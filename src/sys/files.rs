@@ -1,5 +1,5 @@
-//! File helpers: private files and directories, atomic writes, hashing, log rotation, and the paths of the running
-//! binary and of Unix sockets.
+//! File helpers: private files and directories, atomic writes, hashing, log rotation, and the paths
+//! of the running binary and of Unix sockets.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -34,8 +34,8 @@ impl FileError {
     }
 }
 
-/// Creates a directory and its missing parents with mode 0700. If this process is root, each new directory is given
-/// to the owner of its parent.
+/// Creates a directory and its missing parents with mode 0700. If this process is root, each new
+/// directory is given to the owner of its parent.
 ///
 /// # Errors
 ///
@@ -77,15 +77,15 @@ pub fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Returns the user's own raptor home if `home` belongs to a `local` machine, whose home is `machines/CLUSTER/NAME`
-/// inside the user's home. Otherwise returns `home` itself.
+/// Returns the user's own raptor home if `home` belongs to a `local` machine, whose home is
+/// `machines/CLUSTER/NAME` inside the user's home. Otherwise returns `home` itself.
 pub fn outermost_home(home: &Path) -> &Path {
     let is_machines = |path: &&Path| path.file_name().is_some_and(|name| name == "machines");
     home.ancestors().nth(2).filter(is_machines).and_then(Path::parent).unwrap_or(home)
 }
 
-/// Gives a file or directory that root has just created to the owner of its parent directory, who could not use it
-/// otherwise. Does nothing unless this process is root, and ignores failures.
+/// Gives a file or directory that root has just created to the owner of its parent directory, who
+/// could not use it otherwise. Does nothing unless this process is root, and ignores failures.
 pub fn chown_to_parent_owner(path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
@@ -98,16 +98,17 @@ pub fn chown_to_parent_owner(path: &Path) {
     }
 }
 
-/// Replaces the file at `path` atomically and durably: a crash leaves either the old or the new content.
+/// Replaces the file at `path` atomically and durably: a crash leaves either the old or the new
+/// content.
 ///
-/// This writes a temporary file with mode 0600, syncs it, renames it, and syncs the directory. An existing file
-/// keeps its owner, and a new file belongs to the owner of the directory. Of several concurrent writers, the last
-/// to finish wins.
+/// This writes a temporary file with mode 0600, syncs it, renames it, and syncs the directory. An
+/// existing file keeps its owner, and a new file belongs to the owner of the directory. Of several
+/// concurrent writers, the last to finish wins.
 ///
 /// # Errors
 ///
-/// Fails if any of these steps fails, for example because the disk is full. The old content stays unless only the
-/// final sync has failed.
+/// Fails if any of these steps fails, for example because the disk is full. The old content stays
+/// unless only the final sync has failed.
 pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     static WRITES: AtomicU64 = AtomicU64::new(0);
     let directory = path.parent().unwrap_or(Path::new("."));
@@ -130,7 +131,8 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     written
 }
 
-/// Opens a file for reading and writing, without truncating it. A missing file is created with mode 0600.
+/// Opens a file for reading and writing, without truncating it. A missing file is created with
+/// mode 0600.
 ///
 /// # Errors
 ///
@@ -148,7 +150,8 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
 
 /// Creates a file with mode 0600, writes `content`, and syncs the file.
 fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
-    // An earlier process with the same id may have left a file. `create_new` does not follow a link at this path.
+    // An earlier process with the same id may have left a file. `create_new` does not follow a link
+    // at this path.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(content)?;
@@ -170,7 +173,8 @@ fn keep_owner(file: &File, directory: &Path, before: Option<&Metadata>) {
     }
 }
 
-/// Waits until the entries of a directory are on disk, which makes a preceding creation or rename durable.
+/// Waits until the entries of a directory are on disk, which makes a preceding creation or rename
+/// durable.
 ///
 /// # Errors
 ///
@@ -209,7 +213,8 @@ pub fn sha256(reader: impl Read) -> io::Result<String> {
     copy_with_sha256(reader, |_| Ok(()))
 }
 
-/// Passes everything that `reader` yields to `write`, and returns the SHA-256 of those bytes in hexadecimal.
+/// Passes everything that `reader` yields to `write`, and returns the SHA-256 of those bytes in
+/// hexadecimal.
 ///
 /// # Errors
 ///
@@ -218,7 +223,8 @@ pub fn copy_with_sha256(
     mut reader: impl Read,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<String> {
-    // Whole binaries and images are hashed here. On CPUs without SHA instructions, `ring` is faster than `sha2`.
+    // Whole binaries and images are hashed here. On CPUs without SHA instructions, `ring` is faster
+    // than `sha2`.
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 64 * 1024];
     loop {
@@ -234,8 +240,8 @@ pub fn copy_with_sha256(
     }
 }
 
-/// Returns the id `BOOT:DEVICE:INODE`, which is equal for all paths that lead to the same file or directory on the
-/// same host. Returns `None` if `path` is inaccessible.
+/// Returns the id `BOOT:DEVICE:INODE`, which is equal for all paths that lead to the same file or
+/// directory on the same host. Returns `None` if `path` is inaccessible.
 pub fn file_id(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
     if let Some(kernel) = simulation::current() {
@@ -268,8 +274,8 @@ fn rotation_target(path: &Path) -> Option<PathBuf> {
     Some(target.into())
 }
 
-/// Rotates a log that is in use, if it is larger than [`LOG_SIZE_MAX`]. This copies the content to `PATH.1` and
-/// truncates the file, because the agent has the file open for appending.
+/// Rotates a log that is in use, if it is larger than [`LOG_SIZE_MAX`]. This copies the content to
+/// `PATH.1` and truncates the file, because the agent has the file open for appending.
 ///
 /// # Errors
 ///
@@ -280,18 +286,19 @@ pub fn copy_and_truncate_log(path: &Path) -> io::Result<()> {
     fs::OpenOptions::new().write(true).open(path)?.set_len(0)
 }
 
-/// The path with which this process can execute its own binary. It works even after the file was replaced or
-/// removed.
+/// The path with which this process can execute its own binary. It works even after the file was
+/// replaced or removed.
 pub const OWN_BINARY: &str = "/proc/self/exe";
 
-/// A placeholder in the arguments of [`OWN_BINARY`] in a terminal request, which the agent replaces with its home
-/// directory.
+/// A placeholder in the arguments of [`OWN_BINARY`] in a terminal request, which the agent replaces
+/// with its home directory.
 pub const OWN_HOME_PLACEHOLDER: &str = "{home}";
 
-/// Returns an id that distinguishes builds of raptor, or an empty string if the binary cannot be read.
+/// Returns an id that distinguishes builds of raptor, or an empty string if the binary cannot be
+/// read.
 ///
-/// The id is a hash of only the first page of the ELF file, which has the linker's build id and the sizes of the
-/// segments.
+/// The id is a hash of only the first page of the ELF file, which has the linker's build id and the
+/// sizes of the segments.
 pub fn build_id() -> &'static str {
     static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     ID.get_or_init(|| {
@@ -299,8 +306,8 @@ pub fn build_id() -> &'static str {
     })
 }
 
-/// Resolves a link such as [`OWN_BINARY`] to the path of the installed binary, for systemd, which cannot follow
-/// that link. After an upgrade, the path leads to the new binary.
+/// Resolves a link such as [`OWN_BINARY`] to the path of the installed binary, for systemd, which
+/// cannot follow that link. After an upgrade, the path leads to the new binary.
 ///
 /// # Errors
 ///
@@ -314,9 +321,9 @@ pub fn installed_binary(binary: &Path) -> io::Result<PathBuf> {
 /// The maximum length in bytes of a socket path that is used unchanged.
 const PATH_LENGTH_MAX: usize = 100;
 
-/// A path to a Unix socket that fits into a socket address, which has 108 bytes on Linux and 104 on macOS
-/// (`sun_path` in unix(7)). A longer path is replaced with an alias of its directory, which is valid only while
-/// this value exists.
+/// A path to a Unix socket that fits into a socket address, which has 108 bytes on Linux and 104 on
+/// macOS (`sun_path` in unix(7)). A longer path is replaced with an alias of its directory, which
+/// is valid only while this value exists.
 #[derive(Debug)]
 pub struct SocketPath {
     path: PathBuf,
@@ -328,8 +335,8 @@ impl SocketPath {
     ///
     /// # Errors
     ///
-    /// Fails if the path is too long and no alias for its directory can be made, for example because the directory
-    /// does not exist.
+    /// Fails if the path is too long and no alias for its directory can be made, for example
+    /// because the directory does not exist.
     pub fn new(path: &Path) -> io::Result<Self> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(Self { path: path.to_owned(), _alias: None });

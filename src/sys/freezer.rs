@@ -1,7 +1,8 @@
 //! Pauses a container through the kernel's cgroup freezer, with cgroup v1 or v2.
 //!
-//! `docker pause` does the same, but if an `exec` starts at that moment, the engine keeps the container's lock
-//! while it waits for the frozen process. Then `docker unpause` hangs for ever (seen with Docker 20.10).
+//! `docker pause` does the same, but if an `exec` starts at that moment, the engine keeps the
+//! container's lock while it waits for the frozen process. Then `docker unpause` hangs for ever
+//! (seen with Docker 20.10).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// How many levels of cgroups are searched. Rootless engines under systemd put their containers six levels down.
+/// How many levels of cgroups are searched. Rootless engines under systemd put their containers six
+/// levels down.
 const DEPTH_MAX: usize = 8;
 
 /// The freezer of one container, identified by the directory of its cgroup.
@@ -18,7 +20,8 @@ const DEPTH_MAX: usize = 8;
 pub struct Freezer(PathBuf);
 
 impl Freezer {
-    /// Finds the cgroup of the container with the full id `id`. Engines name the cgroup `ID` or `docker-ID.scope`.
+    /// Finds the cgroup of the container with the full id `id`. Engines name the cgroup `ID` or
+    /// `docker-ID.scope`.
     pub fn of_container(id: &str) -> Option<Self> {
         let is_container = |directory: &&PathBuf| {
             let name = directory.file_name().unwrap_or_default().to_string_lossy();
@@ -40,8 +43,8 @@ impl Freezer {
         None
     }
 
-    /// Starts to freeze or thaw the container, without waiting for the result. With cgroup v1, processes that have
-    /// just started need another call.
+    /// Starts to freeze or thaw the container, without waiting for the result. With cgroup v1,
+    /// processes that have just started need another call.
     ///
     /// # Errors
     ///
@@ -64,8 +67,8 @@ impl Freezer {
         has("freezer.state", "FROZEN") || has("cgroup.events", "frozen 1")
     }
 
-    /// Returns whether the freezer of cgroup v1 is still waiting for a process. Unlike the freezer of v2, it may
-    /// wait for ever.
+    /// Returns whether the freezer of cgroup v1 is still waiting for a process. Unlike the freezer
+    /// of v2, it may wait for ever.
     pub fn may_be_stuck(&self) -> bool {
         self.0.join("freezer.state").exists() && !self.is_frozen()
     }

@@ -11,11 +11,12 @@ use rustls::pki_types::pem::PemObject;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns a builder for an HTTP client. With `bypass_proxy`, the client ignores the proxy settings of the
-/// environment.
+/// Returns a builder for an HTTP client. With `bypass_proxy`, the client ignores the proxy settings
+/// of the environment.
 ///
-/// The client follows no redirects, because a redirect could send credentials elsewhere. It trusts Mozilla's root
-/// certificates, which are built into the binary because a new machine may have none.
+/// The client follows no redirects, because a redirect could send credentials elsewhere. It trusts
+/// Mozilla's root certificates, which are built into the binary because a new machine may have
+/// none.
 ///
 /// # Errors
 ///
@@ -25,8 +26,8 @@ pub fn client_builder(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error
     Ok(if bypass_proxy { builder.no_proxy() } else { builder })
 }
 
-/// Returns a builder like [`client_builder`] that also trusts the root certificates in the PEM text `root`, which may be
-/// empty.
+/// Returns a builder like [`client_builder`] that also trusts the root certificates in the PEM text
+/// `root`, which may be empty.
 ///
 /// # Errors
 ///
@@ -48,7 +49,8 @@ pub fn client_builder_with_roots(root: &str) -> Result<ClientBuilder, rustls::Er
         .redirect(Policy::none()))
 }
 
-/// Why a string is not a URL that [`client_builder`] can call. The message never repeats the string, which may be a secret.
+/// Why a string is not a URL that [`client_builder`] can call. The message never repeats the
+/// string, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum UrlError {
     /// The URL is malformed. The value is the parser's message.
@@ -78,9 +80,9 @@ pub fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns whether the `Host` header of a request names the loopback interface. A server on that interface must
-/// reject other names, because a web page could reach it through DNS rebinding. A tunnel may change the port, so
-/// any port counts.
+/// Returns whether the `Host` header of a request names the loopback interface. A server on that
+/// interface must reject other names, because a web page could reach it through DNS rebinding. A
+/// tunnel may change the port, so any port counts.
 pub fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
@@ -89,7 +91,8 @@ pub fn is_loopback_host(host: &str) -> bool {
     ["127.0.0.1", "localhost", "[::1]"].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Returns the host of `url`, followed by `:PORT` unless the port is the scheme's default, as in a `Host` header.
+/// Returns the host of `url`, followed by `:PORT` unless the port is the scheme's default, as in a
+/// `Host` header.
 pub fn host_of(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))

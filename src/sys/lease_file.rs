@@ -1,8 +1,8 @@
-//! The lease file, which says until when the tasks of a volume with automatic failover may run. It is kept in
-//! memory, so a reboot removes it.
+//! The lease file, which says until when the tasks of a volume with automatic failover may run. It
+//! is kept in memory, so a reboot removes it.
 //!
-//! The file contains the expiry as eight bytes: the milliseconds since boot. The lease counts only while a process
-//! holds a lock on the file, which is its promise to kill the tasks at the expiry.
+//! The file contains the expiry as eight bytes: the milliseconds since boot. The lease counts only
+//! while a process holds a lock on the file, which is its promise to kill the tasks at the expiry.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -18,7 +18,8 @@ use rustix::time::clock_gettime;
 use crate::os::CLOCK_BOOTTIME;
 use crate::simulation;
 
-/// Returns the time since boot, which is the same in all processes and keeps advancing while the host is suspended.
+/// Returns the time since boot, which is the same in all processes and keeps advancing while the
+/// host is suspended.
 pub fn uptime() -> Moment {
     if let Some(kernel) = simulation::current() {
         return kernel.uptime();
@@ -26,8 +27,8 @@ pub fn uptime() -> Moment {
     Moment::at(Duration::try_from(clock_gettime(CLOCK_BOOTTIME)).unwrap_or(Duration::MAX))
 }
 
-/// Opens the lease file for reading. Returns `None` if the file is missing or belongs to another user, who may have
-/// created a file of that name after a reboot.
+/// Opens the lease file for reading. Returns `None` if the file is missing or belongs to another
+/// user, who may have created a file of that name after a reboot.
 pub fn open(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
     if file.metadata().ok()?.uid() != geteuid().as_raw() {
@@ -43,7 +44,8 @@ pub fn expiry(file: &File) -> Moment {
     Moment::at(Duration::from_millis(read.unwrap_or_default()))
 }
 
-/// Sets the expiry of the lease. An existing file is overwritten in place, so that the lock on it is kept.
+/// Sets the expiry of the lease. An existing file is overwritten in place, so that the lock on it
+/// is kept.
 ///
 /// # Errors
 ///
@@ -59,10 +61,12 @@ pub fn write_expiry(path: &Path, expiry: Moment) -> io::Result<()> {
     }
 }
 
-/// Returns whether a process holds the lock on the lease file, and so will kill the tasks when the lease expires.
+/// Returns whether a process holds the lock on the lease file, and so will kill the tasks when the
+/// lease expires.
 pub fn is_enforced(file: &File) -> bool {
     let attempt = file.try_lock_shared();
-    // Closing the file would not release the lock while a child that is being started has a copy of the descriptor.
+    // Closing the file would not release the lock while a child that is being started has a copy of
+    // the descriptor.
     let _ = file.unlock();
     matches!(attempt, Err(TryLockError::WouldBlock))
 }

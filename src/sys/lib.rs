@@ -1,8 +1,9 @@
-//! The interface of raptor to the operating system and to external tools: files, locks, clocks, process groups,
-//! `/proc`, Docker, HTTP and retries.
+//! The interface of raptor to the operating system and to external tools: files, locks, clocks,
+//! process groups, `/proc`, Docker, HTTP and retries.
 //!
-//! This crate knows nothing about clusters, members or services, and makes no decisions for its callers. Clocks,
-//! randomness and disk flushes go through [`simulation`], so that tests can replace them.
+//! This crate knows nothing about clusters, members or services, and makes no decisions for its
+//! callers. Clocks, randomness and disk flushes go through [`simulation`], so that tests can
+//! replace them.
 
 pub mod async_fs;
 pub mod clock;

@@ -1,5 +1,6 @@
-//! A log of bounded size, stored in the numbered files `log/1`, `log/2`, ... of a directory. Files are never
-//! renamed and the oldest file is deleted first, so a reader can follow the log while it grows.
+//! A log of bounded size, stored in the numbered files `log/1`, `log/2`, ... of a directory. Files
+//! are never renamed and the oldest file is deleted first, so a reader can follow the log while it
+//! grows.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -8,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 const FILES_MAX: u64 = 3;
 
-/// Returns the numbers of the log files in `directory`, oldest first. A missing log gives an empty list.
+/// Returns the numbers of the log files in `directory`, oldest first. A missing log gives an empty
+/// list.
 pub fn file_numbers(directory: &Path) -> Vec<u64> {
     let entries = fs::read_dir(directory.join("log")).into_iter().flatten().flatten();
     let mut numbers: Vec<u64> =
@@ -22,8 +24,8 @@ pub fn file_path(directory: &Path, number: u64) -> PathBuf {
     directory.join("log").join(number.to_string())
 }
 
-/// A writer that appends to the log, and starts a new file when the current file is full. It keeps the last three
-/// files.
+/// A writer that appends to the log, and starts a new file when the current file is full. It keeps
+/// the last three files.
 #[derive(Debug)]
 pub struct LogWriter {
     directory: PathBuf,
@@ -38,7 +40,8 @@ impl LogWriter {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be opened, for example because the subdirectory `log` does not exist.
+    /// Fails if the file cannot be opened, for example because the subdirectory `log` does not
+    /// exist.
     pub fn open(directory: &Path, file_size_max: u64) -> io::Result<Self> {
         let number = file_numbers(directory).last().copied().unwrap_or(1);
         let (file, size) = open_file(directory, number)?;
@@ -59,8 +62,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Starts the next file and deletes the oldest files. If the next file cannot be opened, the current file stays
-    /// in use.
+    /// Starts the next file and deletes the oldest files. If the next file cannot be opened, the
+    /// current file stays in use.
     fn rotate(&mut self) {
         let Ok((file, size)) = open_file(&self.directory, self.number + 1) else { return };
         self.file = file;

@@ -1,5 +1,5 @@
-//! A private directory in memory (tmpfs) for secrets, behind a symbolic link on disk. The link gives the directory
-//! the same path after a reboot.
+//! A private directory in memory (tmpfs) for secrets, behind a symbolic link on disk. The link
+//! gives the directory the same path after a reboot.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -19,8 +19,8 @@ pub fn is_tmpfs(directory: &Path) -> bool {
     rustix::fs::statfs(directory).is_ok_and(|found| i128::from(found.f_type) == TMPFS)
 }
 
-/// Returns the directory behind `link`. Returns `None` if a reboot has removed the directory, even if another user
-/// has since created a directory of that name.
+/// Returns the directory behind `link`. Returns `None` if a reboot has removed the directory, even
+/// if another user has since created a directory of that name.
 pub fn find(link: &Path) -> Option<PathBuf> {
     let directory = fs::read_link(link).ok()?;
     let found = fs::symlink_metadata(&directory).ok()?;
@@ -31,8 +31,8 @@ pub fn find(link: &Path) -> Option<PathBuf> {
     Some(directory)
 }
 
-/// Makes `link` lead to a directory in memory, unless it already does. On a system without a tmpfs, such as macOS,
-/// the directory is created beside the link.
+/// Makes `link` lead to a directory in memory, unless it already does. On a system without a tmpfs,
+/// such as macOS, the directory is created beside the link.
 ///
 /// # Errors
 ///
@@ -74,8 +74,9 @@ fn tmpfs_directories() -> Vec<PathBuf> {
         candidates.push(PathBuf::from(unit_directory));
     }
 
-    // In a container, `/run` is on disk and `/dev` is in memory. `/dev/shm` comes last: after a reboot any user can
-    // take the old name there, containers share it, and systemd cleans it at a logout.
+    // In a container, `/run` is on disk and `/dev` is in memory. `/dev/shm` comes last: after a
+    // reboot any user can take the old name there, containers share it, and systemd cleans it at a
+    // logout.
     let user_directory = format!("/run/user/{}", geteuid().as_raw());
     candidates.extend(["/run", &user_directory, "/dev", "/dev/shm"].map(PathBuf::from));
 
@@ -83,14 +84,15 @@ fn tmpfs_directories() -> Vec<PathBuf> {
     candidates
 }
 
-/// Creates a directory that other users can pass through but not list. Tasks that run as other users need that to
-/// reach their own subdirectories.
+/// Creates a directory that other users can pass through but not list. Tasks that run as other
+/// users need that to reach their own subdirectories.
 fn create_traversable(directory: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)?;
     fs::set_permissions(directory, Permissions::from_mode(0o711))
 }
 
-/// Deletes `link` and the directory behind it. Failures are ignored, because the next reboot removes what is left.
+/// Deletes `link` and the directory behind it. Failures are ignored, because the next reboot
+/// removes what is left.
 pub fn remove(link: &Path) {
     if let Some(directory) = find(link) {
         let _ = fs::remove_dir_all(directory);
@@ -110,7 +112,8 @@ fn label_for_containers(directory: &Path) {
         return;
     }
 
-    // The policy of a host without a container engine may not know the label. Processes do not need it.
+    // The policy of a host without a container engine may not know the label. Processes do not need
+    // it.
     let flags = rustix::fs::XattrFlags::empty();
     let _ = rustix::fs::setxattr(directory, "security.selinux", LABEL, flags);
 }

@@ -43,7 +43,8 @@ impl CgroupMount<'_> {
         controllers.split(',').all(is_mounted)
     }
 
-    /// Returns the directory of `cgroup`, or `None` if the mount shows another part of the hierarchy.
+    /// Returns the directory of `cgroup`, or `None` if the mount shows another part of the
+    /// hierarchy.
     pub(crate) fn directory_of(&self, cgroup: &Path) -> Option<PathBuf> {
         Some(self.mount_point.join(cgroup.strip_prefix(self.root).ok()?))
     }
@@ -101,7 +102,8 @@ impl MountTable {
         writable.map(|entry| entry.mount_point.clone()).collect()
     }
 
-    /// Returns every path at which a mount shows the real path `directory`, or a part of its content.
+    /// Returns every path at which a mount shows the real path `directory`, or a part of its
+    /// content.
     pub fn paths_exposing(&self, directory: &Path) -> Vec<PathBuf> {
         let mut aliases = Vec::new();
 
@@ -125,8 +127,8 @@ impl MountTable {
         })
     }
 
-    /// Returns every path at which `directory`, or a part of it, is mounted. `directory` is a path within the file
-    /// system `device`.
+    /// Returns every path at which `directory`, or a part of it, is mounted. `directory` is a path
+    /// within the file system `device`.
     fn paths_of(&self, device: &str, directory: &Path) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         for entry in self.entries.iter().filter(|entry| entry.device == device) {

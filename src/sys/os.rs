@@ -1,4 +1,5 @@
-//! The system calls that only Linux has. On other systems, `os/portable.rs` provides the same names.
+//! The system calls that only Linux has. On other systems, `os/portable.rs` provides the same
+//! names.
 
 #[cfg(target_os = "linux")]
 mod linux;

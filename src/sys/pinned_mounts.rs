@@ -1,8 +1,8 @@
 //! Gives a file that a task can replace a second path that no task can change (decision 52).
 //!
-//! A container engine resolves the source of a bind mount at every start, and follows links. A pin is a bind
-//! mount of a file that was opened without following any link, so the engine can resolve it safely at any
-//! time. The kubelet does the same for `subPath`, since CVE-2017-1002101.
+//! A container engine resolves the source of a bind mount at every start, and follows links. A pin
+//! is a bind mount of a file that was opened without following any link, so the engine can resolve
+//! it safely at any time. The kubelet does the same for `subPath`, since CVE-2017-1002101.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use crate::os;
 use crate::untrusted_files::{locate_below, proc_fd_path};
 
-/// The directory that holds the protective bind mounts (pins) of all members on this host. It is outside raptor's home
-/// directories, so that deleting one of those never descends into a mounted directory.
-/// `uninstall.sh` knows this layout too.
+/// The directory that holds the protective bind mounts (pins) of all members on this host. It is
+/// outside raptor's home directories, so that deleting one of those never descends into a mounted
+/// directory. `uninstall.sh` knows this layout too.
 pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
 
-/// The subdirectory in which the pins appear once all of them are mounted. Until then the engine fails to start the
-/// container, instead of starting it on an empty directory.
+/// The subdirectory in which the pins appear once all of them are mounted. Until then the engine
+/// fails to start the container, instead of starting it on an empty directory.
 const READY: &str = "ready";
 
 /// The pins of one task: bind mounts that give the sources of its mounts a path that no task can
@@ -35,7 +35,8 @@ pub struct MountPins {
 }
 
 impl MountPins {
-    /// Returns a handle for the pins of `task`, which belongs to the agent in `home`. The pins need not exist.
+    /// Returns a handle for the pins of `task`, which belongs to the agent in `home`. The pins need
+    /// not exist.
     pub fn of_task(home: &Path, task: &str) -> Self {
         Self { directory: Path::new(PINS_DIRECTORY).join(format!("{}{task}", name_prefix(home))) }
     }
@@ -65,7 +66,8 @@ impl MountPins {
         self.directory.join(READY).join(index.to_string())
     }
 
-    /// Pins the files that are currently at the real paths `sources`, and replaces any earlier pins of the task.
+    /// Pins the files that are currently at the real paths `sources`, and replaces any earlier pins
+    /// of the task.
     ///
     /// # Errors
     ///
@@ -92,7 +94,8 @@ impl MountPins {
         fs::rename(staging, self.directory.join(READY))
     }
 
-    /// Removes the pins, if there are any. The pinned files stay, and so do the mounts of a running container.
+    /// Removes the pins, if there are any. The pinned files stay, and so do the mounts of a running
+    /// container.
     ///
     /// # Errors
     ///
@@ -119,7 +122,8 @@ fn locate(source: &Path) -> io::Result<File> {
     located.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
 }
 
-/// Returns the prefix that distinguishes the pins of the agent in `home` from those of other agents.
+/// Returns the prefix that distinguishes the pins of the agent in `home` from those of other
+/// agents.
 fn name_prefix(home: &Path) -> String {
     let hash = digest(&SHA256, home.as_os_str().as_bytes());
     format!("{}.", HEXLOWER.encode(&hash.as_ref()[..8]))

@@ -1,7 +1,8 @@
 //! Processes and process groups.
 //!
-//! This module inspects processes through `/proc`, which finds nothing on systems other than Linux. It also
-//! terminates a child process together with its descendants, and keeps the end of its standard error for messages.
+//! This module inspects processes through `/proc`, which finds nothing on systems other than Linux.
+//! It also terminates a child process together with its descendants, and keeps the end of its
+//! standard error for messages.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -24,7 +25,8 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use crate::retry::retry_until;
 use crate::simulation;
 
-/// Returns a random id that changes at each boot of the host (random(4)), or an empty string if there is none.
+/// Returns a random id that changes at each boot of the host (random(4)), or an empty string if
+/// there is none.
 pub fn boot_id() -> String {
     if let Some(kernel) = simulation::current() {
         return kernel.boot_id();
@@ -33,7 +35,8 @@ pub fn boot_id() -> String {
     text.unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the id of this process. The simulation replaces it, so that messages which contain it are reproducible.
+/// Returns the id of this process. The simulation replaces it, so that messages which contain it
+/// are reproducible.
 pub fn process_id() -> u32 {
     simulation::current().map_or_else(std::process::id, |kernel| kernel.process_id())
 }
@@ -45,8 +48,8 @@ pub struct ProcessStat {
     pub pid: i32,
     /// The id of the process group.
     pub group: i32,
-    /// When the process started, in clock ticks since boot (field 22). The id and the start time together are
-    /// unique, even after the id was reused.
+    /// When the process started, in clock ticks since boot (field 22). The id and the start time
+    /// together are unique, even after the id was reused.
     pub start_ticks: u64,
     /// Whether the process is a zombie: it has exited, but its parent has not waited for it yet.
     pub ended: bool,
@@ -59,8 +62,9 @@ impl From<Stat> for ProcessStat {
     }
 }
 
-/// Reads the `stat` file of the main thread, which has the same fields as `/proc/PID/stat`. The latter is avoided
-/// because qemu-user fakes it for the emulated process, with a start time that no other process would see.
+/// Reads the `stat` file of the main thread, which has the same fields as `/proc/PID/stat`. The
+/// latter is avoided because qemu-user fakes it for the emulated process, with a start time that no
+/// other process would see.
 fn stat(pid: i32) -> Option<Stat> {
     Stat::from_file(format!("/proc/{pid}/task/{pid}/stat")).ok()
 }
@@ -71,7 +75,8 @@ impl ProcessStat {
         stat(pid).map(Self::from)
     }
 
-    /// Returns the name of the process's executable, truncated to 15 bytes, or `None` if the process is gone.
+    /// Returns the name of the process's executable, truncated to 15 bytes, or `None` if the
+    /// process is gone.
     pub fn name(&self) -> Option<String> {
         Some(stat(self.pid)?.comm)
     }
@@ -82,8 +87,8 @@ impl ProcessStat {
         words.split(|byte| *byte == 0).any(|word| word == argument.as_os_str().as_encoded_bytes())
     }
 
-    /// Returns whether the process has a socket with one of these `inodes` open. Returns `false` if this user may
-    /// not inspect the process.
+    /// Returns whether the process has a socket with one of these `inodes` open. Returns `false` if
+    /// this user may not inspect the process.
     pub fn has_socket(&self, inodes: &[u64]) -> bool {
         if inodes.is_empty() {
             return false;
@@ -108,14 +113,15 @@ pub fn group_members(group: i32) -> Vec<ProcessStat> {
     all().filter(|process| process.group == group).collect()
 }
 
-/// Returns the ids of all processes in these process `groups` and of all their descendants, which may have started
-/// their own groups.
+/// Returns the ids of all processes in these process `groups` and of all their descendants, which
+/// may have started their own groups.
 pub fn groups_with_descendants(groups: &[i32]) -> BTreeSet<i32> {
     let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
     groups_with_descendants_in(&all, groups)
 }
 
-/// Returns `/proc/PID/stat` of every process. Unlike the result of [`stat`], it has the CPU time of all threads.
+/// Returns `/proc/PID/stat` of every process. Unlike the result of [`stat`], it has the CPU time of
+/// all threads.
 pub(crate) fn all_stats() -> Vec<Stat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -139,13 +145,14 @@ pub(crate) fn groups_with_descendants_in(all: &[Stat], groups: &[i32]) -> BTreeS
     }
 }
 
-/// Returns whether the process `pid` is stopped or has exited. After a stop signal, this stays `false` until the
-/// process leaves the kernel.
+/// Returns whether the process `pid` is stopped or has exited. After a stop signal, this stays
+/// `false` until the process leaves the kernel.
 pub fn is_stopped(pid: i32) -> bool {
     stat(pid).is_none_or(|process| matches!(process.state, 'T' | 't' | 'Z' | 'X' | 'x'))
 }
 
-/// Returns whether the kernel confirms that there is no process `pid`. Returns `false` for the PID 0.
+/// Returns whether the kernel confirms that there is no process `pid`. Returns `false` for the
+/// PID 0.
 pub fn is_gone(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
@@ -155,7 +162,8 @@ pub fn any_has_argument(argument: &Path) -> bool {
     all().any(|process| process.has_argument(argument))
 }
 
-/// Returns the environment variable `name` of the process `pid`, or `None` if it is unset or cannot be read.
+/// Returns the environment variable `name` of the process `pid`, or `None` if it is unset or cannot
+/// be read.
 pub fn environment_variable(pid: i32, name: &str) -> Option<OsString> {
     let all = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let mut entries = all.rsplit(|byte| *byte == 0);
@@ -164,14 +172,15 @@ pub fn environment_variable(pid: i32, name: &str) -> Option<OsString> {
     Some(OsStr::from_bytes(value).to_owned())
 }
 
-/// Returns the environment variable `name` of this process, or else of the nearest ancestor that has it. This
-/// recovers the variables that `sudo` does not pass on.
+/// Returns the environment variable `name` of this process, or else of the nearest ancestor that
+/// has it. This recovers the variables that `sudo` does not pass on.
 pub fn inherited_variable(name: &str) -> Option<OsString> {
     std::env::var_os(name)
         .or_else(|| ancestors().find_map(|process| environment_variable(process.pid, name)))
 }
 
-/// Returns whether this process or one of its ancestors has an executable whose name begins with `name`.
+/// Returns whether this process or one of its ancestors has an executable whose name begins with
+/// `name`.
 pub fn descends_from(name: &str) -> bool {
     ancestors().any(|process| process.comm.starts_with(name))
 }
@@ -208,20 +217,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The time to wait for a process group to disappear after `SIGKILL`.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The id of a process group. The value owns nothing, so it can refer to a group that an earlier process has
-/// started.
+/// The id of a process group. The value owns nothing, so it can refer to a group that an earlier
+/// process has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessGroup(Pid);
 
 impl ProcessGroup {
-    /// Returns the group whose leader is `pid`. Returns `None` for ids up to 1, for which kill(2) would signal this
-    /// process's own group or all processes.
+    /// Returns the group whose leader is `pid`. Returns `None` for ids up to 1, for which kill(2)
+    /// would signal this process's own group or all processes.
     pub fn led_by(pid: i32) -> Option<Self> {
         if pid > 1 { Pid::from_raw(pid).map(Self) } else { None }
     }
 
-    /// Returns the group of a child that was started as a group leader, or `None` once the child has been waited
-    /// for.
+    /// Returns the group of a child that was started as a group leader, or `None` once the child
+    /// has been waited for.
     pub fn of(leader: &Child) -> Option<Self> {
         Self::led_by(i32::try_from(leader.id()?).ok()?)
     }
@@ -237,14 +246,15 @@ impl ProcessGroup {
         group_members(self.0.as_raw_nonzero().get()).is_empty()
     }
 
-    /// Sends `signal`, and waits up to `timeout` for all processes to exit. Returns whether they have.
+    /// Sends `signal`, and waits up to `timeout` for all processes to exit. Returns whether they
+    /// have.
     pub async fn signal_and_wait(self, signal: Signal, timeout: Duration) -> bool {
         self.signal(signal);
         retry_until(timeout, POLL_INTERVAL, || ready(self.is_empty().then_some(()))).await.is_some()
     }
 
-    /// Terminates the group: sends `signal`, waits up to `grace` for the leader to exit, and kills all remaining
-    /// processes.
+    /// Terminates the group: sends `signal`, waits up to `grace` for the leader to exit, and kills
+    /// all remaining processes.
     pub async fn terminate(self, leader: &mut Child, signal: Signal, grace: Duration) {
         self.signal(signal);
         let _ = tokio::time::timeout(grace, leader.wait()).await;
@@ -254,8 +264,8 @@ impl ProcessGroup {
     }
 }
 
-/// A child process that leads its own process group. Dropping this value terminates the whole group, unless the
-/// child has been waited for.
+/// A child process that leads its own process group. Dropping this value terminates the whole
+/// group, unless the child has been waited for.
 pub struct GroupLeader {
     child: Child,
     /// The group to terminate. `None` once the child has exited.
@@ -263,8 +273,8 @@ pub struct GroupLeader {
 }
 
 impl GroupLeader {
-    /// Starts `command` in its own process group, so that it does not get the terminal's Ctrl-C, which raptor
-    /// handles itself.
+    /// Starts `command` in its own process group, so that it does not get the terminal's Ctrl-C,
+    /// which raptor handles itself.
     ///
     /// # Errors
     ///
@@ -274,8 +284,8 @@ impl GroupLeader {
         Ok(Self { group: ProcessGroup::of(&child), child })
     }
 
-    /// Takes the child's standard input, output and error. A stream is `None` if it is not piped or was taken
-    /// before.
+    /// Takes the child's standard input, output and error. A stream is `None` if it is not piped or
+    /// was taken before.
     pub fn take_streams(
         &mut self,
     ) -> (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>) {
@@ -293,7 +303,8 @@ impl GroupLeader {
         Ok(status)
     }
 
-    /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after [`TERMINATION_GRACE`].
+    /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after
+    /// [`TERMINATION_GRACE`].
     pub async fn terminate(&mut self) {
         let Some(group) = self.group else { return };
         group.terminate(&mut self.child, Signal::TERM, TERMINATION_GRACE).await;
@@ -333,8 +344,8 @@ pub async fn last_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Ve
     Ok(bytes)
 }
 
-/// Reads `source` to its end, and keeps the last 8 KiB in `kept`. Unlike with [`last_bytes`], the bytes are
-/// available even if the future is cancelled.
+/// Reads `source` to its end, and keeps the last 8 KiB in `kept`. Unlike with [`last_bytes`], the
+/// bytes are available even if the future is cancelled.
 ///
 /// # Errors
 ///
@@ -360,8 +371,8 @@ fn is_pointer_to_help(line: &str) -> bool {
     (line.starts_with("See '") || line.starts_with("Run '")) && line.contains("--help")
 }
 
-/// Returns the last twelve informative lines of a command's output, without control characters, for an error
-/// message.
+/// Returns the last twelve informative lines of a command's output, without control characters, for
+/// an error message.
 pub fn last_lines(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let lines: Vec<&str> = text

@@ -1,6 +1,7 @@
 //! Polling for a condition, and repeating an operation that has failed.
 //!
-//! [`retry_until`] polls. To repeat an operation, pass the delays of a [`Backoff`] to [`Retryable::retry`]:
+//! [`retry_until`] polls. To repeat an operation, pass the delays of a [`Backoff`] to
+//! [`Retryable::retry`]:
 //!
 //! ```text
 //! (|| client.status())
@@ -9,7 +10,8 @@
 //!     .await
 //! ```
 //!
-//! Nothing here adds jitter. The jitter of `backon` has its own generator, which the simulation cannot seed.
+//! Nothing here adds jitter. The jitter of `backon` has its own generator, which the simulation
+//! cannot seed.
 
 use std::time::Duration;
 
@@ -37,7 +39,8 @@ impl Backoff {
         Self { first: delay, max: delay }
     }
 
-    /// Returns the delay after a failure that was preceded by `earlier_failures` consecutive failures.
+    /// Returns the delay after a failure that was preceded by `earlier_failures` consecutive
+    /// failures.
     pub fn delay(self, earlier_failures: u32) -> Duration {
         backoff(self.first, self.max, earlier_failures)
     }
@@ -47,15 +50,16 @@ impl Backoff {
         (0..=u32::MAX).chain(std::iter::repeat(u32::MAX)).map(move |failures| self.delay(failures))
     }
 
-    /// Returns the delays for retries until `timeout` from now. The time of the attempts counts too.
+    /// Returns the delays for retries until `timeout` from now. The time of the attempts counts
+    /// too.
     pub fn delays_within(self, timeout: Duration) -> impl backon::Backoff {
         let started = Instant::now();
         self.delays().take_while(move |_| started.elapsed() < timeout)
     }
 }
 
-/// Repeats `attempt`, `interval` apart, until it has a result. Returns `None` after `timeout`. There is always one
-/// attempt, and no attempt is cancelled.
+/// Repeats `attempt`, `interval` apart, until it has a result. Returns `None` after `timeout`.
+/// There is always one attempt, and no attempt is cancelled.
 pub async fn retry_until<T, F: Future<Output = Option<T>>>(
     timeout: Duration,
     interval: Duration,

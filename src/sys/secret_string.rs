@@ -19,7 +19,8 @@ impl SecretString {
         &self.0
     }
 
-    /// Replaces the secret in `text` with `[secret]`, in case a provider has echoed it in an error message.
+    /// Replaces the secret in `text` with `[secret]`, in case a provider has echoed it in an error
+    /// message.
     pub fn redact(&self, text: &str) -> String {
         if self.0.is_empty() { text.to_owned() } else { text.replace(self.0.as_str(), "[secret]") }
     }

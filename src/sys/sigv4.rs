@@ -1,7 +1,7 @@
 //! Signs requests to AWS with Signature Version 4. The functions are pure: the time is an argument.
 //!
-//! The algorithm is from "Signature Version 4 signing process" in the AWS Identity and Access Management User
-//! Guide.
+//! The algorithm is from "Signature Version 4 signing process" in the AWS Identity and Access
+//! Management User Guide.
 
 use data_encoding::HEXLOWER;
 use ring::{digest, hmac};
@@ -29,8 +29,8 @@ pub struct SignableRequest<'a> {
     pub path: &'a str,
     /// The percent-encoded query, sorted by key.
     pub query: &'a str,
-    /// The names and values of the headers to sign. The names must be in lower case and sorted, and must include
-    /// `host` and `x-amz-date`.
+    /// The names and values of the headers to sign. The names must be in lower case and sorted, and
+    /// must include `host` and `x-amz-date`.
     pub headers: &'a [(&'a str, &'a str)],
     /// The body of the request.
     pub body: &'a [u8],

@@ -1,8 +1,9 @@
-//! Lets a simulation stand in for the kernel on the current thread (`docs/internals/simulation.md`).
+//! Lets a simulation stand in for the kernel on the current thread
+//! (`docs/internals/simulation.md`).
 //!
-//! Clocks, randomness and disks are used in hundreds of places, so they are not passed around. The functions of
-//! this crate that provide them ask [`current`] first. The `raptor` binary has no implementation of [`Kernel`], which
-//! `tests/it/purity.rs` checks.
+//! Clocks, randomness and disks are used in hundreds of places, so they are not passed around. The
+//! functions of this crate that provide them ask [`current`] first. The `raptor` binary has no
+//! implementation of [`Kernel`], which `tests/it/purity.rs` checks.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -29,7 +30,8 @@ pub trait Kernel: Send + Sync {
     /// Returns a reproducible id for the simulated process.
     fn process_id(&self) -> u32;
 
-    /// Returns a reproducible result for [`crate::files::file_id`]. Real inode numbers differ between runs.
+    /// Returns a reproducible result for [`crate::files::file_id`]. Real inode numbers differ
+    /// between runs.
     fn file_id(&self, path: &Path) -> String;
 
     /// Fills `bytes` from the simulation's seeded random number generator.

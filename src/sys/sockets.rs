@@ -1,7 +1,7 @@
 //! Lists the sockets of a network namespace from `/proc/net/tcp` and `/proc/net/udp` (proc(5)).
 //!
-//! The crate procfs is not used, because it parses a whole table before it returns the first line. See
-//! [`parse_listening`] for why that matters.
+//! The crate procfs is not used, because it parses a whole table before it returns the first line.
+//! See [`parse_listening`] for why that matters.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -16,8 +16,8 @@ const IPV6_LOOPBACK: &str = "00000000000000000000000001000000";
 pub struct Socket {
     /// The local port of the socket.
     pub port: u16,
-    /// Whether the socket is bound to a loopback address, so that only processes of the same machine or container
-    /// reach it.
+    /// Whether the socket is bound to a loopback address, so that only processes of the same
+    /// machine or container reach it.
     pub is_loopback: bool,
     is_listening: bool,
     /// The inode, which appears in `/proc/PID/fd` as `socket:[INODE]`.
@@ -48,8 +48,8 @@ pub fn parse_table(table: impl BufRead) -> impl Iterator<Item = Socket> {
 
 /// Parses the listening sockets of a TCP table, and stops reading after them.
 ///
-/// The kernel lists these sockets first. There can be tens of thousands of other sockets, which would take a second
-/// to read.
+/// The kernel lists these sockets first. There can be tens of thousands of other sockets, which
+/// would take a second to read.
 pub fn parse_listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
     parse_table(table).take_while(|socket| socket.is_listening)
 }
@@ -64,7 +64,8 @@ pub fn udp_sockets_at(port: u16) -> Vec<u64> {
     inodes_at(port, tables("udp").flat_map(parse_table))
 }
 
-/// Returns a UDP socket that is bound to `port`, preferring a socket that is not limited to loopback.
+/// Returns a UDP socket that is bound to `port`, preferring a socket that is not limited to
+/// loopback.
 pub fn udp_socket_at(port: u16) -> Option<Socket> {
     let bound = tables("udp").flat_map(parse_table).filter(|socket| socket.port == port);
     bound.min_by_key(|socket| socket.is_loopback)

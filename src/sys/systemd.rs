@@ -12,21 +12,21 @@ pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service";
 /// default slices cannot be used, because they start too early to be ordered after the agent.
 pub const TASK_SLICE: &str = "raptor_tasks.slice";
 
-/// The purpose of a unit, which decides when it stops during a shutdown. systemd stops units in the reverse of
-/// their start order.
+/// The purpose of a unit, which decides when it stops during a shutdown. systemd stops units in the
+/// reverse of their start order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitRole {
     /// A task or a command. It stops while the agent, the mesh and the gateway still work.
     Workload,
     /// The gateway. It stops after the containers and the agent, but before the network.
     Gateway,
-    /// The process that enforces a failover lease. It runs until systemd terminates the remaining processes,
-    /// because containers can outlive their engine.
+    /// The process that enforces a failover lease. It runs until systemd terminates the remaining
+    /// processes, because containers can outlive their engine.
     Fence,
 }
 
-/// A builder for a `systemd-run` command. That command fails if its executable cannot be started, and leaves no
-/// unit behind.
+/// A builder for a `systemd-run` command. That command fails if its executable cannot be started,
+/// and leaves no unit behind.
 #[derive(Debug)]
 pub struct SystemdRun {
     options: Vec<String>,

@@ -1,8 +1,9 @@
 //! Spawns tokio tasks without instantiating tokio's task machinery for each caller.
 //!
-//! The compiler generates about a hundred functions for every type of future or closure that is passed to
-//! tokio, and for futures it does so once per scheduler. The functions here erase that type first, which costs
-//! an allocation per task. For the same reason, box a future before adding it to a `JoinSet`.
+//! The compiler generates about a hundred functions for every type of future or closure that is
+//! passed to tokio, and for futures it does so once per scheduler. The functions here erase that
+//! type first, which costs an allocation per task. For the same reason, box a future before adding
+//! it to a `JoinSet`.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -50,8 +51,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     join_as(task)
 }
 
-/// A thread that handles the jobs of a queue in order. Dropping it waits for the remaining jobs, so drop the
-/// queue's sender first.
+/// A thread that handles the jobs of a queue in order. Dropping it waits for the remaining jobs, so
+/// drop the queue's sender first.
 #[derive(Debug, Default)]
 pub struct QueueThread {
     _thread: JoinOnDrop,
@@ -87,8 +88,8 @@ impl QueueThread {
     }
 }
 
-/// A thread with a tokio runtime of its own, whose tasks keep running while other threads are busy or blocked.
-/// Dropping it cancels those tasks. A simulation uses the current runtime instead.
+/// A thread with a tokio runtime of its own, whose tasks keep running while other threads are busy
+/// or blocked. Dropping it cancels those tasks. A simulation uses the current runtime instead.
 #[derive(Debug)]
 pub struct RuntimeThread {
     handle: Handle,
@@ -126,14 +127,16 @@ impl RuntimeThread {
         Ok(Self { handle, _stop: Some(stop), _thread: JoinOnDrop(Some(thread)) })
     }
 
-    /// Calls `create` on the current thread. The sockets, timers and tasks that it creates belong to this runtime.
+    /// Calls `create` on the current thread. The sockets, timers and tasks that it creates belong
+    /// to this runtime.
     pub fn enter<T>(&self, create: impl FnOnce() -> T) -> T {
         let _context = self.handle.enter();
         create()
     }
 }
 
-/// A handle that joins its thread when it is dropped. It is empty in a simulation, which has no threads.
+/// A handle that joins its thread when it is dropped. It is empty in a simulation, which has no
+/// threads.
 #[derive(Debug, Default)]
 struct JoinOnDrop(Option<thread::JoinHandle<()>>);
 

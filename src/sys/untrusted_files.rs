@@ -1,5 +1,5 @@
-//! Opens and removes files that a task controls. A task can replace any name with a link, a pipe or a device
-//! at any time, and can nest directories to any depth.
+//! Opens and removes files that a task controls. A task can replace any name with a link, a pipe or
+//! a device at any time, and can nest directories to any depth.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, OsStr, OsString};
@@ -15,7 +15,8 @@ use crate::{clock, os};
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// The maximum depth to which a removal recurses. Each level costs two file descriptors and some stack.
+/// The maximum depth to which a removal recurses. Each level costs two file descriptors and some
+/// stack.
 const DEPTH_MAX: usize = 32;
 
 /// The maximum number of links that are followed in one path, as in `path_resolution(7)`.
@@ -31,18 +32,19 @@ pub struct UntrustedPath {
     pub rest: PathBuf,
 }
 
-/// A path whose trusted links [`resolve_trusted_links`] has followed, with the directories and links along the way.
+/// A path whose trusted links [`resolve_trusted_links`] has followed, with the directories and
+/// links along the way.
 #[derive(Debug)]
 pub struct ResolvedPath {
     /// The absolute path, without `..` and without the links that were followed.
     pub real: PathBuf,
-    /// The real path of each directory in which a name was looked up. Whoever writes one of them can redirect
-    /// the path.
+    /// The real path of each directory in which a name was looked up. Whoever writes one of them
+    /// can redirect the path.
     pub traversed: BTreeSet<PathBuf>,
     /// The real path of each link that was followed.
     pub links: Vec<PathBuf>,
-    /// The part of the path that a task controls. `None` if the path enters no untrusted directory, so that it can
-    /// be opened as usual.
+    /// The part of the path that a task controls. `None` if the path enters no untrusted directory,
+    /// so that it can be opened as usual.
     pub untrusted: Option<UntrustedPath>,
 }
 
@@ -119,7 +121,8 @@ pub fn resolve_trusted_links(
         remaining = rest;
     }
 
-    // The kernel would resolve `link/..` by following the link, so such a path must not be used as written.
+    // The kernel would resolve `link/..` by following the link, so such a path must not be used as
+    // written.
     if entered.is_none() && has_left {
         entered = Some(resolved.parent().unwrap_or(&resolved).to_owned());
     }
@@ -131,8 +134,8 @@ pub fn resolve_trusted_links(
     Ok(ResolvedPath { real: resolved, traversed, links, untrusted })
 }
 
-/// Opens the regular file or directory at the relative `path` for reading, without following any link.
-/// Returns `None` for other kinds of files.
+/// Opens the regular file or directory at the relative `path` for reading, without following any
+/// link. Returns `None` for other kinds of files.
 ///
 /// # Errors
 ///
@@ -149,13 +152,15 @@ pub fn open_below(top: impl AsFd, path: &Path) -> io::Result<Option<File>> {
     open_located(&File::from(openat(&directory, last, flags | os::O_PATH, Mode::empty())?))
 }
 
-/// Opens a handle of [`locate_below`] for reading. Returns `None` unless it names a regular file or a directory.
+/// Opens a handle of [`locate_below`] for reading. Returns `None` unless it names a regular file or
+/// a directory.
 ///
 /// # Errors
 ///
 /// Fails if the file cannot be read.
 pub fn open_located(handle: &File) -> io::Result<Option<File>> {
-    // Opening a device has effects: a watchdog reboots the host. `O_PATH` does not reach the driver.
+    // Opening a device has effects: a watchdog reboots the host. `O_PATH` does not reach the
+    // driver.
     let metadata = handle.metadata()?;
     if !metadata.is_file() && !metadata.is_dir() {
         return Ok(None);
@@ -163,8 +168,8 @@ pub fn open_located(handle: &File) -> io::Result<Option<File>> {
     os::reopen_for_reading(handle).map(Some)
 }
 
-/// Returns a handle that names the file at the relative `path`, whatever happens to that path later. The file
-/// can be of any kind but a link. The handle cannot be read or written.
+/// Returns a handle that names the file at the relative `path`, whatever happens to that path
+/// later. The file can be of any kind but a link. The handle cannot be read or written.
 ///
 /// # Errors
 ///
@@ -187,13 +192,14 @@ pub fn locate_below(top: impl AsFd, path: &Path) -> Result<File, LocateError> {
     Ok(handle)
 }
 
-/// Returns a path that leads to `file` while it is open, whatever happens to its name. Only Linux has it.
+/// Returns a path that leads to `file` while it is open, whatever happens to its name. Only Linux
+/// has it.
 pub fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Removes a directory tree of any depth. [`fs::remove_dir_all`] would run out of file descriptors or overflow the
-/// stack in a deep tree.
+/// Removes a directory tree of any depth. [`fs::remove_dir_all`] would run out of file descriptors
+/// or overflow the stack in a deep tree.
 ///
 /// # Errors
 ///
@@ -208,8 +214,8 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Empties `directory`. Directories that are too deep are moved into `top` instead, for a later pass. Returns
-/// whether any directory was moved.
+/// Empties `directory`. Directories that are too deep are moved into `top` instead, for a later
+/// pass. Returns whether any directory was moved.
 fn remove_entries(top: &OwnedFd, directory: &OwnedFd, depth: usize) -> io::Result<bool> {
     let mut has_moved = false;
     for entry in Dir::read_from(directory)? {

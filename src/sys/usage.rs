@@ -1,8 +1,8 @@
 //! Reads how much CPU, memory, disk and network a machine, a container or a process group uses.
 //!
-//! All values come from `/proc` and `/sys`, so reading them starts no process and needs no capability. The
-//! functions block. A value that the kernel does not provide is `None`. On systems other than Linux, every value is
-//! `None`.
+//! All values come from `/proc` and `/sys`, so reading them starts no process and needs no
+//! capability. The functions block. A value that the kernel does not provide is `None`. On systems
+//! other than Linux, every value is `None`.
 
 mod cgroup;
 mod parse;
@@ -20,8 +20,8 @@ use crate::usage::cgroup::Cgroup;
 /// The prefixes of interfaces whose traffic stays on the machine, or also passes another interface.
 const INTERNAL_INTERFACES: [&str; 6] = ["lo", "raptor", "docker", "podman", "br-", "veth"];
 
-/// The resource usage of a machine, a container or a process group at one moment. CPU time and transfers are totals
-/// since its start.
+/// The resource usage of a machine, a container or a process group at one moment. CPU time and
+/// transfers are totals since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Counters {
     /// The CPU time used, summed over all cores.
@@ -62,8 +62,8 @@ pub fn oom_kills() -> Option<u64> {
     parse::number_after_key(&fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
 }
 
-/// A reader of the usage counters in `/proc` and `/sys`. It knows the cgroup hierarchies that were mounted when it
-/// was created.
+/// A reader of the usage counters in `/proc` and `/sys`. It knows the cgroup hierarchies that were
+/// mounted when it was created.
 #[derive(Debug)]
 pub struct UsageReader {
     /// The directory that contains `proc` and `sys`. Tests replace it with recorded files.
@@ -83,8 +83,9 @@ impl UsageReader {
         Self { root: root.to_owned(), mounts }
     }
 
-    /// Returns the counters of this machine. If the machine is itself a container, they are those of the container,
-    /// and the host's capacity takes the place of any limit that the container lacks.
+    /// Returns the counters of this machine. If the machine is itself a container, they are those
+    /// of the container, and the host's capacity takes the place of any limit that the container
+    /// lacks.
     pub fn machine_counters(&self) -> Counters {
         let host = self.host();
         let container = Cgroup::of_own_container(self).counters();
@@ -102,8 +103,8 @@ impl UsageReader {
         }
     }
 
-    /// Returns the counters of the container `id`, whose first process is `pid`. All values are unknown if that
-    /// process has exited, even if another process has its id by now.
+    /// Returns the counters of the container `id`, whose first process is `pid`. All values are
+    /// unknown if that process has exited, even if another process has its id by now.
     pub fn container_counters(&self, id: &str, pid: u32) -> Counters {
         let Some(cgroup) = Cgroup::of_container(self, id, pid) else {
             return Counters::default();
@@ -119,7 +120,8 @@ impl UsageReader {
         let cpu = self.read("/proc/stat").and_then(|text| parse::host_cpu(&text));
         let memory = self.read("/proc/meminfo").and_then(|text| parse::host_memory(&text));
 
-        // Partitions, RAID arrays and encrypted volumes have no device, and would count the same bytes again.
+        // Partitions, RAID arrays and encrypted volumes have no device, and would count the same
+        // bytes again.
         let is_physical = |disk: &str| self.exists(format!("/sys/block/{disk}/device"));
         let disk =
             self.read("/proc/diskstats").and_then(|text| parse::total_disk_io(&text, is_physical));
@@ -160,10 +162,12 @@ fn is_external_interface(name: &str) -> bool {
     !INTERNAL_INTERFACES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns the counters of each process group together with its descendants, in the order of `groups`.
+/// Returns the counters of each process group together with its descendants, in the order of
+/// `groups`.
 ///
-/// Memory is the sum of the resident sets, so a page that several processes share counts several times. The kernel
-/// does not count network traffic by process, and shows disk traffic only to callers that may trace the process.
+/// Memory is the sum of the resident sets, so a page that several processes share counts several
+/// times. The kernel does not count network traffic by process, and shows disk traffic only to
+/// callers that may trace the process.
 pub fn process_group_counters(groups: &[i32]) -> Vec<Counters> {
     if groups.is_empty() {
         return Vec::new();

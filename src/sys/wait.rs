@@ -1,5 +1,5 @@
-//! Reports slow operations, so that the command line can tell the user what it is waiting for. The agent registers
-//! no listener, so it reports nothing.
+//! Reports slow operations, so that the command line can tell the user what it is waiting for. The
+//! agent registers no listener, so it reports nothing.
 
 use std::pin::pin;
 use std::sync::OnceLock;
@@ -13,13 +13,15 @@ tokio::task_local! {
     static INSIDE_WAIT: bool;
 }
 
-/// Registers `listener` for the whole process. It is called with the description of each [`announce_if_slow`] wait that
-/// lasts longer than `delay`. Only the first registration has an effect.
+/// Registers `listener` for the whole process. It is called with the description of each
+/// [`announce_if_slow`] wait that lasts longer than `delay`. Only the first registration has an
+/// effect.
 pub fn set_slow_wait_listener(delay: Duration, listener: Listener) {
     LISTENER.get_or_init(|| (delay, listener));
 }
 
-/// Awaits `work`, and tells the listener if that takes long. `what` completes the phrase "waiting for".
+/// Awaits `work`, and tells the listener if that takes long. `what` completes the phrase "waiting
+/// for".
 ///
 /// Of nested waits, only the outermost is reported, because it knows the purpose best.
 pub fn announce_if_slow<F: Future>(what: &str, work: F) -> impl Future<Output = F::Output> {

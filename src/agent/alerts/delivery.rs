@@ -1,4 +1,5 @@
-//! Delivers one message to one target, through another member if this member cannot reach the target.
+//! Delivers one message to one target, through another member if this member cannot reach the
+//! target.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -32,7 +33,8 @@ const MEMBER_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_add(Duration::from_
 /// The cause of the last failure of each target whose last request has failed.
 pub(crate) type FailureByTarget = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Delivers notifications to their targets. Clones are cheap, and share the record of failed deliveries.
+/// Delivers notifications to their targets. Clones are cheap, and share the record of failed
+/// deliveries.
 #[derive(Clone)]
 pub(crate) struct Notifier {
     pub(crate) host: Arc<dyn Host>,
@@ -43,7 +45,8 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
-    /// Returns the member that sends notifications, or `None` while this member does not know who is reachable.
+    /// Returns the member that sends notifications, or `None` while this member does not know who
+    /// is reachable.
     pub(super) async fn sending_member(&self) -> Result<Option<NodeId>, AgentError> {
         let observation = self.cluster.observe_fleet().await?;
         if !observation.is_settled {
@@ -61,7 +64,8 @@ impl Notifier {
 
     /// Sends `notification`, or a heartbeat, and tells all members whether the target works.
     ///
-    /// `attempt` is the number of earlier failures. It selects which members try to reach the target.
+    /// `attempt` is the number of earlier failures. It selects which members try to reach the
+    /// target.
     pub(super) async fn deliver(
         &self,
         target: &str,
@@ -123,11 +127,13 @@ impl Notifier {
         DeliveryResult::Failed(first_error.unwrap_or_else(nobody))
     }
 
-    /// Returns the members that try to reach the target. Each further attempt begins with another member.
+    /// Returns the members that try to reach the target. Each further attempt begins with another
+    /// member.
     async fn candidates(&self, attempt: u32) -> Result<Vec<NodeId>, AgentError> {
         let observation = self.cluster.observe_fleet().await?;
 
-        // A request to a URL of the cluster's choice could reach into the network of a member that accepts no commands.
+        // A request to a URL of the cluster's choice could reach into the network of a member that
+        // accepts no commands.
         let mut members = Vec::new();
         for (&node, member) in &observation.members {
             if member.role == Role::Full
@@ -194,7 +200,8 @@ pub(crate) async fn send_to_target(
     })
 }
 
-/// Sends a test message from the member that sends the real messages, even while notifications are muted.
+/// Sends a test message from the member that sends the real messages, even while notifications are
+/// muted.
 ///
 /// # Errors
 ///

@@ -1,7 +1,8 @@
-//! The events about problems and notifications: those in the journal, and those that wait for the disk.
+//! The events about problems and notifications: those in the journal, and those that wait for the
+//! disk.
 //!
-//! Operators must be notified even if the disk is full or hangs. An event therefore takes effect as soon as it is
-//! added, and is written to the journal as soon as possible.
+//! Operators must be notified even if the disk is full or hangs. An event therefore takes effect as
+//! soon as it is added, and is written to the journal as soon as possible.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::journal::JournalHandle;
 /// How long one read or one batch of writes may take.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of events that are not yet in the journal. Beyond this limit, the oldest are dropped.
+/// The maximum number of events that are not yet in the journal. Beyond this limit, the oldest are
+/// dropped.
 const UNSAVED_MAX: usize = 4096;
 
 pub(super) struct EventLog {
@@ -68,7 +70,8 @@ impl EventLog {
         self.rebuild_history();
     }
 
-    /// Reloads the saved events if the journal has changed. Keeps the previous events if reading fails.
+    /// Reloads the saved events if the journal has changed. Keeps the previous events if reading
+    /// fails.
     pub(super) async fn refresh(&mut self) {
         let digest = self.journal.digest();
         if self.digest == Some(digest) {
@@ -82,7 +85,8 @@ impl EventLog {
         }
     }
 
-    /// Writes unsaved events to the journal until [`JOURNAL_TIMEOUT`] expires. The journal reports its own failures.
+    /// Writes unsaved events to the journal until [`JOURNAL_TIMEOUT`] expires. The journal reports
+    /// its own failures.
     pub(super) async fn save(&mut self) {
         let writes = async {
             while let Some(event) = self.unsaved.front() {

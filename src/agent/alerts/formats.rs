@@ -20,7 +20,8 @@ const SLACK_BYTES_MAX: usize = 4000;
 /// (<https://discord.com/developers/docs/resources/webhook>).
 const DISCORD_BYTES_MAX: usize = 2000;
 
-/// Builds the HTTP request for a target. Returns `None` if `format` needs a notification, and there is none.
+/// Builds the HTTP request for a target. Returns `None` if `format` needs a notification, and there
+/// is none.
 pub(super) fn build_webhook_request(
     format: NotifyFormat,
     url: Url,
@@ -32,7 +33,8 @@ pub(super) fn build_webhook_request(
         }
         NotifyFormat::Ntfy => ntfy(url, notification?),
         NotifyFormat::Slack => {
-            // Slack reads `<!channel>` as a mention, and a part of the text comes from tasks and workers.
+            // Slack reads `<!channel>` as a mention, and a part of the text comes from tasks and
+            // workers.
             let text = truncate(&notification?.text, SLACK_BYTES_MAX);
             let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
             post_json(url, &json!({ "text": text }))

@@ -1,5 +1,5 @@
-//! Automatic backups. The reachable full member with the lowest ID creates them when they are due, and records the
-//! result in the document.
+//! Automatic backups. The reachable full member with the lowest ID creates them when they are due,
+//! and records the result in the document.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +33,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 const CONCURRENT_UPLOADS: usize = 4;
 
-/// Returns the member that writes backups. Returns `None` if no member qualifies, or if this member has not
-/// synchronised with the cluster yet.
+/// Returns the member that writes backups. Returns `None` if no member qualifies, or if this member
+/// has not synchronised with the cluster yet.
 pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
     if fleet.not_synced_reason.is_some() {
         return None;
@@ -204,7 +204,8 @@ impl BackupScheduler {
         Ok(catalog::upload_archive_and_prune(&target, head, archive, keep).await?)
     }
 
-    /// Records the result for each target in the document, so that all members know when the next backup is due.
+    /// Records the result for each target in the document, so that all members know when the next
+    /// backup is due.
     async fn record_attempts(
         &self,
         state: &BackupState,

@@ -1,7 +1,7 @@
 //! Replicates the ban list to the other members.
 //!
-//! Changes are pushed to the neighbours, which forward them. To repair lost changes, the whole list is compared with
-//! each new neighbour, and periodically with every member in turn.
+//! Changes are pushed to the neighbours, which forward them. To repair lost changes, the whole list
+//! is compared with each new neighbour, and periodically with every member in turn.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout};
 use crate::bans::{BanContext, CHECK_INTERVAL};
 use crate::cluster::handle::Command;
 
-/// The maximum number of entries in one request. A page of the largest possible entries still fits into the body.
+/// The maximum number of entries in one request. A page of the largest possible entries still fits
+/// into the body.
 const PAGE_SIZE: usize = 400;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +27,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(agent: &BanContext) {
     // These members have received every change since their list was last compared with ours.
     let mut in_sync = BTreeSet::<NodeId>::new();
-    // Each member starts the rotation at its own ID, so that they do not all compare with the same member.
+    // Each member starts the rotation at its own ID, so that they do not all compare with the same
+    // member.
     let mut compared = agent.cluster.me();
     let mut compared_at = Instant::now();
 
@@ -47,7 +49,8 @@ pub(super) async fn run(agent: &BanContext) {
 
         let mut targets: BTreeSet<NodeId> = view.neighbours.into_iter().collect();
         if !view.workers.is_empty() {
-            // Workers do not forward changes, so each full member serves the workers up to the next full member.
+            // Workers do not forward changes, so each full member serves the workers up to the next
+            // full member.
             let ring = alive.range(agent.cluster.me()..).chain(alive.range(..agent.cluster.me()));
             for node in ring {
                 targets.insert(*node);
@@ -74,7 +77,8 @@ pub(super) async fn run(agent: &BanContext) {
     }
 }
 
-/// Pushes `changes` to `node`. If `changes` is `None`, compares both lists and pushes the entries that differ.
+/// Pushes `changes` to `node`. If `changes` is `None`, compares both lists and pushes the entries
+/// that differ.
 async fn send(
     agent: &BanContext,
     node: NodeId,

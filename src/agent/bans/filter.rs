@@ -1,7 +1,7 @@
 //! The nftables table that blocks banned addresses.
 //!
-//! It drops only the first packet of TCP connections and UDP flows, so that open connections and replies to
-//! this machine pass. The kernel removes each address when its ban expires.
+//! It drops only the first packet of TCP connections and UDP flows, so that open connections and
+//! replies to this machine pass. The kernel removes each address when its ban expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -59,8 +59,8 @@ pub(crate) struct BanFilter {
 }
 
 impl BanFilter {
-    /// Returns the filter of the member with the address `own`, without installing anything. Each member has
-    /// its own table, because two clusters can share a machine.
+    /// Returns the filter of the member with the address `own`, without installing anything. Each
+    /// member has its own table, because two clusters can share a machine.
     pub(crate) fn new(own: Ipv6Addr) -> Self {
         let [a, b, c, ..] = own.segments();
         let name = format!("raptor-bans-{a:04x}{b:04x}{c:04x}");
@@ -72,8 +72,9 @@ impl BanFilter {
         Ok(Nftables::open()?.active_rules(&self.table_id)?.len() == RULE_COUNT)
     }
 
-    /// Blocks exactly the `wanted` addresses until their bans expire, except on the UDP port `mesh_port`.
-    /// Sends only the differences to the kernel, unless another process has changed the rules.
+    /// Blocks exactly the `wanted` addresses until their bans expire, except on the UDP port
+    /// `mesh_port`. Sends only the differences to the kernel, unless another process has changed
+    /// the rules.
     pub(crate) fn set_blocked_addresses(
         &mut self,
         wanted: Expiries,
@@ -119,7 +120,8 @@ impl BanFilter {
         Ok(current)
     }
 
-    /// Returns the changes from `current` to `wanted`. If `current` is unknown, the first batch replaces the table.
+    /// Returns the changes from `current` to `wanted`. If `current` is unknown, the first batch
+    /// replaces the table.
     fn batches(
         &self,
         current: Option<Expiries>,
@@ -153,7 +155,8 @@ impl BanFilter {
                     }
                 }
 
-                // Add the outdated elements first, because deleting an expired element would fail the batch.
+                // Add the outdated elements first, because deleting an expired element would fail
+                // the batch.
                 batch.add_elements(&self.table_id, set.name, &outdated);
                 batch.delete_elements(&self.table_id, set.name, &outdated);
                 batch.add_elements(&self.table_id, set.name, &new);
@@ -164,8 +167,8 @@ impl BanFilter {
     }
 
     fn empty_table(&self, mesh_port: u16) -> Table {
-        // TCP is judged by its flags, because connection tracking also reports a connection as new if it was
-        // opened before tracking began.
+        // TCP is judged by its flags, because connection tracking also reports a connection as new
+        // if it was opened before tracking began.
         let opens_tcp = Rule::new().protocol(TCP).masked_equals(
             Payload::TCP_FLAGS,
             &[TCP_SYN | TCP_ACK],
@@ -186,7 +189,8 @@ impl BanFilter {
             }
         }
 
-        // The chain runs after connection tracking, and before a container engine forwards its ports.
+        // The chain runs after connection tracking, and before a container engine forwards its
+        // ports.
         let chain = Chain::filter("prerouting", Hook::Prerouting, NF_IP_PRI_MANGLE, rules);
         Table { id: self.table_id.clone(), sets, chains: vec![chain] }
     }

@@ -1,6 +1,8 @@
-//! Finds the addresses from which operators have logged in to this machine, so that they are never banned.
+//! Finds the addresses from which operators have logged in to this machine, so that they are never
+//! banned.
 //!
-//! raptor's commands record their own SSH client. Logins with plain `ssh` are read from the logs of `sshd`.
+//! raptor's commands record their own SSH client. Logins with plain `ssh` are read from the logs of
+//! `sshd`.
 
 use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};
@@ -25,10 +27,12 @@ use crate::bans::{BanContext, Bans, LOGINS_WAIT};
 const LOG_FILES: [&str; 4] =
     ["/var/log/auth.log", "/var/log/auth.log.1", "/var/log/secure", "/var/log/messages"];
 
-/// The maximum number of bytes that are read from a log file. Only the end of a larger file is read.
+/// The maximum number of bytes that are read from a log file. Only the end of a larger file is
+/// read.
 const LOG_SIZE_MAX: u64 = 256 * 1024 * 1024;
 
-/// How many bytes at the end of a log file are read again next time, because the last line may have been incomplete.
+/// How many bytes at the end of a log file are read again next time, because the last line may have
+/// been incomplete.
 const OVERLAP_BYTES: u64 = 4096;
 /// How far consecutive reads of the systemd journal overlap, in seconds.
 const OVERLAP_SECONDS: u64 = 60;
@@ -58,14 +62,16 @@ pub fn is_ssh_client_hidden() -> bool {
 
 /// Records the SSH client's address as an operator's login, if this process descends from `sshd`.
 ///
-/// The check excludes daemons that were started over SSH long ago, which still have `SSH_CONNECTION` set.
+/// The check excludes daemons that were started over SSH long ago, which still have
+/// `SSH_CONNECTION` set.
 pub fn record_session(home: &Home) {
     if home.agent_directory().is_dir() && process::descends_from("sshd") {
         record_client(home);
     }
 }
 
-/// Records the SSH client's address as an operator's login, even if the SSH server is not called `sshd`.
+/// Records the SSH client's address as an operator's login, even if the SSH server is not called
+/// `sshd`.
 ///
 /// Use this only in commands that no daemon runs. Other commands use [`record_session`].
 pub fn record_client(home: &Home) {
@@ -76,8 +82,9 @@ pub fn record_client(home: &Home) {
 
 /// Records an operator's login from `address`, and deletes expired logins.
 ///
-/// Each address is an empty file, so recording needs neither a lock nor a running agent. Errors are ignored, because
-/// the command must work anyway. A member that cannot write to its disk rejects an operator's new bans instead.
+/// Each address is an empty file, so recording needs neither a lock nor a running agent. Errors are
+/// ignored, because the command must work anyway. A member that cannot write to its disk rejects an
+/// operator's new bans instead.
 pub(super) fn record_operator_login(home: &Home, address: IpAddr) {
     let directory = logins_directory(home);
     let now = wall_clock();
@@ -111,12 +118,14 @@ fn recorded(home: &Home) -> Logins {
     logins.take(LOGINS_MAX).collect()
 }
 
-/// Adds the latest SSH logins to the ban list. Returns a fault if that takes longer than [`LOGINS_WAIT`].
+/// Adds the latest SSH logins to the ban list. Returns a fault if that takes longer than
+/// [`LOGINS_WAIT`].
 pub(super) async fn refresh_logins(bans: &Bans) -> Option<BanFault> {
     if bans.logins.run(LOGINS_WAIT).await { None } else { Some(BanFault::LoginsUnread) }
 }
 
-/// Reads the SSH logins whenever [`refresh_logins`] is called. Each run reads only the new part of the logs. Never returns.
+/// Reads the SSH logins whenever [`refresh_logins`] is called. Each run reads only the new part of
+/// the logs. Never returns.
 pub(super) async fn run(agent: &BanContext) {
     let bans = &agent.bans;
     let mut journal_read_at = Timestamp::default();
@@ -170,8 +179,8 @@ pub(super) async fn run(agent: &BanContext) {
 
 /// Adds the logins in the unread part of a log file to `logins`.
 ///
-/// `offsets` maps inodes to the position at which reading continues; an inode survives log rotation. Returns the
-/// file's inode and its next offset.
+/// `offsets` maps inodes to the position at which reading continues; an inode survives log
+/// rotation. Returns the file's inode and its next offset.
 async fn read_log(
     path: &Path,
     offsets: &BTreeMap<u64, u64>,
@@ -237,8 +246,9 @@ async fn read_lines(
 
 /// Parses a line like `TIME HOST sshd[PID]: Accepted METHOD for USER from ADDRESS port ...`.
 ///
-/// Returns the client's address, and the time if the line has a Unix timestamp. Only the start of a message is
-/// matched, because remote clients choose the user names in the other messages of `sshd`.
+/// Returns the client's address, and the time if the line has a Unix timestamp. Only the start of a
+/// message is matched, because remote clients choose the user names in the other messages of
+/// `sshd`.
 fn parse_login(line: &str) -> Option<(IpAddr, Option<Timestamp>)> {
     let (head, message) = line.split_once(": ")?;
     let process = head.rsplit(' ').next()?.split('[').next()?;

@@ -55,7 +55,8 @@ pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, 
     Ok(overview)
 }
 
-/// Bans the requested addresses, except those that a member protects, such as an operator's own address.
+/// Bans the requested addresses, except those that a member protects, such as an operator's own
+/// address.
 pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange, AgentError> {
     let bans = &agent.bans;
     let view = view_as_full_member(&agent).await?;
@@ -83,7 +84,8 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
         logins::record_operator_login(&bans.home, login);
     }
 
-    // Members share their logins while the list is in use, so a flood of automatic bans need not query them each time.
+    // Members share their logins while the list is in use, so a flood of automatic bans need not
+    // query them each time.
     let asks_all = is_operator || !bans.list().is_in_use();
     let ProtectionSurvey { mut change, own_faults } = if asks_all {
         survey_members(&agent, &view, addresses.clone()).await
@@ -121,7 +123,8 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
     Ok(change)
 }
 
-/// Lifts the bans of the requested addresses. A request with a `source` lifts only the bans that this source added.
+/// Lifts the bans of the requested addresses. A request with a `source` lifts only the bans that
+/// this source added.
 pub(crate) async fn remove(
     agent: BanContext,
     request: RemoveBans,
@@ -153,7 +156,8 @@ pub(crate) async fn remove(
         enforce_change(bans, &view, only.is_none(), &[], &mut change).await;
     }
     if only.is_none() {
-        // Warn even if nothing was banned here, because an unreachable member may have a ban that no other has.
+        // Warn even if nothing was banned here, because an unreachable member may have a ban that
+        // no other has.
         let responses = check_all(&agent, &view, Vec::new()).await;
         let unreachable = responses.into_iter().filter(|(_, response)| response.is_none());
         change.warnings.extend(warnings(
@@ -163,7 +167,8 @@ pub(crate) async fn remove(
     Ok(change)
 }
 
-/// Returns which of the requested addresses this member protects, and the faults that affect its bans.
+/// Returns which of the requested addresses this member protects, and the faults that affect its
+/// bans.
 pub(crate) async fn check_protected_addresses(
     agent: BanContext,
     request: CheckBans,
@@ -206,14 +211,16 @@ pub(crate) fn merge_pushed_entries(bans: &Bans, request: PushBans) {
     }
 }
 
-/// Compares another member's digest with this member's ban list. Returns the digest of each bucket if they differ.
+/// Compares another member's digest with this member's ban list. Returns the digest of each bucket
+/// if they differ.
 pub(crate) fn compare_digest(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
     let mut list = bans.list();
     list.expire(wall_clock());
     if list.digest() == request.digest { None } else { Some(list.bucket_digests()) }
 }
 
-/// Sends [`CheckBans`] to every member, and returns each member's response, or `None` if the request failed.
+/// Sends [`CheckBans`] to every member, and returns each member's response, or `None` if the
+/// request failed.
 async fn check_all(
     agent: &BanContext,
     view: &BanView,
@@ -230,7 +237,8 @@ async fn check_all(
     join_all(calls).await
 }
 
-/// The combined responses of all members: which addresses they protect, and which members cannot enforce bans.
+/// The combined responses of all members: which addresses they protect, and which members cannot
+/// enforce bans.
 #[derive(Default)]
 struct ProtectionSurvey {
     change: BanChange,
@@ -261,8 +269,8 @@ async fn survey_members(
     survey
 }
 
-/// Triggers an enforcement round. For an operator's request, also waits for the round and adds a warning to `change`
-/// for the faults that are not in `reported`.
+/// Triggers an enforcement round. For an operator's request, also waits for the round and adds a
+/// warning to `change` for the faults that are not in `reported`.
 async fn enforce_change(
     bans: &Bans,
     view: &BanView,
@@ -284,7 +292,8 @@ async fn enforce_change(
     change.warnings.extend(warnings(problem.map(|problem| (view.own.name.clone(), problem))));
 }
 
-/// Fails if this member cannot write to its disk, because the operator's own login may then not have been recorded.
+/// Fails if this member cannot write to its disk, because the operator's own login may then not
+/// have been recorded.
 fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
     let probe = tempfile::tempfile_in(bans.home.agent_directory());
     probe.and_then(|mut file| file.write_all(b"\n")).map_err(|error| {

@@ -1,5 +1,5 @@
-//! Keeps the artefacts that the configuration lists on this member. Missing artefacts are downloaded from other
-//! members, and unlisted artefacts are deleted.
+//! Keeps the artefacts that the configuration lists on this member. Missing artefacts are
+//! downloaded from other members, and unlisted artefacts are deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,8 +34,9 @@ pub(crate) struct ArtefactFetcher {
     pub(crate) errors: DownloadErrors,
 }
 
-/// Returns the artefacts that this member must keep, or `None` if this version cannot read their list. Full members
-/// keep all binaries of an upgrade, but a worker gets only the binary for its own architecture.
+/// Returns the artefacts that this member must keep, or `None` if this version cannot read their
+/// list. Full members keep all binaries of an upgrade, but a worker gets only the binary for its
+/// own architecture.
 fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> {
     let document = &view.document;
     let is_worker = document.workers.contains_key(&view.me);
@@ -47,7 +48,8 @@ fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> 
         if !is_worker || binary::own_architecture().as_ref() == Some(architecture) {
             let artefact =
                 Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
-            // The id makes a second attempt wake the fetcher. The first attempt may have found a damaged file.
+            // The id makes a second attempt wake the fetcher. The first attempt may have found a
+            // damaged file.
             required.insert(format!("upgrade {} for {architecture}", upgrade.id), artefact);
         }
     }

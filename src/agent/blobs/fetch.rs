@@ -1,7 +1,7 @@
 //! Downloads blobs of all kinds from other members.
 //!
-//! A download resumes where an earlier attempt stopped. The blob appears in its store only after its size and its
-//! SHA-256 have been verified.
+//! A download resumes where an earlier attempt stopped. The blob appears in its store only after
+//! its size and its SHA-256 have been verified.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -147,7 +147,8 @@ struct Shared {
     image_files: ArtefactDirectory,
     cluster: Cluster,
     peers: PeerClient,
-    /// One lock for each digest, because concurrent downloads of a blob would write to the same partial file.
+    /// One lock for each digest, because concurrent downloads of a blob would write to the same
+    /// partial file.
     downloads: NamedLocks,
 }
 
@@ -172,7 +173,8 @@ impl Blobs {
         }
     }
 
-    /// Returns the path of `blob`. If this member lacks the blob, it first tries each of [`Self::source_members`] once.
+    /// Returns the path of `blob`. If this member lacks the blob, it first tries each of
+    /// [`Self::source_members`] once.
     ///
     /// # Errors
     ///
@@ -195,7 +197,8 @@ impl Blobs {
         Err(FetchError::Sources(SourceFailures(failures)))
     }
 
-    /// Returns the path of `blob`. If this member lacks the blob, it first downloads the blob from the member `source`.
+    /// Returns the path of `blob`. If this member lacks the blob, it first downloads the blob from
+    /// the member `source`.
     ///
     /// # Errors
     ///
@@ -213,8 +216,9 @@ impl Blobs {
         Ok(artefacts.directory().join(blob.digest))
     }
 
-    /// Returns the other full members that are alive. The list starts after this member, which spreads the load.
-    /// Workers are never sources, because a worker could provide any content under an image's name.
+    /// Returns the other full members that are alive. The list starts after this member, which
+    /// spreads the load. Workers are never sources, because a worker could provide any content
+    /// under an image's name.
     ///
     /// # Errors
     ///

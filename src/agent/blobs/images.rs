@@ -1,11 +1,12 @@
 //! Manages the container images of apps on this member.
 //!
-//! Images come from registries, from the user's host and from other members. An image is removed a day after the
-//! last app needed it, or immediately if the disk is short of space. Only images that raptor has fetched are
-//! removed. The login for a registry is the secret `registry-HOST`, which contains `USER:PASSWORD`.
+//! Images come from registries, from the user's host and from other members. An image is removed a
+//! day after the last app needed it, or immediately if the disk is short of space. Only images that
+//! raptor has fetched are removed. The login for a registry is the secret `registry-HOST`, which
+//! contains `USER:PASSWORD`.
 //!
-//! If no registry provides an image, only its missing layers are copied from other members. A member without a
-//! Docker engine forwards the images that a user sends to it.
+//! If no registry provides an image, only its missing layers are copied from other members. A
+//! member without a Docker engine forwards the images that a user sends to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -60,7 +61,8 @@ const UNPACK_PREFIX: &str = ".save-";
 /// The most bytes of exported layers that are kept for other members to download.
 const EXPORTED_BYTES_MAX: u64 = 4 << 30;
 
-/// How long a new layer or image is protected from removal, because a transfer or deploy may still be using it.
+/// How long a new layer or image is protected from removal, because a transfer or deploy may still
+/// be using it.
 const IN_USE_FOR: Duration = Duration::from_secs(60 * 60);
 /// How long an exported layer is kept.
 const LAYER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
@@ -68,19 +70,23 @@ const LAYER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often unused images and layers are removed.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// How often the free space of Docker's disk is checked while there are images that could be removed.
+/// How often the free space of Docker's disk is checked while there are images that could be
+/// removed.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Docker's disk counts as short of space if both less than a fifth of it and less than this many bytes are free.
+/// Docker's disk counts as short of space if both less than a fifth of it and less than this many
+/// bytes are free.
 const LOW_SPACE_BYTES: u64 = 20 << 30;
 
-/// The approximate disk space that Docker needs to load an image, as a multiple of the compressed layers' size.
+/// The approximate disk space that Docker needs to load an image, as a multiple of the compressed
+/// layers' size.
 const LOAD_SPACE_FACTOR: u64 = 5;
 
 /// The most images whose exported files are remembered.
 const EXPORTS_MAX: usize = 64;
 
-/// Finds, pins, transfers and removes the container images of this member. Clones share their state.
+/// Finds, pins, transfers and removes the container images of this member. Clones share their
+/// state.
 #[derive(Clone)]
 pub struct Images {
     shared: Arc<Shared>,
@@ -98,7 +104,8 @@ struct Shared {
     cluster: Cluster,
     vault: Arc<Vault>,
     locks: NamedLocks,
-    /// Each transfer holds a read lock, which keeps [`Images::delete_exported_layers`] from deleting the files in `artefacts`.
+    /// Each transfer holds a read lock, which keeps [`Images::delete_exported_layers`] from
+    /// deleting the files in `artefacts`.
     transfers: RwLock<()>,
     /// The files of the images that have been exported, keyed by image id.
     exports: Mutex<BTreeMap<String, ExportedImage>>,
@@ -140,7 +147,8 @@ impl From<LoadError> for AgentError {
     }
 }
 
-/// Converts a Docker error into an API error that tells a rejected request apart from an unavailable engine.
+/// Converts a Docker error into an API error that tells a rejected request apart from an
+/// unavailable engine.
 #[allow(clippy::needless_pass_by_value)] // `map_err` passes the error by value.
 fn engine_error(cause: DockerError) -> AgentError {
     match cause.rejection_message() {
@@ -181,13 +189,14 @@ fn describe_engine_problem(cause: &DockerError, compute_type: &str) -> (&'static
     ("has no Docker", remedy)
 }
 
-/// Returns whether a registry has responded that the image does not exist, or that access to it is denied.
+/// Returns whether a registry has responded that the image does not exist, or that access to it is
+/// denied.
 fn is_unknown_to_registry(cause: &DockerError) -> bool {
     matches!(cause, DockerError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()))
 }
 
-/// Pins an image to its last known digest, because Podman cannot look up a tag without pulling the image. If no
-/// digest is known, each member pulls the tag.
+/// Pins an image to its last known digest, because Podman cannot look up a tag without pulling the
+/// image. If no digest is known, each member pulls the tag.
 fn pin_without_registry(request: &PinImage) -> PinnedImage {
     let known = request.last.as_ref().or(request.local.as_ref());
     let problem = "Podman cannot look up tags; to update the image, name another tag or a digest";
@@ -254,8 +263,8 @@ impl Images {
         Some(self.shared.docker_root.get_or_init(|| root).clone())
     }
 
-    /// Removes the images that no kept revision needs, if the engine's disk would be short of space after
-    /// loading layers of `incoming_bytes`.
+    /// Removes the images that no kept revision needs, if the engine's disk would be short of space
+    /// after loading layers of `incoming_bytes`.
     async fn free_images(&self, incoming_bytes: u64) {
         let Shared { fetched, docker, cluster, .. } = &*self.shared;
         if fetched.is_empty() {
@@ -284,8 +293,8 @@ impl Images {
         }
     }
 
-    /// Deletes the exported layers that are older than `age`, except for those in `kept`. Docker keeps its own copies.
-    /// Does nothing while a transfer is in progress.
+    /// Deletes the exported layers that are older than `age`, except for those in `kept`. Docker
+    /// keeps its own copies. Does nothing while a transfer is in progress.
     pub(crate) fn delete_exported_layers(&self, kept: &[&str], age: Duration) {
         if let Ok(_lock) = self.shared.transfers.try_write()
             && let Err(error) = self
@@ -328,7 +337,8 @@ impl Images {
         for image in images {
             // A member without a Docker engine has no images.
             if let Ok(Some(local)) = self.shared.docker.find(image).await {
-                // A deploy that finds its image on this member does not send it, so the image must stay.
+                // A deploy that finds its image on this member does not send it, so the image must
+                // stay.
                 self.shared.fetched.reserve(&local.name, wall_clock());
                 found.push(report(image, &local));
             }
@@ -341,8 +351,8 @@ impl Images {
         self.shared.docker.count_present_layers(layers).await.map_err(engine_error)
     }
 
-    /// Resolves an image reference to a digest. The registry is asked first. The fallbacks are the digest of the last
-    /// deploy, the digest on the caller's host, and the digest on any member.
+    /// Resolves an image reference to a digest. The registry is asked first. The fallbacks are the
+    /// digest of the last deploy, the digest on the caller's host, and the digest on any member.
     pub async fn resolve_digest(&self, request: &PinImage) -> Result<PinnedImage, AgentError> {
         let image = &request.image;
         let reference = ImageReference::parse(image);
@@ -387,7 +397,8 @@ impl Images {
         }
     }
 
-    /// Returns the pinned reference of `image` from this member or another member that has the image.
+    /// Returns the pinned reference of `image` from this member or another member that has the
+    /// image.
     async fn pinned_by_members(&self, image: &str) -> Option<String> {
         let images = [image.to_owned()];
         if let Some(found) = self.find(&images).await.into_iter().next() {
@@ -419,7 +430,8 @@ impl Images {
             .map_err(engine_error)
     }
 
-    /// Exports the configuration and the requested layers of an image, so that other members can download them.
+    /// Exports the configuration and the requested layers of an image, so that other members can
+    /// download them.
     pub async fn export(&self, request: &ExportImage) -> Result<ImageContent, AgentError> {
         let image = self.shared.docker.find(&request.image).await.map_err(engine_error)?;
         let image = image.ok_or_else(|| {
@@ -489,8 +501,8 @@ impl Images {
         Ok(export)
     }
 
-    /// Loads an image into Docker from its uploaded files, or reports which files are still missing.
-    /// Fails with [`AgentError::Refused`] if the engine lacks a layer.
+    /// Loads an image into Docker from its uploaded files, or reports which files are still
+    /// missing. Fails with [`AgentError::Refused`] if the engine lacks a layer.
     pub async fn load(&self, content: &ImageContent) -> Result<LoadReport, AgentError> {
         Ok(self.load_files(content).await?)
     }
@@ -656,7 +668,8 @@ fn specs(record: &AppRecord, with_old: bool) -> Vec<&AppSpec> {
     if with_old { record.all_specs().collect() } else { record.current_specs().collect() }
 }
 
-/// Returns the images that `service` uses, including those of its `pre_start` commands, with their pull policy.
+/// Returns the images that `service` uses, including those of its `pre_start` commands, with their
+/// pull policy.
 fn service_images(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {
     let runtime = match &service.runtime {
         Runtime::Docker { image, pull } => Some((image.as_str(), *pull)),
@@ -667,8 +680,8 @@ fn service_images(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPoli
     runtime.into_iter().chain(before.map(move |image| (image, policy)))
 }
 
-/// Returns the names of the apps that use each image, keyed by image reference. `with_old` includes the revisions
-/// that are kept for a rollback.
+/// Returns the names of the apps that use each image, keyed by image reference. `with_old` includes
+/// the revisions that are kept for a rollback.
 fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>> {
     let mut images: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (app, record) in apps {
@@ -681,7 +694,8 @@ fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>
     images.into_iter().map(|(image, apps)| (image, apps.into_iter().collect())).collect()
 }
 
-/// Returns the images of all kept revisions, or `None` if an app is unreadable and may therefore need any image.
+/// Returns the images of all kept revisions, or `None` if an app is unreadable and may therefore
+/// need any image.
 fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
     for record in apps.values() {
         let has_unreadable_revision =
@@ -699,7 +713,8 @@ pub(crate) fn never_pulled_images(apps: &AppRecords) -> Vec<String> {
     images.filter(|image| pull_policy_of(apps, image) == PullPolicy::Never).collect()
 }
 
-/// Returns the pull policy of the first service that uses `image`, or the default policy if no service uses it.
+/// Returns the pull policy of the first service that uses `image`, or the default policy if no
+/// service uses it.
 fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     let specs = apps.values().flat_map(|record| specs(record, true));
     let mut services = specs.flat_map(|spec| spec.services.values());
@@ -719,7 +734,8 @@ type LastNeeded = BTreeMap<String, Timestamp>;
 struct FetchedImages {
     path: PathBuf,
     known: Mutex<LastNeeded>,
-    /// When each image that no revision uses yet was fetched or requested. Its deploy may still be running.
+    /// When each image that no revision uses yet was fetched or requested. Its deploy may still be
+    /// running.
     reserved: Mutex<BTreeMap<String, Timestamp>>,
 }
 
@@ -730,8 +746,8 @@ impl FetchedImages {
         Self { path, known: Mutex::new(known.unwrap_or_default()), reserved: Mutex::default() }
     }
 
-    /// Records that raptor has fetched an image. An image without a digest in its name is not recorded and thus never
-    /// removed, because other users of Docker may need it too.
+    /// Records that raptor has fetched an image. An image without a digest in its name is not
+    /// recorded and thus never removed, because other users of Docker may need it too.
     fn note(&self, name: &str, now: Timestamp) {
         let parsed = ImageReference::parse(name);
         if parsed.digest.is_some() || parsed.tag.is_some_and(|tag| tag.starts_with("sha256-")) {
@@ -740,7 +756,8 @@ impl FetchedImages {
         }
     }
 
-    /// Protects a fetched image from removal for [`IN_USE_FOR`], because a deploy is about to use it.
+    /// Protects a fetched image from removal for [`IN_USE_FOR`], because a deploy is about to use
+    /// it.
     fn reserve(&self, name: &str, now: Timestamp) {
         let is_known = lock(&self.known).contains_key(name);
         if is_known {
@@ -748,7 +765,8 @@ impl FetchedImages {
         }
     }
 
-    /// Returns the images that can be removed immediately if space is short: those that are not `needed` or reserved.
+    /// Returns the images that can be removed immediately if space is short: those that are not
+    /// `needed` or reserved.
     fn dispensable(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
         let needed: BTreeSet<String> = engine_names(needed).collect();
         let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
@@ -767,7 +785,8 @@ impl FetchedImages {
         lock(&self.known).is_empty()
     }
 
-    /// Marks the images in `needed` as used at `now`, and returns those that have been unused for a day.
+    /// Marks the images in `needed` as used at `now`, and returns those that have been unused for a
+    /// day.
     fn unneeded(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
         self.change(|known| unneeded(known, needed, now))
     }
@@ -849,7 +868,8 @@ const DOWNLOAD_ATTEMPTS: u32 = 5;
 const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Images {
-    /// Returns the members from which an image may be copied. The list is empty until the document has arrived.
+    /// Returns the members from which an image may be copied. The list is empty until the document
+    /// has arrived.
     async fn source_members(&self) -> Vec<Member> {
         self.shared.blobs.source_members().await.unwrap_or_default()
     }
@@ -874,7 +894,8 @@ impl Images {
         join_all(asked).await
     }
 
-    /// Forwards a pin request to the other members. Returns `None` if none of them can look the image up.
+    /// Forwards a pin request to the other members. Returns `None` if none of them can look the
+    /// image up.
     async fn pin_elsewhere(&self, request: &PinImage) -> Option<Result<PinnedImage, AgentError>> {
         let forwarded = PinImage { is_forwarded: true, ..request.clone() };
         for member in self.source_members().await {
@@ -887,8 +908,8 @@ impl Images {
         None
     }
 
-    /// Collects the files of an image in [`Self::artefacts`], from this member or another. The layers in `known`, which
-    /// is keyed by diff id, are skipped.
+    /// Collects the files of an image in [`Self::artefacts`], from this member or another. The
+    /// layers in `known`, which is keyed by diff id, are skipped.
     pub(crate) async fn gather_files(
         &self,
         image: &str,
@@ -933,7 +954,8 @@ impl Images {
         let layers = found.into_iter().next().ok_or_else(gone)?.layers;
         let present = self.count_present_layers(&layers).await?;
         match self.copy_layers(node, image, &layers[present..], stage).await {
-            // podman and containerd's store need the files of all layers. What was copied is not sent again.
+            // podman and containerd's store need the files of all layers. What was copied is not
+            // sent again.
             Err(LoadError::Request(AgentError::Refused(_))) if present > 0 => {
                 self.copy_layers(node, image, &layers, stage).await
             }
@@ -965,7 +987,8 @@ impl Images {
         self.load_files(&content).await.map(drop)
     }
 
-    /// Downloads a file that `node` has exported. No other member has that file, so a failed download is resumed.
+    /// Downloads a file that `node` has exported. No other member has that file, so a failed
+    /// download is resumed.
     async fn download(&self, node: NodeId, file: &ImageBlob) -> Result<(), AgentError> {
         let blob = Blob::with_size(BlobKind::ImageFile, &file.sha256, file.bytes);
         let mut attempt = 1;
@@ -1040,8 +1063,8 @@ impl Images {
         self.shared.docker.architecture().await.err().filter(DockerError::has_no_engine)
     }
 
-    /// Returns how many of an image's layers are present in the Docker engine that would load the image. A member
-    /// without an engine forwards the request.
+    /// Returns how many of an image's layers are present in the Docker engine that would load the
+    /// image. A member without an engine forwards the request.
     pub async fn count_layers_in_engine(
         &self,
         request: &FindLayers,
@@ -1066,7 +1089,8 @@ impl Images {
         self.ask_others(&request, cause).await
     }
 
-    /// Downloads the files of an image from the member `request.from`, and loads the image into Docker.
+    /// Downloads the files of an image from the member `request.from`, and loads the image into
+    /// Docker.
     pub async fn load_from_member(&self, request: &CopyImage) -> Result<LoadReport, AgentError> {
         // Do not forward the request again if this member has no engine either.
         if let Some(cause) = self.missing_engine().await {
@@ -1078,7 +1102,8 @@ impl Images {
         self.load(&request.content).await
     }
 
-    /// Sends `request` to each other member until one succeeds. `cause` is why this member has no Docker engine.
+    /// Sends `request` to each other member until one succeeds. `cause` is why this member has no
+    /// Docker engine.
     async fn ask_others<T: DeserializeOwned>(
         &self,
         request: &impl Request<Response = T>,
@@ -1093,8 +1118,8 @@ impl Images {
         Err(self.no_engine(&cause).await)
     }
 
-    /// Returns the error for a missing Docker engine. It names this member, because the user's own host may well have
-    /// Docker.
+    /// Returns the error for a missing Docker engine. It names this member, because the user's own
+    /// host may well have Docker.
     async fn no_engine(&self, cause: &DockerError) -> AgentError {
         let members = self.shared.cluster.members().await.unwrap_or_default();
         let Some(me) = members.iter().find(|member| member.id == self.shared.me) else {

@@ -1,5 +1,5 @@
-//! Downloads the project files of all kept revisions, so that this member can run any app even if the member that
-//! received the upload is gone. Files that no revision needs are deleted.
+//! Downloads the project files of all kept revisions, so that this member can run any app even if
+//! the member that received the upload is gone. Files that no revision needs are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,7 +21,8 @@ use crate::cluster::view::ClusterView;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long an uploaded file is kept while no revision refers to it. A deploy over a slow link may take hours.
+/// How long an uploaded file is kept while no revision refers to it. A deploy over a slow link may
+/// take hours.
 const UPLOAD_KEPT_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, thiserror::Error)]
@@ -32,13 +33,14 @@ enum ProjectFileError {
     UnreadableManifest { digest: String },
 }
 
-/// The controller that downloads the manifests and packs of project files, and deletes unused files.
+/// The controller that downloads the manifests and packs of project files, and deletes unused
+/// files.
 pub(crate) struct ProjectFetcher {
     blobs: Blobs,
     /// The packs of each needed manifest that has been downloaded, keyed by the manifest's digest.
     lists: BTreeMap<String, PackList>,
-    /// The digests of the files that a revision has referred to. These are not pending uploads, so they are deleted
-    /// as soon as no revision needs them.
+    /// The digests of the files that a revision has referred to. These are not pending uploads, so
+    /// they are deleted as soon as no revision needs them.
     referenced: BTreeSet<String>,
 }
 
@@ -125,8 +127,8 @@ impl ProjectFetcher {
         Ok(())
     }
 
-    /// Deletes the files that no revision needs. Recent files are kept until all manifests have arrived, because a
-    /// missing manifest may need the packs of a removed manifest.
+    /// Deletes the files that no revision needs. Recent files are kept until all manifests have
+    /// arrived, because a missing manifest may need the packs of a removed manifest.
     fn prune(&mut self, manifests: &BTreeSet<String>, has_all_manifests: bool) {
         let packs = self.lists.values().flat_map(|list| list.packs.keys());
         let wanted: BTreeSet<&str> = manifests.iter().chain(packs).map(String::as_str).collect();

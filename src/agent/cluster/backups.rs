@@ -1,4 +1,5 @@
-//! The backup targets in the document, the results of their last backups, and when the next backups are due.
+//! The backup targets in the document, the results of their last backups, and when the next backups
+//! are due.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +14,9 @@ use serde_json::json;
 /// The delay before a failed backup of the cluster is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The bounds of the delay after a failed upload of volumes. The first retry happens before a notification reports
-/// the problem, because this member may only have lacked the files of a new deploy.
+/// The bounds of the delay after a failed upload of volumes. The first retry happens before a
+/// notification reports the problem, because this member may only have lacked the files of a new
+/// deploy.
 const VOLUMES_RETRY_MIN: Duration = Duration::from_secs(20);
 const VOLUMES_RETRY_MAX: Duration = Duration::from_secs(300);
 
@@ -23,7 +25,8 @@ const VOLUMES_RETRY_MAX: Duration = Duration::from_secs(300);
 pub struct BackupState {
     /// The settings under `config.backup`.
     pub config: BackupConfig,
-    /// The results under `backups`, keyed by the name of the backup target or by its [`volumes_record_key`].
+    /// The results under `backups`, keyed by the name of the backup target or by its
+    /// [`volumes_record_key`].
     pub records: BTreeMap<String, LastBackup>,
     /// The public recovery keys.
     pub keys: Vec<String>,
@@ -58,13 +61,15 @@ pub struct LastBackup {
 }
 
 impl LastBackup {
-    /// Returns the change that makes the backup to `target` due at once, or `None` if the last attempt has not failed.
+    /// Returns the change that makes the backup to `target` due at once, or `None` if the last
+    /// attempt has not failed.
     pub(crate) fn retry_change(&self, target: &str) -> Option<FieldChange> {
         self.error.as_ref()?;
         Some(FieldChange::Unset { path: fields::last_backup(target).path().join("tried_at") })
     }
 
-    /// Returns the document changes that replace the record `name`, currently `before`, with `self`.
+    /// Returns the document changes that replace the record `name`, currently `before`, with
+    /// `self`.
     ///
     /// The document merges objects, so fields and volumes that are gone must be unset explicitly.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
@@ -92,8 +97,8 @@ impl LastBackup {
 
 /// Returns the key of the record that tracks the upload of volumes to `target`.
 ///
-/// Volumes have a separate record, because their upload may take hours and must not delay the archives. The times
-/// in that record are the start times of the attempts.
+/// Volumes have a separate record, because their upload may take hours and must not delay the
+/// archives. The times in that record are the start times of the attempts.
 pub(crate) fn volumes_record_key(target: &str) -> String {
     format!("{target}:volumes")
 }
@@ -103,16 +108,16 @@ impl BackupState {
         self.records.get(name).cloned().unwrap_or_default()
     }
 
-    /// Returns a digest of the target's URL and the recovery keys, which together determine the directory that
-    /// volumes are uploaded to. Returns `None` if there is no such target.
+    /// Returns a digest of the target's URL and the recovery keys, which together determine the
+    /// directory that volumes are uploaded to. Returns `None` if there is no such target.
     pub(crate) fn volumes_location_digest(&self, target: &str) -> Option<String> {
         Some(digest_of(
             json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
         ))
     }
 
-    /// Returns the result of the last upload of volumes to `target`. A result for an earlier URL or recovery key is
-    /// ignored.
+    /// Returns the result of the last upload of volumes to `target`. A result for an earlier URL or
+    /// recovery key is ignored.
     pub(crate) fn last_volume_backup(&self, target: &str) -> LastBackup {
         let record = self.last_backup(&volumes_record_key(target));
         if record.name == self.volumes_location_digest(target) {
@@ -126,9 +131,11 @@ impl BackupState {
         self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
     }
 
-    /// Returns when volumes must next be uploaded to the target `name`, or `None` if no upload is pending.
+    /// Returns when volumes must next be uploaded to the target `name`, or `None` if no upload is
+    /// pending.
     ///
-    /// An upload follows each archive, because the archive lists the volumes that the upload must contain.
+    /// An upload follows each archive, because the archive lists the volumes that the upload must
+    /// contain.
     pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
@@ -148,8 +155,8 @@ impl BackupState {
         Some(tried_at.after(delay.clamp(VOLUMES_RETRY_MIN, VOLUMES_RETRY_MAX).min(every)))
     }
 
-    /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by target name.
-    /// See [`raptor_model::snapshot::VolumeProtectionStatus::backups`].
+    /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by
+    /// target name. See [`raptor_model::snapshot::VolumeProtectionStatus::backups`].
     pub(crate) fn backup_times_of_volume(
         &self,
         volume: &str,
@@ -158,7 +165,8 @@ impl BackupState {
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
 
-    /// Returns a problem if the volumes in the target `name` are two archives behind although no upload has failed.
+    /// Returns a problem if the volumes in the target `name` are two archives behind although no
+    /// upload has failed.
     fn late_volumes(&self, name: &str) -> Option<Problem> {
         let archive = self.last_backup(name).at?;
         let upload = self.last_volume_backup(name);
@@ -178,7 +186,8 @@ impl BackupState {
         )
     }
 
-    /// Returns when the next backup to the target `name` is due, or `None` if automatic backups are off.
+    /// Returns when the next backup to the target `name` is due, or `None` if automatic backups are
+    /// off.
     pub(crate) fn due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
@@ -195,7 +204,8 @@ impl BackupState {
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
-        // Only automatic backups write these records, so nothing would clear an old error while they are off.
+        // Only automatic backups write these records, so nothing would clear an old error while
+        // they are off.
         if self.config.every_ms != 0 {
             for name in self.config.targets.keys() {
                 problems.extend(ARCHIVE.problems(name, &self.last_backup(name)));

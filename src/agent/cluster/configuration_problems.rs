@@ -35,8 +35,8 @@ fn message(problem: &Problem) -> String {
     format!("configuration: {path}: {what}{}{effect}", nearest.unwrap_or_default())
 }
 
-/// Returns whether the problem only says that variables are set for a module that this member does not have.
-/// That is harmless: a module may exist only on the host of the user who adds machines.
+/// Returns whether the problem only says that variables are set for a module that this member does
+/// not have. That is harmless: a module may exist only on the host of the user who adds machines.
 pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
     let is_variables = matches!(problem.path.keys(), [provision, variables, _module]
         if provision == "provision" && variables == "variables");

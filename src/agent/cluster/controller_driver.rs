@@ -1,8 +1,9 @@
 //! Runs the agent's controllers (decision 64).
 //!
-//! A controller names the part of the view that it depends on, and has one function that acts on that part. The
-//! driver calls the function when the part changes, retries after errors, and records the result for
-//! `raptor agent status`. The design follows kube's `Controller` and omicron's background tasks.
+//! A controller names the part of the view that it depends on, and has one function that acts on
+//! that part. The driver calls the function when the part changes, retries after errors, and
+//! records the result for `raptor agent status`. The design follows kube's `Controller` and
+//! omicron's background tasks.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -34,10 +35,12 @@ pub(crate) trait Controller: Send {
     /// The controller's name in `raptor agent status` and in the log.
     const NAME: &'static str;
 
-    /// Whether the first run waits for the document. Without the document, everything would look unused.
+    /// Whether the first run waits for the document. Without the document, everything would look
+    /// unused.
     const NEEDS_DOCUMENT: bool = true;
 
-    /// Whether a new input cancels a run. Otherwise the next run starts when the current run has finished.
+    /// Whether a new input cancels a run. Otherwise the next run starts when the current run has
+    /// finished.
     const CANCELS_OUTDATED_RUNS: bool = false;
 
     /// The delays between retries after [`Self::reconcile`] has failed.
@@ -46,14 +49,16 @@ pub(crate) trait Controller: Send {
     /// The part of the view whose changes cause a run.
     type Input: PartialEq + Send + Sync;
 
-    /// Selects the input. The driver calls this after every change of the view, so it must be cheap.
+    /// Selects the input. The driver calls this after every change of the view, so it must be
+    /// cheap.
     fn input(view: &ClusterView) -> Self::Input;
 
     /// Brings the controlled state in line with `input`. The function must be idempotent.
     ///
     /// # Errors
     ///
-    /// After an error, the controller runs again after [`Self::BACKOFF`], or earlier if something changes.
+    /// After an error, the controller runs again after [`Self::BACKOFF`], or earlier if something
+    /// changes.
     fn reconcile(&mut self, input: &Self::Input) -> impl Future<Output = ReconcileResult> + Send;
 
     /// Returns the message of an ongoing failure that the controller retries on its own schedule,
@@ -63,7 +68,8 @@ pub(crate) trait Controller: Send {
         None
     }
 
-    /// Waits for a reason to run that is not in the view, such as a finished job. It must be cancel safe.
+    /// Waits for a reason to run that is not in the view, such as a finished job. It must be cancel
+    /// safe.
     fn next_event(&mut self) -> impl Future<Output = ()> + Send {
         pending()
     }
@@ -100,7 +106,8 @@ impl ControllerDriver {
         lock(&self.statuses).values().cloned().collect()
     }
 
-    /// Runs `controller` until the returned future is dropped. A panic restarts the agent: see [`crate::monitors::panics`].
+    /// Runs `controller` until the returned future is dropped. A panic restarts the agent: see
+    /// [`crate::monitors::panics`].
     pub(crate) fn run<'a, C: Controller + 'a>(&self, controller: C) -> BoxFuture<'a, ()> {
         let span = tracing::info_span!("controller", name = %C::NAME);
         let control_loop = self.clone().control_loop(controller).instrument(span);
@@ -148,7 +155,8 @@ impl ControllerDriver {
         Instant::now()
     }
 
-    /// Records a finished run in the controller's status, and returns when the controller must run again.
+    /// Records a finished run in the controller's status, and returns when the controller must run
+    /// again.
     fn record_result<C: Controller>(
         &self,
         controller: &C,

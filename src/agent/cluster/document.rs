@@ -1,4 +1,5 @@
-//! The document in the form that features need. Each part is derived again only when a write touches its sources.
+//! The document in the form that features need. Each part is derived again only when a write
+//! touches its sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,8 +30,8 @@ use crate::cluster::faults::Fault;
 /// The key of the configuration that holds the user's own values.
 const USER_VALUES: &str = "user";
 
-/// One state of the document. Successive states share their unchanged parts, so they are cheap to clone and to
-/// compare.
+/// One state of the document. Successive states share their unchanged parts, so they are cheap to
+/// clone and to compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DocumentView {
     pub(crate) stamp: SchedulingStamp,
@@ -39,16 +40,18 @@ pub(crate) struct DocumentView {
     pub(crate) tickets: Arc<BTreeMap<String, TicketRecord>>,
     pub(crate) machines: Arc<MachineRecords>,
     pub(crate) tombstones: Arc<Tombstones>,
-    /// The members whose tasks must move, because of `raptor drain` or because they are marked for removal.
+    /// The members whose tasks must move, because of `raptor drain` or because they are marked for
+    /// removal.
     pub(crate) drained: BTreeSet<NodeId>,
     pub(crate) stand_ins: BTreeSet<NodeId>,
-    /// The attributes that full members have recorded for each worker. A worker's own facts are not used, because
-    /// the worker could forge them to attract tasks.
+    /// The attributes that full members have recorded for each worker. A worker's own facts are not
+    /// used, because the worker could forge them to attract tasks.
     pub(crate) workers: Arc<BTreeMap<NodeId, MemberSelectionAttributes>>,
     /// The services that each worker may run and the files that it may read.
     pub(crate) grants: Arc<Grants>,
 
-    /// The document's layer of the configuration, without the user's own values, which raptor ignores.
+    /// The document's layer of the configuration, without the user's own values, which raptor
+    /// ignores.
     pub(crate) config: Arc<Value>,
     pub(crate) gateway: GatewayConfig,
     pub(crate) notify: Arc<NotifyConfig>,
@@ -148,7 +151,8 @@ impl DocumentView {
         self.unreadable = self.find_unreadable(records);
     }
 
-    /// Derives the settings from the document's configuration. Returns whether any setting has changed.
+    /// Derives the settings from the document's configuration. Returns whether any setting has
+    /// changed.
     fn update_config(&mut self, document: &Document) -> bool {
         let mut config = document.config_layer();
         // An invalid value is kept, so that validation reports it.
@@ -262,7 +266,8 @@ impl DocumentView {
     }
 
     fn find_unreadable(&self, records: &Records) -> Option<Fault> {
-        // A record lacks fields if one member changed it while another removed it. That is harmless.
+        // A record lacks fields if one member changed it while another removed it. That is
+        // harmless.
         let malformed = records.malformed.iter().find(|(_, malformed)| !malformed.lacks_field);
         if let Some((path, malformed)) = malformed {
             let cause = malformed.reason.clone();

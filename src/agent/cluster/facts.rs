@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::{Fault, Subsystem, abridged_names};
 
-/// Something that a feature has found out about this machine, and that gossip carries to all members.
+/// Something that a feature has found out about this machine, and that gossip carries to all
+/// members.
 #[derive(Debug)]
 pub enum Fact {
     /// The compute types whose driver works on this machine. `scopes` maps each compute type to its
@@ -41,7 +42,8 @@ pub enum Fact {
 #[serde(rename_all = "snake_case")]
 pub enum ModuleReportLevel {
     Ok,
-    /// The line describes data that users would lose with the machine. An empty text means that there is none.
+    /// The line describes data that users would lose with the machine. An empty text means that
+    /// there is none.
     Data,
     Problem,
     Warning,
@@ -77,7 +79,8 @@ impl ModuleReport {
         Self { level, module: module.to_owned(), text: text.to_owned(), remedy: None, cause: None }
     }
 
-    /// Converts the report into a problem of `members`, which all have sent this report and have this `role`.
+    /// Converts the report into a problem of `members`, which all have sent this report and have
+    /// this `role`.
     pub(crate) fn to_problem(&self, members: &[Name], role: Role) -> Problem {
         // A worker chooses the name too, and could blame another member or forge a remedy with it.
         let is_forbidden = |character: char| !character.is_ascii_alphanumeric() && character != '-';

@@ -1,7 +1,8 @@
 //! The faults that a member detects in itself and publishes to all members in its gossip facts.
 //!
-//! A fault carries facts, and no advice. The member that reads it chooses the words, so a worker cannot write the
-//! remedy. Each `cause` is the text of an error, which is only ever shown in the message.
+//! A fault carries facts, and no advice. The member that reads it chooses the words, so a worker
+//! cannot write the remedy. Each `cause` is the text of an error, which is only ever shown in the
+//! message.
 
 mod wording;
 
@@ -28,14 +29,15 @@ const FAULTS_MAX: usize = 4;
 /// The maximum length of each text in a fault, in characters.
 const TEXT_LENGTH_MAX: usize = 600;
 
-/// The maximum encoded size of all faults together, in bytes. It keeps the facts within their size limit.
+/// The maximum encoded size of all faults together, in bytes. It keeps the facts within their size
+/// limit.
 const SIZE_MAX: usize = 8 * 1024;
 
 /// The maximum number of member names that a message lists.
 const NAMES_MAX: usize = 5;
 
-/// The part of an agent that has a fault. Planning looks only at the subsystem, so it also takes account of faults
-/// that only a newer version can parse.
+/// The part of an agent that has a fault. Planning looks only at the subsystem, so it also takes
+/// account of faults that only a newer version can parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subsystem {
@@ -66,7 +68,8 @@ pub enum Subsystem {
     Panic,
     /// The member was repeatedly declared dead, although its agent was running.
     Flapping,
-    /// The clock, key and settings of the machine. The member itself describes these problems in more detail.
+    /// The clock, key and settings of the machine. The member itself describes these problems in
+    /// more detail.
     Machine,
 }
 
@@ -83,7 +86,8 @@ impl Subsystem {
 
 /// Something that is wrong with one member.
 ///
-/// A fault must not contain values that change often, because every change is gossiped to all members.
+/// A fault must not contain values that change often, because every change is gossiped to all
+/// members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
@@ -199,7 +203,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if there is one.
+    /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if
+    /// there is one.
     pub(crate) fn from_machine_problem(problem: &Problem) -> Option<Self> {
         match problem.reason {
             Reason::ClockSkewed => Some(Self::ClockSkewed),

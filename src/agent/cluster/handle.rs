@@ -1,4 +1,5 @@
-//! The commands that request handlers and controllers send to the event loop, and the handle that sends them.
+//! The commands that request handlers and controllers send to the event loop, and the handle that
+//! sends them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ pub enum Command {
     DeliverEviction(DeliverEviction, ReplySender<bool>),
     Rejoin(ReplySender<()>),
     Document(ReplySender<Value>),
-    /// Returns the named sections, or the whole document for `None`, as JSON that preserves all digits of numbers.
-    /// The reply is sent when all of that content is on disk.
+    /// Returns the named sections, or the whole document for `None`, as JSON that preserves all
+    /// digits of numbers. The reply is sent when all of that content is on disk.
     DocumentText(Option<BTreeSet<String>>, ReplySender<Json>),
     /// Changes the document. The reply is sent when the change is on disk and in the view.
     Write(WriteRequest, ReplySender<()>),
@@ -79,7 +80,8 @@ pub enum Command {
     /// Stops the agent, so that its supervisor starts another binary in its place.
     Restart(ReplySender<()>),
     Stop {
-        /// Whether to tell the other members that this member is leaving and will not come back by itself.
+        /// Whether to tell the other members that this member is leaving and will not come back by
+        /// itself.
         leave: bool,
         /// The reply, which is sent before the agent stops.
         reply: ReplySender<()>,
@@ -105,7 +107,8 @@ pub enum Command {
         /// The summary, which is empty if both documents are equal.
         reply: ReplySender<Vec<u8>>,
     },
-    /// Compares another member's summary with this member's document, and returns the request for the differences.
+    /// Compares another member's summary with this member's document, and returns the request for
+    /// the differences.
     Compare {
         summary: Bytes,
         reply: ReplySender<SyncRequest>,

@@ -1,4 +1,5 @@
-//! Snapshots of the event loop's state. They are requested instead of published, because time alone changes them.
+//! Snapshots of the event loop's state. They are requested instead of published, because time alone
+//! changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use raptor_store::bans::ProtectedAddresses;
 use raptor_store::journal::{AuthorKey, SignedEvent};
 use serde_json::Value;
 
-/// The longest time that a starting agent waits for the other members. Members that have not responded by then
-/// count as missing.
+/// The longest time that a starting agent waits for the other members. Members that have not
+/// responded by then count as missing.
 pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
 
 /// The machines and members of the cluster at one moment, including who is reachable.
@@ -27,11 +28,13 @@ pub struct FleetObservation {
     pub tombstones: Arc<Tombstones>,
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,
-    /// The reason why this member's document may be too old to act on, or `None` once it is in sync.
+    /// The reason why this member's document may be too old to act on, or `None` once it is in
+    /// sync.
     pub not_synced_reason: Option<String>,
     /// Whether this member has run long enough to know which members are reachable.
     pub is_settled: bool,
-    /// The time that a running member needs to refute the suspicion that it is dead, if no packets are lost.
+    /// The time that a running member needs to refute the suspicion that it is dead, if no packets
+    /// are lost.
     pub refutation_time: Duration,
     /// The members whose tasks must move to other members.
     pub drained: BTreeSet<NodeId>,
@@ -45,27 +48,29 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub just_started: BTreeSet<NodeId>,
-    /// The members that were repeatedly declared dead in the last minutes, although they were running.
+    /// The members that were repeatedly declared dead in the last minutes, although they were
+    /// running.
     pub flapping: BTreeSet<NodeId>,
     /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
     pub slowdown: u32,
     /// The value that `slowdown` had when each suspected member was first suspected.
     pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
     pub pauses: PauseHistory,
-    /// The members that must not act as planners, because they cannot write to disk or cannot read all records.
-    /// The set is empty if no other member could plan either.
+    /// The members that must not act as planners, because they cannot write to disk or cannot read
+    /// all records. The set is empty if no other member could plan either.
     pub unable_to_plan: BTreeSet<NodeId>,
     /// The members with a full disk, even if only Docker's disk is full.
     pub with_full_disk: BTreeSet<NodeId>,
     /// The current time on each neighbour's clock.
     pub clocks: Vec<Timestamp>,
-    /// The `accept` settings of each member whose settings are known. They limit what the cluster may do there.
+    /// The `accept` settings of each member whose settings are known. They limit what the cluster
+    /// may do there.
     pub accepts: BTreeMap<NodeId, AcceptConfig>,
     pub host_groups: HostGroups,
 }
 
-/// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a
-/// laptop, other members may have taken over its duties.
+/// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or
+/// the sleep of a laptop, other members may have taken over its duties.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PauseHistory {
     pub pause_count: u64,
@@ -135,7 +140,8 @@ impl JournalView {
         if member.is_evicted { None } else { Some(member.role) }
     }
 
-    /// Returns the current or former full member that has `key`. Only full members may write events.
+    /// Returns the current or former full member that has `key`. Only full members may write
+    /// events.
     pub(crate) fn writer_with_key(&self, key: &AuthorKey) -> Option<NodeId> {
         let member = self.members.get(key)?;
         if member.role == Role::Full { Some(member.node) } else { None }
@@ -161,9 +167,11 @@ impl JournalView {
 #[derive(Debug)]
 pub struct UpgradeObservation {
     pub(crate) view: UpgradeView,
-    /// Descriptions of this member's faults that its binary could have caused, each under a stable key.
+    /// Descriptions of this member's faults that its binary could have caused, each under a stable
+    /// key.
     pub(crate) faults: BTreeMap<String, String>,
     pub(crate) is_cut_off: bool,
-    /// Whether this member has run long enough to learn of an upgrade that was cancelled while it was down.
+    /// Whether this member has run long enough to learn of an upgrade that was cancelled while it
+    /// was down.
     pub(crate) is_settled: bool,
 }

@@ -21,8 +21,8 @@ pub(crate) struct ClusterView {
     pub(crate) own_name: Name,
     /// The writes that are on disk. It never contains a write that the disk may still reject.
     pub(crate) document: Arc<DocumentView>,
-    /// False until a new member has received the document. Until then, an empty `document` does not mean that the
-    /// cluster has no apps, so nothing may be deleted.
+    /// False until a new member has received the document. Until then, an empty `document` does not
+    /// mean that the cluster has no apps, so nothing may be deleted.
     pub(crate) has_document: bool,
     pub(crate) stamps: StampHistory,
     /// Increases whenever the status or the facts of a member may have changed.
@@ -115,7 +115,8 @@ impl ViewReader {
         Arc::clone(&self.receiver.borrow().document.apps)
     }
 
-    /// Waits until `condition` holds, which may be at once. If the event loop exits first, this never returns.
+    /// Waits until `condition` holds, which may be at once. If the event loop exits first, this
+    /// never returns.
     pub(crate) async fn wait_for(&self, condition: impl Fn(&ClusterView) -> bool) {
         let mut receiver = self.receiver.clone();
         loop {
@@ -143,7 +144,8 @@ impl ViewReader {
     }
 }
 
-/// Sends `value` unless the channel already holds an equal value, so that receivers are not woken needlessly.
+/// Sends `value` unless the channel already holds an equal value, so that receivers are not woken
+/// needlessly.
 pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, value: &T) {
     sender.send_if_modified(|known| {
         let is_new = known != value;

@@ -57,7 +57,8 @@ impl AppController {
     }
 
     pub async fn run(self) {
-        // Most members never get an app. The directory exists if an earlier agent may have left tasks behind.
+        // Most members never get an app. The directory exists if an earlier agent may have left
+        // tasks behind.
         if !self.home.services_directory().exists() {
             self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
         }

@@ -26,7 +26,8 @@ const INACTIVE_STATES: [&str; 3] = ["06", "07", "0A"];
 ///
 /// # Errors
 ///
-/// Fails if the machine's key and description cannot be loaded, or if the kernel rejects the protection.
+/// Fails if the machine's key and description cannot be loaded, or if the kernel rejects the
+/// protection.
 pub fn install_boot_firewall(
     home: &Home,
     settings: &InterfaceSettings,
@@ -54,12 +55,13 @@ pub fn install_boot_firewall(
 
 /// Removes the protection that [`install_boot_firewall`] or an agent installed, and returns 0.
 ///
-/// If processes still have connections to members, those would continue unencrypted. In that case the protection
-/// stays until the next boot, and the function returns the number of connections.
+/// If processes still have connections to members, those would continue unencrypted. In that case
+/// the protection stays until the next boot, and the function returns the number of connections.
 ///
 /// # Errors
 ///
-/// Fails if the machine's key and description cannot be loaded, or if the protection cannot be listed or removed.
+/// Fails if the machine's key and description cannot be loaded, or if the protection cannot be
+/// listed or removed.
 pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
     let _ = dns_redirect::remove();
@@ -97,8 +99,8 @@ fn member_addresses(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) ->
         .collect()
 }
 
-/// Counts the active sockets whose local or remote address is in `addresses`. `sockets` is the text of a file in
-/// [`SOCKETS`].
+/// Counts the active sockets whose local or remote address is in `addresses`. `sockets` is the text
+/// of a file in [`SOCKETS`].
 fn count_connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
     let mut count = 0;
     for line in sockets.lines().skip(1) {
@@ -112,7 +114,8 @@ fn count_connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
     count
 }
 
-/// Parses an address as the kernel prints it: four 32-bit words in the machine's byte order, followed by the port.
+/// Parses an address as the kernel prints it: four 32-bit words in the machine's byte order,
+/// followed by the port.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let (digits, _) = text.split_once(':')?;
     if digits.len() != 32 {

@@ -35,7 +35,8 @@ struct Machine {
     task: Option<JoinHandle<Result<(), AgentFailure>>>,
 }
 
-/// Stops the agent, which would otherwise take CPU time from later tests and write into a deleted directory.
+/// Stops the agent, which would otherwise take CPU time from later tests and write into a deleted
+/// directory.
 impl Drop for Machine {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
@@ -97,7 +98,8 @@ impl Machine {
         self.context.as_ref().unwrap().event_loop()
     }
 
-    /// Stops the agent as a power failure would, without telling other members or finishing any work.
+    /// Stops the agent as a power failure would, without telling other members or finishing any
+    /// work.
     async fn crash(&mut self) {
         let task = self.task.take().unwrap();
         task.abort();
@@ -148,14 +150,16 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             if holds().await {
                 return;
             }
-            // A check runs in the agents' event loops. With a large document it must leave them time to work.
+            // A check runs in the agents' event loops. With a large document it must leave them
+            // time to work.
             tokio::time::sleep(INTERVAL.max(begun.elapsed() * 3)).await;
         }
     };
     timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"));
 }
 
-/// Starts `count` machines and waits until they see each other. The first machine founds the cluster.
+/// Starts `count` machines and waits until they see each other. The first machine founds the
+/// cluster.
 async fn cluster(count: usize) -> Vec<Machine> {
     let mut machines = vec![Machine::new("m0", true)];
     machines[0].start().await;
@@ -300,7 +304,8 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
         std::process::Command::new("cp").arg("-a").arg(disk).arg(directory.path()).status();
     assert!(copied.unwrap().success());
     let mut copy = Machine { directory, node: machines[2].node, context: None, task: None };
-    // The members talk to only one of the two machines at a time. Short timers let the other notice that soon.
+    // The members talk to only one of the two machines at a time. Short timers let the other notice
+    // that soon.
     let mut short_timers = AgentSettings::default();
     short_timers.mesh.ping_interval = Duration::from_millis(100);
     short_timers.mesh.link_timeout = Duration::from_millis(600);

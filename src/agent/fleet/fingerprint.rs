@@ -1,5 +1,5 @@
-//! Detects which compute drivers work on this machine. All drivers are checked in parallel and outside the event
-//! loop, because some are slow: Vagrant takes seconds to print its version.
+//! Detects which compute drivers work on this machine. All drivers are checked in parallel and
+//! outside the event loop, because some are slow: Vagrant takes seconds to print its version.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::fleet::step_runner::StepRunner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The interval between driver checks while a rule finds no working driver. Docker may start after the agent, or may
-/// have just been installed.
+/// The interval between driver checks while a rule finds no working driver. Docker may start after
+/// the agent, or may have just been installed.
 const SHORTAGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The delay before another attempt to publish this member's SSH key.
@@ -48,7 +48,8 @@ impl DriverFingerprints {
         }
     }
 
-    /// Cancels the running check and makes a new check due immediately. Call this when the configuration changes.
+    /// Cancels the running check and makes a new check due immediately. Call this when the
+    /// configuration changes.
     pub(crate) fn restart_check(&mut self, now: Moment) {
         self.running_check = JoinSet::new();
         self.due_at = now;
@@ -87,8 +88,8 @@ impl DriverFingerprints {
     }
 }
 
-/// Checks all drivers in parallel, and publishes the changes as the results arrive. Until a driver's check has
-/// finished, its previous result in `available` is used.
+/// Checks all drivers in parallel, and publishes the changes as the results arrive. Until a
+/// driver's check has finished, its previous result in `available` is used.
 async fn check_drivers(
     cluster: Cluster,
     runner: StepRunner,

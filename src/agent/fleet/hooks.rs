@@ -1,4 +1,5 @@
-//! Detects changes of the membership as this member sees them, and queues the hooks of the fleet's events.
+//! Detects changes of the membership as this member sees them, and queues the hooks of the fleet's
+//! events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use serde_json::json;
 use crate::fleet::step_runner::StepRunner;
 use crate::process::hooks;
 
-/// How long the membership must be stable before a change is reported, so that a burst of changes causes one event.
+/// How long the membership must be stable before a change is reported, so that a burst of changes
+/// causes one event.
 const DEBOUNCE_TIME: Duration = Duration::from_secs(1);
 
 /// Turns changes of the set of reachable members into debounced hook events.
@@ -23,7 +25,8 @@ pub(crate) struct MembershipWatcher {
 }
 
 impl MembershipWatcher {
-    /// Records the current `members`, as the member `me` sees them. Returns the hook event that is due, if any.
+    /// Records the current `members`, as the member `me` sees them. Returns the hook event that is
+    /// due, if any.
     pub(crate) fn observe(
         &mut self,
         now: Moment,
@@ -35,7 +38,8 @@ impl MembershipWatcher {
         let alive: BTreeSet<NodeId> =
             members.iter().filter(|(_, seen)| is_reachable(seen)).map(|(node, _)| *node).collect();
         let Some(reported) = &self.reported else {
-            // A cluster's only member has joined immediately. Any other member has joined once it sees a peer.
+            // A cluster's only member has joined immediately. Any other member has joined once it
+            // sees a peer.
             let has_joined = members.contains_key(&me) && (members.len() == 1 || alive.len() > 1);
             if !has_joined {
                 return None;
@@ -75,7 +79,8 @@ impl StepRunner {
         event: HookEvent,
         machine: Option<(RequestId, &MachineRecord)>,
     ) {
-        // A large fleet has many events. Those without a hook must not fill the queue while a slow hook runs.
+        // A large fleet has many events. Those without a hook must not fill the queue while a slow
+        // hook runs.
         let configured = &self.executor().config().hooks;
         if configured.values().all(|hook| hook.event != event) {
             return;

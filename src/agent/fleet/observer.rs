@@ -1,7 +1,8 @@
-//! Tracks what the fleet controller has observed and for how long, which the document does not record.
+//! Tracks what the fleet controller has observed and for how long, which the document does not
+//! record.
 //!
-//! This includes the remaining lifetime of each machine, and whether a new agent has observed the cluster for long
-//! enough to act. This module performs no I/O.
+//! This includes the remaining lifetime of each machine, and whether a new agent has observed the
+//! cluster for long enough to act. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,15 +70,16 @@ struct ListedInstance {
     since: Moment,
 }
 
-/// Remembers how long claims, removal marks and machines have been seen, and builds the planner's [`FleetView`].
-/// The observer reads no clock; its caller passes in the time.
+/// Remembers how long claims, removal marks and machines have been seen, and builds the planner's
+/// [`FleetView`]. The observer reads no clock; its caller passes in the time.
 pub struct FleetObserver {
     claims: UnchangedSince<CreationClaim>,
     marks: UnchangedSince<RemovalMark>,
     ttl: TtlTracker,
     /// The latest list of machines for each compute type.
     listings: BTreeMap<String, InstanceList>,
-    /// The time since which there have been rules or machines to manage. `None` while there are none.
+    /// The time since which there have been rules or machines to manage. `None` while there are
+    /// none.
     managed_since: Option<Moment>,
     config: Arc<Value>,
     config_changed: bool,
@@ -118,7 +120,8 @@ impl FleetObserver {
         &self.config
     }
 
-    /// Stores the document's configuration layer, and parses its rules and limits if the layer has changed.
+    /// Stores the document's configuration layer, and parses its rules and limits if the layer has
+    /// changed.
     pub(crate) fn set_config_layer(&mut self, layer: &Arc<Value>) {
         if !Arc::ptr_eq(layer, &self.config) && *layer != self.config {
             self.config_changed = true;
@@ -161,7 +164,8 @@ impl FleetObserver {
         }
     }
 
-    /// Builds the planner's view of the fleet. `now` and `wall` are the current monotonic and wall-clock times.
+    /// Builds the planner's view of the fleet. `now` and `wall` are the current monotonic and
+    /// wall-clock times.
     pub fn view(
         &mut self,
         now: Moment,
@@ -238,7 +242,8 @@ impl FleetObserver {
 /// first seen.
 type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
 
-/// Returns how long the value of `field` has been unchanged for each machine that has one, and updates `known`.
+/// Returns how long the value of `field` has been unchanged for each machine that has one, and
+/// updates `known`.
 fn track_unchanged<T: Clone + PartialEq>(
     known: &mut UnchangedSince<T>,
     now: Moment,
@@ -254,15 +259,17 @@ fn track_unchanged<T: Clone + PartialEq>(
     known.iter().map(|(request_id, (_, since))| (*request_id, now.since(*since))).collect()
 }
 
-/// Tracks the remaining lifetime of machines with a TTL, from the monotonic time at which each request was first seen.
+/// Tracks the remaining lifetime of machines with a TTL, from the monotonic time at which each
+/// request was first seen.
 #[derive(Debug, Default)]
 pub(crate) struct TtlTracker(BTreeMap<RequestId, Moment>);
 
 impl TtlTracker {
     /// Returns the remaining lifetime of each machine that has a TTL.
     ///
-    /// A lifetime is measured with the monotonic clock `now` from the moment this member first sees the request.
-    /// If the machine had already joined by then, its expiry is compared with the wall clock `wall` instead.
+    /// A lifetime is measured with the monotonic clock `now` from the moment this member first sees
+    /// the request. If the machine had already joined by then, its expiry is compared with the wall
+    /// clock `wall` instead.
     fn time_left(
         &mut self,
         now: Moment,
@@ -286,11 +293,12 @@ impl TtlTracker {
     }
 }
 
-/// Returns the time that decides whether a machine has expired: the median of this machine's clock `own` and the
-/// clocks of its `neighbours`.
+/// Returns the time that decides whether a machine has expired: the median of this machine's clock
+/// `own` and the clocks of its `neighbours`.
 ///
-/// Of two clocks that disagree, the earlier one wins, because a machine that runs too long does less harm than one
-/// that is destroyed early. In contrast, [`raptor_store::document::agreed_time`] trusts the local clock in that case.
+/// Of two clocks that disagree, the earlier one wins, because a machine that runs too long does
+/// less harm than one that is destroyed early. In contrast, [`raptor_store::document::agreed_time`]
+/// trusts the local clock in that case.
 fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
     neighbours.push(own);
     neighbours.sort_unstable();

@@ -1,4 +1,5 @@
-//! Checks the spare hosts in the background, and publishes which of them this member could add to the cluster.
+//! Checks the spare hosts in the background, and publishes which of them this member could add to
+//! the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,8 +20,8 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 /// The maximum delay between checks of a spare host that is off, or is about to be released.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The interval between checks of a reachable spare host. Each check adds a line to the host's log, and fail2ban
-/// counts rejected logins.
+/// The interval between checks of a reachable spare host. Each check adds a line to the host's log,
+/// and fail2ban counts rejected logins.
 const CHECK_INTERVAL: Duration = Duration::from_secs(150);
 
 /// Runs one background task for each spare host, which checks the host's state.
@@ -37,8 +38,8 @@ struct WatchedHost {
 }
 
 impl SpareHostMonitor {
-    /// Starts and stops tasks to match the configured spare hosts. A host is checked immediately when it is added again
-    /// or released.
+    /// Starts and stops tasks to match the configured spare hosts. A host is checked immediately
+    /// when it is added again or released.
     pub(crate) fn update(
         &mut self,
         view: &FleetView,

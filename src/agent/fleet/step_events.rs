@@ -39,7 +39,8 @@ impl StepKind {
         }
     }
 
-    /// Returns the verb for a message such as "created web-1", or `None` if success is not recorded in the journal.
+    /// Returns the verb for a message such as "created web-1", or `None` if success is not recorded
+    /// in the journal.
     fn past_tense(self) -> Option<&'static str> {
         match self {
             Self::Enter => Some("created"),
@@ -49,7 +50,8 @@ impl StepKind {
         }
     }
 
-    /// Returns the event detail that triggers a notification when the step succeeds, or `None` if there is none.
+    /// Returns the event detail that triggers a notification when the step succeeds, or `None` if
+    /// there is none.
     fn detail(self) -> Option<EventDetail> {
         match self {
             Self::Enter => Some(EventDetail::MachineCreated),
@@ -64,13 +66,15 @@ struct StepSummary {
     machine: String,
     compute_type: String,
     kind: StepKind,
-    /// The text after the machine's name in an event: its compute type, its rule and the reason for its removal.
+    /// The text after the machine's name in an event: its compute type, its rule and the reason for
+    /// its removal.
     details: String,
     /// The machine that the step removes, if that machine has a record in the document.
     removes: Option<RequestId>,
 }
 
-/// The consecutive failures of one kind of step. All fields except `count` describe the last failure.
+/// The consecutive failures of one kind of step. All fields except `count` describe the last
+/// failure.
 #[derive(Debug)]
 struct FailureStreak {
     count: u32,
@@ -83,8 +87,8 @@ struct FailureStreak {
 #[derive(Debug, Default)]
 pub(crate) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
-    /// When a failure was last written to the journal, keyed by verb and compute type. The machine's name is not part
-    /// of the key, because it may differ between attempts.
+    /// When a failure was last written to the journal, keyed by verb and compute type. The
+    /// machine's name is not part of the key, because it may differ between attempts.
     failures: BTreeMap<(&'static str, String), Moment>,
     /// The consecutive failures of each kind of step, for each compute type.
     streaks: BTreeMap<(StepKind, String), FailureStreak>,
@@ -97,8 +101,8 @@ impl StepEvents {
         }
     }
 
-    /// Records the outcome of a step, and returns the event for the journal, if any.
-    /// `was_needless` is `true` if the machine or member that the step should remove was already gone.
+    /// Records the outcome of a step, and returns the event for the journal, if any. `was_needless`
+    /// is `true` if the machine or member that the step should remove was already gone.
     pub(crate) fn record_outcome(
         &mut self,
         now: Moment,
@@ -131,8 +135,8 @@ impl StepEvents {
         Some(NewEvent { error: Some(error.clone()), ..machine_event(machine, text) })
     }
 
-    /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
-    /// machine that has come back.
+    /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such
+    /// as destroying a machine that has come back.
     pub(crate) fn forget_obsolete(&mut self, view: &FleetView, plan: &FleetPlan) {
         let lacks_machine =
             plan.rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);

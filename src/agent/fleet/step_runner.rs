@@ -1,7 +1,7 @@
 //! Runs the individual steps of a fleet plan. The planner makes all decisions.
 //!
-//! The step [`FleetStep::Visit`] probes a machine directly, on this host or over SSH, instead of through the mesh.
-//! If an agent responds, it is sent the endpoints of the reachable members.
+//! The step [`FleetStep::Visit`] probes a machine directly, on this host or over SSH, instead of
+//! through the mesh. If an agent responds, it is sent the endpoints of the reachable members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,12 +33,14 @@ use tokio::sync::OnceCell;
 use crate::fleet::FleetContext;
 use crate::hooks::HookQueue;
 
-/// The timeout for probing a machine, which covers an SSH login over a slow network and two requests.
+/// The timeout for probing a machine, which covers an SSH login over a slow network and two
+/// requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PEERS_MAX: usize = 100;
 
-/// The app name that is recorded for a volume that belongs to no app. Real app names contain no spaces.
+/// The app name that is recorded for a volume that belongs to no app. Real app names contain no
+/// spaces.
 const NO_APP: &str = "no app";
 
 /// The outcome of a step, with what the step has learnt about the machines.
@@ -77,7 +79,8 @@ impl StepRunner {
         &self.executor
     }
 
-    /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns `true` on success.
+    /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns
+    /// `true` on success.
     pub(crate) async fn publish_ssh_key(&self, compute_type: &str) -> bool {
         let result = self.executor.publish_key(compute_type, &self.client).await;
         result.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
@@ -146,7 +149,8 @@ impl StepRunner {
         let found =
             may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
                 .await;
-        // A spare host that did not wake up must not stay reserved. Releasing a host never deletes a volume.
+        // A spare host that did not wake up must not stay reserved. Releasing a host never deletes
+        // a volume.
         if found.is_err() && record.compute_type == POOL_COMPUTE_TYPE && record.node.is_none() {
             return Ok(());
         }
@@ -171,8 +175,9 @@ impl StepRunner {
 
     /// Fails if removing the member would lose data.
     ///
-    /// The eviction repeats this check, but first makes the member reject new data for a minute. Because a rule keeps
-    /// retrying, that alone would never let a task with data start on a member that has to stay.
+    /// The eviction repeats this check, but first makes the member reject new data for a minute.
+    /// Because a rule keeps retrying, that alone would never let a task with data start on a member
+    /// that has to stay.
     async fn check_holds_no_data(
         &self,
         node: NodeId,
@@ -198,7 +203,8 @@ impl StepRunner {
         ))))
     }
 
-    /// Records the member's unused volumes in the document, so that the rule keeps this machine and removes another.
+    /// Records the member's unused volumes in the document, so that the rule keeps this machine and
+    /// removes another.
     async fn record_unused_volumes(
         &self,
         member: &Member,
@@ -277,7 +283,8 @@ impl StepRunner {
         // Never destroy a machine of another cluster, even if it has the same request ID.
         let cluster = Some(self.genesis.cluster_id());
         match destroy_instance(compute.as_ref(), request_id, cluster).await {
-            // The machine gets its tombstone, and the next member that finds its claim releases the host.
+            // The machine gets its tombstone, and the next member that finds its claim releases the
+            // host.
             Err(error)
                 if matches!(
                     *error.cause,
@@ -292,7 +299,8 @@ impl StepRunner {
         }
     }
 
-    /// Destroys this member's own machine. A separate process does the work, because it stops the agent.
+    /// Destroys this member's own machine. A separate process does the work, because it stops the
+    /// agent.
     fn destroy_own_machine(&self, name: &Name) -> Result<()> {
         create::spawn_detached_destroy(self.executor.home(), &self.own_home, name)
     }

@@ -1,5 +1,5 @@
-//! The jobs and requests of the copier, the child process that works on volume snapshots. `volumes/copier.rs` defines
-//! the output of each job.
+//! The jobs and requests of the copier, the child process that works on volume snapshots.
+//! `volumes/copier.rs` defines the output of each job.
 //!
 //! No job implements `Debug`, so that no password ends up in a log.
 
@@ -61,11 +61,13 @@ pub struct UnpackVolumeJob {
     pub volume: String,
     /// The directory into which the volume is unpacked.
     pub directory: PathBuf,
-    /// Whether the unpacked files keep their privileges. They are dropped for an untrusted snapshot.
+    /// Whether the unpacked files keep their privileges. They are dropped for an untrusted
+    /// snapshot.
     pub privileges: PrivilegePolicy,
 }
 
-/// Resumes the tasks that were paused for a snapshot, if the guard process that should resume them was killed.
+/// Resumes the tasks that were paused for a snapshot, if the guard process that should resume them
+/// was killed.
 #[derive(Serialize, Deserialize)]
 pub struct ResumeWritersJob {
     /// The scratch directory of the interrupted [`TakeSnapshotJob`].
@@ -129,7 +131,8 @@ pub enum CopierRequest {
     Read(FileKind, String),
     /// Writes the request's content to the repository's file with this kind and name.
     Write(FileKind, String),
-    /// Asks for the tasks that write the volumes, as a `WriterList`. No new writer starts until the next request.
+    /// Asks for the tasks that write the volumes, as a `WriterList`. No new writer starts until the
+    /// next request.
     FindWriters,
     /// Reports that the paused writers are running again.
     Resumed,

@@ -10,8 +10,8 @@ use crate::process::file_job::FileJob;
 /// The fewest free inodes with which a change of the document can still be written.
 const FREE_FILES_MIN: u64 = 16;
 
-/// Returns the free and the total bytes of the file system that contains `path`, or `None` if the agent cannot see
-/// the path. A file system that has run out of inodes counts as full.
+/// Returns the free and the total bytes of the file system that contains `path`, or `None` if the
+/// agent cannot see the path. A file system that has run out of inodes counts as full.
 pub(crate) async fn free_and_total_bytes(path: &Path) -> Option<(u64, u64)> {
     let path = path.to_owned();
     spawn_blocking(move || read_space(&path)).await.ok()?

@@ -13,7 +13,8 @@ use raptor_model::{NodeId, TaskId};
 /// The routing table that a member gives to the gateway of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GatewayTable {
-    /// The ports to listen on, with their routes. If two listeners want the same port, the first gets it.
+    /// The ports to listen on, with their routes. If two listeners want the same port, the first
+    /// gets it.
     pub listeners: Vec<Listener>,
     /// The members that are considered dead. The gateway closes its connections to them.
     pub dead: BTreeSet<NodeId>,
@@ -25,15 +26,16 @@ pub struct GatewayTable {
     pub config: GatewayConfig,
     /// The service names that each running container resolves to the gateway.
     pub containers: Vec<ResolvableServiceNames>,
-    /// The tasks that open host ports themselves. The table changes when such a task is removed, which makes the
-    /// gateway retry a port that was in use immediately.
+    /// The tasks that open host ports themselves. The table changes when such a task is removed,
+    /// which makes the gateway retry a port that was in use immediately.
     pub port_owners: BTreeSet<TaskId>,
 }
 
 /// A member's connection to the gateway of its host.
 #[async_trait]
 pub trait Gateway: Send + Sync {
-    /// Replaces everything that this member publishes with `table`, and returns the state of each listener.
+    /// Replaces everything that this member publishes with `table`, and returns the state of each
+    /// listener.
     async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError>;
 
     /// Returns the gateway's current routes and their counters.

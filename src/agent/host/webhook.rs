@@ -9,17 +9,19 @@ use reqwest::{Method, Url};
 /// How long a target may take to respond, including the time to connect.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long connecting to a target may take. This is shorter than [`RESPONSE_TIMEOUT`], so that the sender can tell
-/// when nothing was sent.
+/// How long connecting to a target may take. This is shorter than [`RESPONSE_TIMEOUT`], so that the
+/// sender can tell when nothing was sent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An HTTP request to a notification target. This type does not implement `Debug`, because its URL is a secret.
+/// An HTTP request to a notification target. This type does not implement `Debug`, because its URL
+/// is a secret.
 pub struct WebhookRequest {
     /// The HTTP method that the target expects.
     pub method: Method,
     /// The target's URL, which may contain a token and must not be logged.
     pub url: Url,
-    /// The name and value of each header. The values contain only visible ASCII characters and spaces.
+    /// The name and value of each header. The values contain only visible ASCII characters and
+    /// spaces.
     pub headers: Vec<(&'static str, String)>,
     /// The notification, in the format that the target expects.
     pub body: String,

@@ -1,5 +1,6 @@
-//! TLS certificates for services that are published as `https`. One member orders them (`orders`), and every member
-//! passes them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when a certificate is due.
+//! TLS certificates for services that are published as `https`. One member orders them (`orders`),
+//! and every member passes them to its gateway (`delivery`). [`raptor_planner::certificates`]
+//! decides when a certificate is due.
 //!
 //! This file contains what both controllers read from the document, and the status that users see.
 
@@ -70,13 +71,14 @@ impl CertificateInput {
     }
 }
 
-/// Gives the certificate controllers access to the latest hosts, secrets and settings.
-/// A snapshot would not do, because an order takes a long time and depends on its own earlier writes.
+/// Gives the certificate controllers access to the latest hosts, secrets and settings. A snapshot
+/// would not do, because an order takes a long time and depends on its own earlier writes.
 struct CertificateSources {
     home: Home,
     vault: Arc<Vault>,
     view: ViewReader,
-    /// The cached settings: the document's `certificates` section, and the full settings that were loaded with it.
+    /// The cached settings: the document's `certificates` section, and the full settings that were
+    /// loaded with it.
     settings: Option<(Value, CertificatesConfig)>,
 }
 
@@ -91,7 +93,8 @@ impl CertificateSources {
         }
     }
 
-    /// Returns the host names that are published as `https`, each with the port that clients connect to.
+    /// Returns the host names that are published as `https`, each with the port that clients
+    /// connect to.
     fn hosts(&self) -> BTreeMap<String, u16> {
         https_hosts(&self.view.apps())
     }
@@ -100,8 +103,8 @@ impl CertificateSources {
         own_certificates(&self.view.apps())
     }
 
-    /// Returns the certificate settings, merged from the document and this machine's configuration file.
-    /// If loading fails, returns the previous settings or the defaults.
+    /// Returns the certificate settings, merged from the document and this machine's configuration
+    /// file. If loading fails, returns the previous settings or the defaults.
     async fn settings(&mut self) -> CertificatesConfig {
         let layer =
             self.view.document().config.get("certificates").cloned().unwrap_or_else(|| json!({}));
@@ -136,7 +139,8 @@ impl CertificateSources {
     }
 }
 
-/// Returns the host names that any app publishes as `https`, each with the port that clients connect to.
+/// Returns the host names that any app publishes as `https`, each with the port that clients
+/// connect to.
 fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
@@ -198,7 +202,8 @@ fn open_own_certificate(
     let pem = open(&own.chain)?.to_string();
     let key = open(&own.key)?.to_string();
 
-    // One secret may hold both the chain and the key. Keep only certificates, because the chain is treated as public.
+    // One secret may hold both the chain and the key. Keep only certificates, because the chain is
+    // treated as public.
     let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
     let chain = blocks.filter_map(|block| {
         let start = block.find("-----BEGIN CERTIFICATE-")?;
@@ -227,7 +232,8 @@ fn own_certificate_status(vault: &Vault, host: String, own: &UserCertificate) ->
     CertificateStatus { host, issuer, expires_at, renews_at: None, error }
 }
 
-/// Returns the metadata and the encrypted value of the certificate that raptor has stored for `host`, if any.
+/// Returns the metadata and the encrypted value of the certificate that raptor has stored for
+/// `host`, if any.
 fn stored_certificate<'s>(
     secrets: &'s SecretRecords,
     host: &str,
@@ -261,7 +267,8 @@ pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<Certificat
     https_hosts(apps).into_keys().map(status).collect()
 }
 
-/// Returns the expiry time of each certificate for `raptor agent metrics`, or `None` if there are no certificates.
+/// Returns the expiry time of each certificate for `raptor agent metrics`, or `None` if there are
+/// no certificates.
 pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
     let mut family =
@@ -276,7 +283,8 @@ pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFa
     if is_empty { None } else { Some(family) }
 }
 
-/// Returns a problem for each host whose certificate could not be obtained, is invalid or is about to expire.
+/// Returns a problem for each host whose certificate could not be obtained, is invalid or is about
+/// to expire.
 pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     let failed =
         statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());

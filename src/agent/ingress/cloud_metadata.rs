@@ -1,4 +1,5 @@
-//! Blocks access to the cloud's metadata service from the networks of apps, unless a task in the network opts in.
+//! Blocks access to the cloud's metadata service from the networks of apps, unless a task in the
+//! network opts in.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct MetadataGuard {
     docker: Arc<dyn TaskRuntime>,
     view: ViewReader,
-    /// The bridges that the last update blocked. The lock keeps an older list from replacing a newer one.
+    /// The bridges that the last update blocked. The lock keeps an older list from replacing a
+    /// newer one.
     blocked_bridges: Arc<Mutex<BTreeSet<String>>>,
     problem: watch::Sender<Option<String>>,
 }
@@ -29,7 +31,8 @@ impl MetadataGuard {
         Self { docker, view, blocked_bridges: Arc::default(), problem: watch::Sender::default() }
     }
 
-    /// Returns the error from installing the rules, if any. See [`raptor_api::MemberReport::metadata_problem`].
+    /// Returns the error from installing the rules, if any. See
+    /// [`raptor_api::MemberReport::metadata_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
@@ -54,8 +57,8 @@ impl MetadataGuard {
         Ok(())
     }
 
-    /// Updates the rules periodically, and notifies `wake` when [`Self::problem`] changes. Never returns.
-    /// A machine without containers is skipped, because it may have no container engine.
+    /// Updates the rules periodically, and notifies `wake` when [`Self::problem`] changes. Never
+    /// returns. A machine without containers is skipped, because it may have no container engine.
     pub(crate) async fn run(self, has_containers: impl Fn() -> bool, wake: Arc<Notify>) {
         loop {
             let before = self.problem();

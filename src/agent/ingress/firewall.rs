@@ -1,4 +1,5 @@
-//! Detects the published ports that raptor's `firewall` module blocks on this machine. Other firewalls are ignored.
+//! Detects the published ports that raptor's `firewall` module blocks on this machine. Other
+//! firewalls are ignored.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -13,7 +14,8 @@ use raptor_sys::files;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-/// The file with the output of `provisioning/firewall/rules.sh`. Undoing the `firewall` module removes the file.
+/// The file with the output of `provisioning/firewall/rules.sh`. Undoing the `firewall` module
+/// removes the file.
 const RULES_FILE: &str = "/etc/nftables.d/raptor.nft";
 const FILE_SIZE_MAX: u64 = 64 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,8 +40,8 @@ impl Firewall {
         }
     }
 
-    /// Returns the published ports that the firewall blocks.
-    /// Ports that serve only loopback or the mesh are never blocked, because the firewall allows that traffic.
+    /// Returns the published ports that the firewall blocks. Ports that serve only loopback or the
+    /// mesh are never blocked, because the firewall allows that traffic.
     pub(crate) fn blocked_ports<'a>(
         &self,
         outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,

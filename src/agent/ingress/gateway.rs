@@ -1,7 +1,9 @@
-//! Sends this member's table of published ports to the host's gateway, and starts the gateway if necessary.
+//! Sends this member's table of published ports to the host's gateway, and starts the gateway if
+//! necessary.
 //!
-//! The gateway is a separate process and may hang. Tables are therefore numbered, and a dedicated future sends the
-//! latest one. Code that depends on a table waits until its number has been published.
+//! The gateway is a separate process and may hang. Tables are therefore numbered, and a dedicated
+//! future sends the latest one. Code that depends on a table waits until its number has been
+//! published.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -51,10 +53,12 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to check that the gateway still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long the gateway must keep failing before a problem is reported. A short failure may just mean a busy host.
+/// How long the gateway must keep failing before a problem is reported. A short failure may just
+/// mean a busy host.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-/// The name prefix of the gateway's systemd unit. The gateway has its own unit so that it outlives the agent.
+/// The name prefix of the gateway's systemd unit. The gateway has its own unit so that it outlives
+/// the agent.
 const UNIT: &str = "raptor-gateway";
 
 /// The outcome of sending a table of listeners to the gateway.
@@ -65,20 +69,23 @@ pub(crate) struct PublishOutcome {
     pub(crate) listeners: Vec<Listener>,
     /// See [`GatewayTable::port_owners`].
     pub(crate) port_owners: BTreeSet<TaskId>,
-    /// The gateway's report for each listener, in the same order. `None` if the gateway has not accepted the table.
+    /// The gateway's report for each listener, in the same order. `None` if the gateway has not
+    /// accepted the table.
     pub(crate) reports: Option<Vec<ListenerReport>>,
     /// The error from sending the table, if the gateway has not accepted it.
     pub(crate) error: Option<String>,
 }
 
 impl PublishOutcome {
-    /// Pairs each listener with the gateway's report. Yields nothing if the gateway has not accepted the table.
+    /// Pairs each listener with the gateway's report. Yields nothing if the gateway has not
+    /// accepted the table.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = (&Listener, &ListenerReport)> {
         self.listeners.iter().zip(self.reports.iter().flatten())
     }
 }
 
-/// A handle that keeps the gateway's table up to date and monitors the gateway. Clones share their state.
+/// A handle that keeps the gateway's table up to date and monitors the gateway. Clones share their
+/// state.
 #[derive(Clone)]
 pub(crate) struct GatewayLink {
     gateway: Arc<dyn Gateway>,
@@ -139,7 +146,8 @@ impl GatewayLink {
         Arc::clone(&self.published.borrow())
     }
 
-    /// Returns the gateway's lasting failure, if any. See [`raptor_api::MemberReport::gateway_problem`].
+    /// Returns the gateway's lasting failure, if any. See
+    /// [`raptor_api::MemberReport::gateway_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
@@ -149,8 +157,9 @@ impl GatewayLink {
         *self.is_root.borrow()
     }
 
-    /// Pings the gateway while this member has listeners, and notifies `wake` when its state changes. Never returns.
-    /// Only a ping detects a hanging gateway, because its sockets stay open.
+    /// Pings the gateway while this member has listeners, and notifies `wake` when its state
+    /// changes. Never returns. Only a ping detects a hanging gateway, because its sockets stay
+    /// open.
     pub(crate) async fn ping_periodically(self, wake: Arc<Notify>) {
         let mut failing_since: Option<Instant> = None;
         loop {
@@ -185,8 +194,8 @@ impl GatewayLink {
     pub(crate) async fn wait_until_drained(&self, table: u64, task: &TaskId, traffic: OpenTraffic) {
         let mut published = self.published.subscribe();
         loop {
-            // Until the gateway has that table, the task may get new requests. Waiting cannot fail, because `self`
-            // keeps the sender.
+            // Until the gateway has that table, the task may get new requests. Waiting cannot fail,
+            // because `self` keeps the sender.
             drop(
                 published
                     .wait_for(|latest| latest.table >= table && latest.reports.is_some())
@@ -234,7 +243,8 @@ impl GatewayLink {
         }
     }
 
-    /// Waits until an unchanged table must be sent again: after a failure, a port conflict or the gateway's exit.
+    /// Waits until an unchanged table must be sent again: after a failure, a port conflict or the
+    /// gateway's exit.
     async fn wait_until_resend_is_due(&self, published: &PublishOutcome) {
         if published.reports.is_none() {
             return sleep(RETRY_INTERVAL).await;
@@ -281,7 +291,8 @@ impl Gateway for LocalGateway {
             return Ok(Vec::new());
         }
 
-        // The old gateway keeps running during the trial of an upgrade, so that a rollback does not affect it.
+        // The old gateway keeps running during the trial of an upgrade, so that a rollback does not
+        // affect it.
         let replace = running.as_ref().is_ok_and(|status| {
             !is_checked && !supervisor::is_upgrade_trial() && is_outdated(&self.home, status)
         });
@@ -340,11 +351,12 @@ pub(crate) fn is_outdated(home: &Home, gateway: &GatewayStatus) -> bool {
     gateway.build_id != build_id() && !(is_shared && is_newer(&gateway.build, RELEASE_VERSION))
 }
 
-/// Starts a gateway process. Unless `replace` is set, it replaces a running gateway only if that is an older version.
+/// Starts a gateway process. Unless `replace` is set, it replaces a running gateway only if that is
+/// an older version.
 pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
-        // During a handover, two gateways run at once and need different unit names. An upgraded agent keeps its
-        // process ID, so the name contains the time instead.
+        // During a handover, two gateways run at once and need different unit names. An upgraded
+        // agent keeps its process ID, so the name contains the time instead.
         static NAME: LazyLock<String> =
             LazyLock::new(|| format!("{UNIT}-{}", wall_clock().as_millis()));
         let unit = SystemdRun::new(&NAME, UnitRole::Gateway);

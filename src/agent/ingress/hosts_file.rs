@@ -1,5 +1,6 @@
-//! Adds the names of newly deployed services to the `/etc/hosts` of running containers. Docker rewrites that file at
-//! each start, but only with the names that were known when the container was created.
+//! Adds the names of newly deployed services to the `/etc/hosts` of running containers. Docker
+//! rewrites that file at each start, but only with the names that were known when the container was
+//! created.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -20,7 +21,8 @@ use crate::process::file_job::FileJob;
 /// The entries of a hosts file: the address of each name.
 pub(crate) type Hosts = BTreeMap<String, IpAddr>;
 
-/// The maximum size of a hosts file that is read, in bytes. The limit is needed because the container can write it.
+/// The maximum size of a hosts file that is read, in bytes. The limit is needed because the
+/// container can write it.
 const FILE_SIZE_MAX: u64 = 1024 * 1024;
 
 /// Adds `hosts` to the hosts file of a task's container. Logs a warning if that fails.
@@ -43,7 +45,8 @@ pub(super) async fn add_hosts_entries(docker: Arc<dyn TaskRuntime>, task: TaskId
     }
 }
 
-/// Adds `hosts` to the file at `path`. Writes in place, because the file is mounted into the container.
+/// Adds `hosts` to the file at `path`. Writes in place, because the file is mounted into the
+/// container.
 fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
     let Some(text) = updated_content(path, hosts)? else { return Ok(()) };
     let written = OpenOptions::new().write(true).open(path).and_then(|file| {
@@ -60,7 +63,8 @@ fn updated_content(path: &Path, hosts: &Hosts) -> Result<Option<String>, FileErr
 
 /// Returns the hosts file `text` with `hosts` added or updated, or `None` if nothing changes.
 ///
-/// Only the first line for each name is replaced, because the lines from `--add-host` precede the container's own.
+/// Only the first line for each name is replaced, because the lines from `--add-host` precede the
+/// container's own.
 fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
     let mut missing = hosts.clone();
     let mut lines: Vec<String> = Vec::new();

@@ -1,5 +1,5 @@
-//! The nftables rules that keep containers from the cloud's metadata service, which hands out the machine's
-//! credentials and user data.
+//! The nftables rules that keep containers from the cloud's metadata service, which hands out the
+//! machine's credentials and user data.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,7 +27,8 @@ pub(crate) fn block(bridges: &BTreeSet<String>) -> io::Result<()> {
         return Ok(());
     }
 
-    // After a reset, libraries that look for a cloud give up at once. But `reject` needs a kernel module.
+    // After a reset, libraries that look for a cloud give up at once. But `reject` needs a kernel
+    // module.
     let install = |verdict| Nftables::open()?.replace_table(&table(bridges, verdict));
     install(&Expr::RejectWithTcpReset).or_else(|_| install(&Expr::Drop))
 }
@@ -41,7 +42,8 @@ pub(crate) fn is_intact(bridges: &BTreeSet<String>) -> bool {
     nftables.is_table_intact(&table(bridges, &Expr::Drop)).unwrap_or(false)
 }
 
-/// Removes the rules. A process that may not use nftables has not installed any, so errors are ignored.
+/// Removes the rules. A process that may not use nftables has not installed any, so errors are
+/// ignored.
 pub(crate) fn remove() {
     if let Ok(mut nftables) = Nftables::open() {
         let _ = nftables.delete_table(&table_id());

@@ -1,4 +1,5 @@
-//! Builds the listeners that this member needs from the gateway: one for each published port, with its backends.
+//! Builds the listeners that this member needs from the gateway: one for each published port, with
+//! its backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,17 +26,19 @@ use crate::secrets::Vault;
 /// The ports on which services usually speak HTTP.
 const COMMON_HTTP_PORTS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
 
-/// The identity of a gateway listener. Its `Display` form is the listener's name, which the gateway uses in reports
-/// and other members use to connect to it.
+/// The identity of a gateway listener. Its `Display` form is the listener's name, which the gateway
+/// uses in reports and other members use to connect to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ListenerKey<'a> {
     /// The listener for an entry of a service's `ports`.
     Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
     /// The listener through which other members reach this member's ready tasks.
     Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
-    /// The listener through which other members reach this member's running tasks while no task is ready.
+    /// The listener through which other members reach this member's running tasks while no task is
+    /// ready.
     Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
-    /// The listener through which other members reach one replica of a service with `balance: hash`.
+    /// The listener through which other members reach one replica of a service with
+    /// `balance: hash`.
     Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
     /// The listener through which containers reach a service by its name.
     Named { app: &'a str, service: &'a str, network: &'a str, port: u16, protocol: Protocol },
@@ -112,8 +115,9 @@ pub(crate) struct RouteBuilder<'a> {
 
 /// Returns the gateway listeners for an app.
 ///
-/// Each published port gets a listener that routes to the local tasks and to the other members with tasks. Each port
-/// that other members connect to gets an internal listener that routes only to the local tasks.
+/// Each published port gets a listener that routes to the local tasks and to the other members with
+/// tasks. Each port that other members connect to gets an internal listener that routes only to the
+/// local tasks.
 pub(crate) fn listeners(publisher: &RouteBuilder<'_>) -> Vec<Listener> {
     let app = publisher.app.name.as_str();
     let mut listeners = Vec::new();
@@ -159,8 +163,8 @@ pub(crate) fn listeners(publisher: &RouteBuilder<'_>) -> Vec<Listener> {
     listeners
 }
 
-/// Removes the `old` revision's listeners on host ports that tasks of the `new` revision bind themselves.
-/// The new tasks could not start while the gateway holds those ports.
+/// Removes the `old` revision's listeners on host ports that tasks of the `new` revision bind
+/// themselves. The new tasks could not start while the gateway holds those ports.
 pub(crate) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
     let owners = new.services.iter().filter(|(_, next)| next.may_open_host_ports());
     for (service, spec) in &old.services {
@@ -186,7 +190,8 @@ fn is_http(listener: &Listener) -> bool {
     matches!(listener.protocol, Protocol::Http | Protocol::Https)
 }
 
-/// Returns whether two listeners need the same port and transport protocol on overlapping addresses.
+/// Returns whether two listeners need the same port and transport protocol on overlapping
+/// addresses.
 fn has_same_socket(left: &Listener, right: &Listener) -> bool {
     let is_same_port = left.port.is_some() && left.port == right.port;
     let is_same_transport = (left.protocol == Protocol::Udp) == (right.protocol == Protocol::Udp);
@@ -197,7 +202,8 @@ fn has_same_socket(left: &Listener, right: &Listener) -> bool {
         && (left.address == right.address || are_on_host && has_wildcard)
 }
 
-/// Returns whether two listeners have the same address and protocol, and the same host and path in their first route.
+/// Returns whether two listeners have the same address and protocol, and the same host and path in
+/// their first route.
 fn has_same_entry_point(left: &Listener, right: &Listener) -> bool {
     let left_route = left.routes.first().map(|route| (&route.host, &route.path));
     let right_route = right.routes.first().map(|route| (&route.host, &route.path));
@@ -214,7 +220,8 @@ pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
                 || (has_same_socket(other, &listener) && has_same_entry_point(other, &listener))
         };
         if let Some(same) = new.iter_mut().find(is_same) {
-            // The service may have a new name or target port. The backends of both revisions serve the route.
+            // The service may have a new name or target port. The backends of both revisions serve
+            // the route.
             for (route, old) in same.routes.iter_mut().zip(listener.routes) {
                 route.options.inherit_restrictions(&old.options);
                 for backend in old.backends {
@@ -240,8 +247,8 @@ pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
     new
 }
 
-/// Applies the access restrictions of a service's new routes to its `old` routes, if all new routes are restricted.
-/// An old route also leads to the new tasks, which may rely on those restrictions.
+/// Applies the access restrictions of a service's new routes to its `old` routes, if all new routes
+/// are restricted. An old route also leads to the new tasks, which may rely on those restrictions.
 fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
     let published =
         new.iter().filter(|listener| !listener.is_internal && listener.network.is_none());
@@ -264,7 +271,8 @@ pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) 
     let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
     for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
         let Ok(text) = vault.decrypt(&auth.secret) else { continue };
-        // The version of a secret makes a good salt, because it is random and the same on all members.
+        // The version of a secret makes a good salt, because it is random and the same on all
+        // members.
         auth.salt = vault.version(&auth.secret).unwrap_or_default();
         let logins = BasicAuth::parse_logins(&text).unwrap_or_default();
         auth.digests = logins.iter().map(|login| auth.hash_login(login.as_bytes())).collect();
@@ -273,8 +281,8 @@ pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) 
 
 /// Returns the ports on which containers can reach a service by its name.
 ///
-/// A container is reachable on every port. A process shares the machine's ports, so only the ports in its Compose
-/// file are included.
+/// A container is reachable on every port. A process shares the machine's ports, so only the ports
+/// in its Compose file are included.
 pub(super) fn discovery_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
     if service.network_mode != NetworkMode::App {
         return BTreeSet::new();
@@ -340,9 +348,11 @@ impl RouteBuilder<'_> {
         }
     }
 
-    /// Returns the backend for each replica slot that has a task on this member, or `None` if no task is ready.
+    /// Returns the backend for each replica slot that has a task on this member, or `None` if no
+    /// task is ready.
     ///
-    /// The oldest ready task is chosen, so that an update moves the hash keys only once, when the old task drains.
+    /// The oldest ready task is chosen, so that an update moves the hash keys only once, when the
+    /// old task drains.
     fn own_slots(&self, service: &str, port: u16) -> BTreeMap<u32, Option<Backend>> {
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
         let mut slots: BTreeMap<u32, Option<Backend>> = BTreeMap::new();
@@ -358,8 +368,9 @@ impl RouteBuilder<'_> {
 
     /// Returns the replicas for a service with `balance: hash`, or `None` for any other service.
     ///
-    /// Hash keys are assigned to a slot, which outlives its tasks and moves with them. For a global service they are
-    /// assigned to a member instead, because two members may use the same slot after a network partition.
+    /// Hash keys are assigned to a slot, which outlives its tasks and moves with them. For a global
+    /// service they are assigned to a member instead, because two members may use the same slot
+    /// after a network partition.
     fn hashing(&self, service: &str, port: u16) -> Option<HashBalancing> {
         let spec = self.app.services.get(service)?;
         let key = spec.hash_key.clone()?;
@@ -391,7 +402,8 @@ impl RouteBuilder<'_> {
         let scope = site.port_reach(port)?.scope;
         let protocol = task_protocol(port);
 
-        // If no task is ready, traffic goes to running tasks, unless the Compose file defines a health check.
+        // If no task is ready, traffic goes to running tasks, unless the Compose file defines a
+        // health check.
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
         let mut route = self.route(service, port.target, protocol, !is_checked);
         if let Some(http) = &port.http {
@@ -432,8 +444,9 @@ impl RouteBuilder<'_> {
 
 /// Returns the address to which the gateway binds a published port.
 ///
-/// The gateway checks the scope for each client, so changing the scope needs no new socket. Only a loopback port is
-/// bound to the loopback address, unless it is port 80 or 443, which all HTTP routes share.
+/// The gateway checks the scope for each client, so changing the scope needs no new socket. Only a
+/// loopback port is bound to the loopback address, unless it is port 80 or 443, which all HTTP
+/// routes share.
 fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
     let is_shared = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port)
         && port.published.is_none_or(|number| [HTTP_PORT, HTTPS_PORT].contains(&number));
@@ -465,7 +478,8 @@ pub(super) fn default_port(http: &HttpRoute) -> Option<u16> {
     Some(if http.https { HTTPS_PORT } else { HTTP_PORT })
 }
 
-/// Returns a backend that reaches the listener named `listener` on another member, through the agent at `socket`.
+/// Returns a backend that reaches the listener named `listener` on another member, through the
+/// agent at `socket`.
 fn member_backend(node: NodeId, listener: &str, socket: &Path) -> Backend {
     let port = listener.to_owned();
     let agent = socket.to_owned();
@@ -507,8 +521,8 @@ fn task_backend(task: &RoutedTask, port: u16, includes_running: bool) -> Option<
     Some(Backend { task: task.id.to_string(), address, state })
 }
 
-/// Returns the URL or `HOST:PORT/PROTOCOL` at which a user reaches a port that `member` has opened at `address`.
-/// `has_failed` is `true` if another member could not open the port.
+/// Returns the URL or `HOST:PORT/PROTOCOL` at which a user reaches a port that `member` has opened
+/// at `address`. `has_failed` is `true` if another member could not open the port.
 pub(crate) fn public_url(
     port: &PublishedPort,
     address: SocketAddr,

@@ -1,5 +1,5 @@
-//! Computes the ports on members' mesh addresses that containers may connect to, which are those that a gateway has
-//! published. This module performs no I/O.
+//! Computes the ports on members' mesh addresses that containers may connect to, which are those
+//! that a gateway has published. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,8 @@ type Port = (u8, u16);
 pub struct PublishedPorts {
     /// The ports that every member publishes.
     pub everywhere: BTreeSet<Port>,
-    /// The ports that only some members publish. On the other members, any process may use the same port number.
+    /// The ports that only some members publish. On the other members, any process may use the same
+    /// port number.
     limited: Vec<MemberSpecificPort>,
 }
 
@@ -29,13 +30,15 @@ struct MemberSpecificPort {
     port: Port,
     /// The names of the members that may publish the port. An empty set allows every member.
     names: BTreeSet<String>,
-    /// The members that have a task of the service, for a port with `mode: host`. `None` for other ports.
+    /// The members that have a task of the service, for a port with `mode: host`. `None` for other
+    /// ports.
     nodes: Option<BTreeSet<NodeId>>,
 }
 
 impl PublishedPorts {
-    /// Collects the ports from the `outcomes` of this member's gateway and from the specifications of the `apps`.
-    /// Ports that the gateway chose itself are excluded, because any process may use them on another member.
+    /// Collects the ports from the `outcomes` of this member's gateway and from the specifications
+    /// of the `apps`. Ports that the gateway chose itself are excluded, because any process may use
+    /// them on another member.
     pub(crate) fn new<'a>(
         outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,
         apps: impl Iterator<Item = (&'a AppSpec, &'a AppRecord)>,

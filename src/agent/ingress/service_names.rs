@@ -1,8 +1,8 @@
 //! Service discovery inside containers.
 //!
-//! Many applications resolve a name only once. Each service therefore has a stable address, at which the gateway
-//! listens, and which stays the same when tasks are replaced or moved. If the agent does not run as root, containers
-//! use Docker's own DNS instead.
+//! Many applications resolve a name only once. Each service therefore has a stable address, at
+//! which the gateway listens, and which stays the same when tasks are replaced or moved. If the
+//! agent does not run as root, containers use Docker's own DNS instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -32,27 +32,31 @@ const FIRST_NUMBER: u32 = 2;
 /// The maximum size of the file with the address numbers, in bytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// The number that determines each service's address, keyed by the network's bridge and then by `APP/SERVICE`.
+/// The number that determines each service's address, keyed by the network's bridge and then by
+/// `APP/SERVICE`.
 type Numbers = BTreeMap<String, BTreeMap<String, u32>>;
 
 /// Assigns stable addresses to services in container networks, and tells containers their names.
 pub(crate) struct ServiceNames {
-    /// The file that stores the address numbers. All members on a host share it, because they share the networks.
+    /// The file that stores the address numbers. All members on a host share it, because they share
+    /// the networks.
     file: PathBuf,
     numbers: Numbers,
     /// The container networks that have been found, keyed by app name and [`network_id`].
     networks: BTreeMap<(String, String), ContainerNetwork>,
     docker: Arc<dyn TaskRuntime>,
     cluster: ClusterId,
-    /// The calls to the container engine that are in flight. Each returns the networks that it found for its app.
+    /// The calls to the container engine that are in flight. Each returns the networks that it
+    /// found for its app.
     calls: JoinSet<Vec<(String, ContainerNetwork)>>,
-    /// The call in flight for each app. An app has at most one, so that the removal of its networks cannot race with
-    /// its next deploy.
+    /// The call in flight for each app. An app has at most one, so that the removal of its networks
+    /// cannot race with its next deploy.
     busy: BTreeMap<String, task::Id>,
     /// The apps whose networks have been checked since the last change.
     checked: BTreeSet<String>,
     hosts_updates: JoinSet<()>,
-    /// Serialises the updates of hosts files in the order of their start, so that the latest names win.
+    /// Serialises the updates of hosts files in the order of their start, so that the latest names
+    /// win.
     hosts_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -73,13 +77,15 @@ impl ServiceNames {
         }
     }
 
-    /// Makes [`Self::find_networks`] check all apps again. Call this when an app or its tasks have changed.
+    /// Makes [`Self::find_networks`] check all apps again. Call this when an app or its tasks have
+    /// changed.
     pub(crate) fn request_recheck(&mut self) {
         self.checked.clear();
     }
 
-    /// Makes [`Self::find_networks`] check the apps without a call in flight again, in case the engine has restarted.
-    /// Repeating calls in flight would keep tasks that wait for a slow engine from ever starting.
+    /// Makes [`Self::find_networks`] check the apps without a call in flight again, in case the
+    /// engine has restarted. Repeating calls in flight would keep tasks that wait for a slow engine
+    /// from ever starting.
     pub(crate) fn request_idle_recheck(&mut self) {
         self.checked.retain(|app| self.busy.contains_key(app));
     }
@@ -92,7 +98,8 @@ impl ServiceNames {
         self.busy.contains_key(app)
     }
 
-    /// Starts finding or creating, in the background, the networks in which the services of `apps` reach each other.
+    /// Starts finding or creating, in the background, the networks in which the services of `apps`
+    /// reach each other.
     pub(crate) fn find_networks<'a>(&mut self, apps: impl Iterator<Item = &'a Arc<AppSpec>>) {
         for app in apps {
             if self.is_busy_with(&app.name) || !self.checked.insert(app.name.clone()) {
@@ -123,7 +130,8 @@ impl ServiceNames {
         }
     }
 
-    /// Forgets the app's networks whose bridge is gone, and returns the keys of those that must be looked up.
+    /// Forgets the app's networks whose bridge is gone, and returns the keys of those that must be
+    /// looked up.
     fn missing_networks(&mut self, app: &AppSpec) -> Vec<String> {
         self.networks.retain(|(name, _), network| {
             *name != app.name || Path::new(DEVICES_DIRECTORY).join(&network.bridge).exists()
@@ -172,7 +180,8 @@ impl ServiceNames {
         true
     }
 
-    /// Waits for a call to the container engine to finish, and stores the networks that it found. Cancel safe.
+    /// Waits for a call to the container engine to finish, and stores the networks that it found.
+    /// Cancel safe.
     pub(crate) async fn store_next_found_networks(&mut self) {
         let Some(result) = self.calls.join_next_with_id().await else { return pending().await };
         let (call, found) = result.unwrap_or_else(|error| (error.id(), Vec::new()));
@@ -182,7 +191,8 @@ impl ServiceNames {
         }
     }
 
-    /// Returns the app's network `key` on this machine. A shared network may have been found for another app.
+    /// Returns the app's network `key` on this machine. A shared network may have been found for
+    /// another app.
     fn network(&self, app: &AppSpec, key: &str) -> Option<&ContainerNetwork> {
         let id = network_id(app, key);
         let own = self.networks.get(&(app.name.clone(), id.clone()));
@@ -195,8 +205,8 @@ impl ServiceNames {
 
     /// Returns the listeners through which containers reach the app's services by name.
     ///
-    /// Containers resolve names only on their own host. An app without local tasks therefore gets listeners only in
-    /// the networks that it shares with other apps.
+    /// Containers resolve names only on their own host. An app without local tasks therefore gets
+    /// listeners only in the networks that it shares with other apps.
     pub(crate) fn listeners(
         &mut self,
         publisher: &RouteBuilder<'_>,
@@ -245,8 +255,8 @@ impl ServiceNames {
 
     /// Returns the hosts-file entries for a task of `service`.
     ///
-    /// They name the other services of its app, and the services of the `others` apps in shared networks. If two
-    /// services have the same name, the service of the task's own app wins.
+    /// They name the other services of its app, and the services of the `others` apps in shared
+    /// networks. If two services have the same name, the service of the task's own app wins.
     pub(crate) fn hosts_file_entries(
         &self,
         app: &AppSpec,
@@ -266,7 +276,8 @@ impl ServiceNames {
         let networks: Vec<_> =
             own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
         let others = others.iter().copied().filter(|other| other.name != app.name);
-        // Docker resolves the task's own names, so the services of another app must not shadow them.
+        // Docker resolves the task's own names, so the services of another app must not shadow
+        // them.
         let own_names: BTreeSet<String> =
             own.network_keys().flat_map(|key| names_in(app, service, own, key)).collect();
 
@@ -319,7 +330,8 @@ impl ServiceNames {
         });
     }
 
-    /// Returns the stable address of a service in one of its networks, or `None` if none has been assigned yet.
+    /// Returns the stable address of a service in one of its networks, or `None` if none has been
+    /// assigned yet.
     fn address(&self, app: &AppSpec, service: &str, network: &ContainerNetwork) -> Option<IpAddr> {
         let number = self.numbers.get(&network.bridge)?.get(&service_key(app, service))?;
         network.gateway_address(*number).map(IpAddr::from)
@@ -349,7 +361,8 @@ impl ServiceNames {
                 .map_err(|error| FileError::new("read", &self.file)(error.into()))?;
         }
 
-        // A number must not be used before it is on disk, or another agent could give it to another service.
+        // A number must not be used before it is on disk, or another agent could give it to another
+        // service.
         let mut updated = self.numbers.clone();
         let numbers = updated.entry(bridge.to_owned()).or_default();
         if let Some(number) = numbers.get(service) {
@@ -374,13 +387,15 @@ struct HostEntry {
     is_alias: bool,
 }
 
-/// Returns the ID of the app's network `key`: the key itself, or `/NAME` for a named network that apps can share.
+/// Returns the ID of the app's network `key`: the key itself, or `/NAME` for a named network that
+/// apps can share.
 fn network_id(app: &AppSpec, key: &str) -> String {
     let name = app.networks.get(key).and_then(|network| network.name.as_ref());
     name.map_or_else(|| key.to_owned(), |name| format!("/{name}"))
 }
 
-/// Returns the names of a service in the network `key`. As in Docker's DNS, each name also exists with `.NETWORK`.
+/// Returns the names of a service in the network `key`. As in Docker's DNS, each name also exists
+/// with `.NETWORK`.
 fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<String> {
     let given = app.networks.get(key).and_then(|network| network.name.clone());
     let network = given.unwrap_or_else(|| format!("{}_{key}", app.name));
@@ -388,7 +403,8 @@ fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<
     names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]).collect()
 }
 
-/// Returns the service's `hostname`, which Docker's DNS also resolves. Returns `None` if it is missing or unusable.
+/// Returns the service's `hostname`, which Docker's DNS also resolves. Returns `None` if it is
+/// missing or unusable.
 fn hostname(service: &ServiceSpec) -> Option<&str> {
     let name =
         service.engine_options.iter().find_map(|option| option.strip_prefix("--hostname="))?;

@@ -11,7 +11,8 @@ use crate::cluster::view::ClusterView;
 use crate::hooks::HookRunner;
 use crate::journal::JournalHandle;
 
-/// The longest delay between retries while the disk or a configuration file has a problem. `raptor status` shows both.
+/// The longest delay between retries while the disk or a configuration file has a problem.
+/// `raptor status` shows both.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The controller that runs the `user_event` hooks, for one event per run.
@@ -53,7 +54,8 @@ impl JournalHandle {
         let was_member = self.own_member(&view)?.added_at <= event.header.members_until;
         let hooks = if was_member { runner.load().await? } else { Hooks::new() };
 
-        // Mark the event first, so that a hook that reboots the machine does not run again at every boot.
+        // Mark the event first, so that a hook that reboots the machine does not run again at every
+        // boot.
         let id = event.content.id.clone();
         self.with_store(move |_, store| Ok(store.mark_handled(&id)?)).await?;
 

@@ -1,7 +1,8 @@
 //! Replicates journal events to all members.
 //!
-//! New events are pushed from neighbour to neighbour. A member pulls events when it learns that it may lack some:
-//! from a gap in a series, from a neighbour's hint, or from the journal digest that accompanies each document sync.
+//! New events are pushed from neighbour to neighbour. A member pulls events when it learns that it
+//! may lack some: from a gap in a series, from a neighbour's hint, or from the journal digest that
+//! accompanies each document sync.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -23,13 +24,16 @@ use crate::peers::client::{EXCHANGE_TIMEOUT, read_body_frame, with_timeout, writ
 /// The maximum size of a message with events, in bytes.
 pub(crate) const MESSAGE_SIZE_MAX: usize = 512 * 1024;
 
-/// The number of events in each message of a pull. That many events of the largest size fit into a message.
+/// The number of events in each message of a pull. That many events of the largest size fit into a
+/// message.
 const EVENTS_PER_MESSAGE: usize = 100;
 
-/// The maximum size of the events queued for one neighbour, in bytes. Beyond that, the neighbour is told to pull.
+/// The maximum size of the events queued for one neighbour, in bytes. Beyond that, the neighbour is
+/// told to pull.
 const OUTBOX_SIZE_MAX: usize = 64 * 1024;
 
-/// The timeout of a whole pull, so that a slow member cannot block pulls from others. Received events are kept.
+/// The timeout of a whole pull, so that a slow member cannot block pulls from others. Received
+/// events are kept.
 pub(crate) const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The response to a push whose events are on disk.
@@ -50,7 +54,8 @@ impl JournalHandle {
         self.0.state.borrow().digest
     }
 
-    /// Compares the journal `digest` of `node` with this member's, and schedules a pull if they differ.
+    /// Compares the journal `digest` of `node` with this member's, and schedules a pull if they
+    /// differ.
     pub(crate) fn pull_if_digest_differs(&self, node: NodeId, digest: u64) {
         if digest == self.digest() {
             self.update(|state| state.is_damaged = false);
@@ -59,7 +64,8 @@ impl JournalHandle {
         }
     }
 
-    /// Queues `events` for all neighbours except `source`. `writer` is signalled when a full member has stored them.
+    /// Queues `events` for all neighbours except `source`. `writer` is signalled when a full member
+    /// has stored them.
     pub(crate) fn push_to_neighbours(
         &self,
         view: &JournalView,
@@ -137,7 +143,8 @@ impl JournalHandle {
         Some(std::mem::take(outbox.get_mut()))
     }
 
-    /// Handles events that `source` has pushed, and returns the response. An empty message is a hint to pull.
+    /// Handles events that `source` has pushed, and returns the response. An empty message is a
+    /// hint to pull.
     pub(crate) async fn handle_pushed_events(
         &self,
         source: NodeId,
@@ -152,7 +159,8 @@ impl JournalHandle {
 
     /// Validates and stores events from `source`, and returns how many were new.
     ///
-    /// Returns `None`, and stores nothing, if pushed events follow a gap. This keeps hooks running in order.
+    /// Returns `None`, and stores nothing, if pushed events follow a gap. This keeps hooks running
+    /// in order.
     async fn receive(
         &self,
         source: NodeId,
@@ -194,8 +202,8 @@ impl JournalHandle {
         .await
     }
 
-    /// Queues a pull from `node`. Pulls run one at a time, or a new member would fetch the whole journal from every
-    /// neighbour.
+    /// Queues a pull from `node`. Pulls run one at a time, or a new member would fetch the whole
+    /// journal from every neighbour.
     fn pull_soon(&self, node: NodeId) {
         let mut pulls = lock(&self.0.pulls);
         if pulls.is_empty() {
@@ -214,7 +222,8 @@ impl JournalHandle {
             if let Err(error) = with_timeout(PULL_TIMEOUT, self.pull(node, &mut new)).await {
                 tracing::debug!(node = %node.short(), %error, "events were not pulled");
             }
-            // Most neighbours have these events already, unless a network partition has just healed.
+            // Most neighbours have these events already, unless a network partition has just
+            // healed.
             if new > 0
                 && let Ok(view) = self.view().await
             {

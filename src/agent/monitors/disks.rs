@@ -21,7 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often Docker is asked for its data directory, until it responds.
 const DOCKER_ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a disk is checked if the agent's sandbox hides it, as it does below `/home`. Each check starts a process.
+/// How often a disk is checked if the agent's sandbox hides it, as it does below `/home`. Each
+/// check starts a process.
 const HIDDEN_DISK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The age below which an exported image layer may still be in transfer to or from another machine.
@@ -38,10 +39,12 @@ enum FillLevel {
 }
 
 impl FillLevel {
-    /// Classifies a disk with `free` of `size` bytes free, whose level was `before` at the last check.
+    /// Classifies a disk with `free` of `size` bytes free, whose level was `before` at the last
+    /// check.
     ///
-    /// A tenth of the size suits most disks as the threshold, but is too late on a tiny disk and too early on a huge
-    /// disk. The thresholds have hysteresis, because each change of the level is sent to all members.
+    /// A tenth of the size suits most disks as the threshold, but is too late on a tiny disk and
+    /// too early on a huge disk. The thresholds have hysteresis, because each change of the level
+    /// is sent to all members.
     fn classify(free: u64, size: u64, before: Self) -> Self {
         let low = (size / 10).clamp(32 * MIB, 20 * 1024 * MIB).min(size / 4);
         let is_below = |limit: u64, level: Self| {
@@ -71,9 +74,11 @@ pub(crate) struct DiskMonitor {
     home_fill: FillLevel,
     docker_fill: FillLevel,
     docker_root: Option<PathBuf>,
-    /// The tokio task that asks Docker for `docker_root`. It runs separately, because Docker may hang.
+    /// The tokio task that asks Docker for `docker_root`. It runs separately, because Docker may
+    /// hang.
     search: JoinSet<PathBuf>,
-    /// The free and total bytes of Docker's disk at the last check, if the agent's sandbox hides that disk.
+    /// The free and total bytes of Docker's disk at the last check, if the agent's sandbox hides
+    /// that disk.
     hidden_space: Option<(u64, u64)>,
     next_hidden_check: Instant,
 }

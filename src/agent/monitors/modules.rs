@@ -1,5 +1,5 @@
-//! Reads the health reports of modules. Each module regularly rewrites a file in `health/` in raptor's home
-//! directory, whose lines begin with `ok: `, `data: `, `problem: ` or `warning: `.
+//! Reads the health reports of modules. Each module regularly rewrites a file in `health/` in
+//! raptor's home directory, whose lines begin with `ok: `, `data: `, `problem: ` or `warning: `.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -81,7 +81,8 @@ impl Controller for ModuleHealthAnnouncer {
     }
 }
 
-/// Returns the name and the report of each module. The report is `None` if it is stale or cannot be read.
+/// Returns the name and the report of each module. The report is `None` if it is stale or cannot be
+/// read.
 fn read_reports(directory: &Path) -> Vec<(String, Option<String>)> {
     let mut reports = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(FILE_COUNT_MAX) {
@@ -102,7 +103,8 @@ fn read_reports(directory: &Path) -> Vec<(String, Option<String>)> {
     reports
 }
 
-/// Parses the reports, sorts their lines by level, and keeps as many lines as fit in [`SUMMARY_SIZE_MAX`].
+/// Parses the reports, sorts their lines by level, and keeps as many lines as fit in
+/// [`SUMMARY_SIZE_MAX`].
 fn summarise(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     let mut lines = Vec::new();
     for (module, report) in reports {
@@ -119,7 +121,8 @@ fn summarise(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     }
     lines.sort_by_key(|line| line.level);
 
-    // Count the size of a JSON array: the opening bracket, and a comma or the closing bracket after each line.
+    // Count the size of a JSON array: the opening bracket, and a comma or the closing bracket after
+    // each line.
     let mut size = 1;
     let fits = |line: &ModuleReport| {
         size += json!(line).to_string().len() + 1;
@@ -128,7 +131,8 @@ fn summarise(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     lines.into_iter().take_while(fits).collect()
 }
 
-/// Parses `LEVEL: TEXT`, or `LEVEL: TEXT; REMEDY` for a problem or a warning. A line without a level is a problem.
+/// Parses `LEVEL: TEXT`, or `LEVEL: TEXT; REMEDY` for a problem or a warning. A line without a
+/// level is a problem.
 fn parse_line(module: &str, line: &str) -> ModuleReport {
     let known =
         LINE_FORMATS.iter().find_map(|format| Some((format, line.strip_prefix(format.prefix)?)));

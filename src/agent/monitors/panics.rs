@@ -1,7 +1,8 @@
 //! Turns a panic in any thread or task of the agent into a restart, and reports it afterwards.
 //!
-//! tokio catches the panic of a task, so the rest of the agent would keep running and look healthy. A
-//! process-wide hook covers every task, including those that nobody joins. The tasks of services keep running.
+//! tokio catches the panic of a task, so the rest of the agent would keep running and look healthy.
+//! A process-wide hook covers every task, including those that nobody joins. The tasks of services
+//! keep running.
 
 use std::fs;
 use std::sync::Once;
@@ -13,19 +14,21 @@ use raptor_model::Timestamp;
 use crate::cluster::controller_driver::current_controller;
 use crate::cluster::faults::Fault;
 
-/// The exit status after a panic, `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor then restarts
-/// the agent.
+/// The exit status after a panic, `EX_SOFTWARE` of sysexits.h. The init system or raptor's
+/// supervisor then restarts the agent.
 const EXIT_PANIC: i32 = 70;
 
-/// The names of the files that record the last two panics. Each holds the source location of a panic, and its
-/// modification time is the time of that panic. On a full disk, an empty file still records the time.
+/// The names of the files that record the last two panics. Each holds the source location of a
+/// panic, and its modification time is the time of that panic. On a full disk, an empty file still
+/// records the time.
 const LAST_PANIC: &str = "panic";
 const PREVIOUS_PANIC: &str = "panic.previous";
 
 /// How long a panic is reported as a warning.
 const WARNING_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The time within which a second panic is reported as a problem, because the restart has not helped.
+/// The time within which a second panic is reported as a problem, because the restart has not
+/// helped.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 
 /// Installs a panic hook that records the panic's location in `home`, and then exits the process.
@@ -37,7 +40,8 @@ pub fn exit_on_panic(home: &Home) {
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
         first_panic.call_once(|| {
-            // The message stays in the log. It may contain a secret, and all members see the record.
+            // The message stays in the log. It may contain a secret, and all members see the
+            // record.
             let mut location = panic.location().map(ToString::to_string).unwrap_or_default();
             if let Some(controller) = current_controller() {
                 location = format!("{location} (controller {controller})");
@@ -71,7 +75,8 @@ impl LastPanic {
         })
     }
 
-    /// Returns the fault that this member announces for the panic, or `None` if the panic was more than a day ago.
+    /// Returns the fault that this member announces for the panic, or `None` if the panic was more
+    /// than a day ago.
     pub(crate) fn fault(&self, now: Timestamp) -> Option<Fault> {
         if now.since(self.at) >= WARNING_TIME {
             return None;

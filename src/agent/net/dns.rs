@@ -1,5 +1,5 @@
-//! The DNS server for the members' names, `NODE.raptor` and `NODE.CLUSTER.raptor`. This file starts and stops the
-//! server, and keeps the system's resolver configured to use it.
+//! The DNS server for the members' names, `NODE.raptor` and `NODE.CLUSTER.raptor`. This file starts
+//! and stops the server, and keeps the system's resolver configured to use it.
 
 pub mod answer;
 mod server;
@@ -27,14 +27,16 @@ use crate::net::dns_redirect;
 /// How often to check that the system's resolver still uses the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often another process may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor gives up.
-/// A DHCP client rewrites the file only occasionally, whereas a daemon that manages the file reverts every change.
+/// How often another process may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor
+/// gives up. A DHCP client rewrites the file only occasionally, whereas a daemon that manages the
+/// file reverts every change.
 const REWRITES_MAX: usize = 5;
 
 const REWRITES_WINDOW: Duration = Duration::from_secs(600);
 
-/// The candidate ports to which DNS queries are redirected. IANA has assigned none of them.
-/// They are below 1024, so that no unprivileged user can bind the port while the agent restarts and hijack queries.
+/// The candidate ports to which DNS queries are redirected. IANA has assigned none of them. They
+/// are below 1024, so that no unprivileged user can bind the port while the agent restarts and
+/// hijack queries.
 const REDIRECT_PORTS: RangeInclusive<u16> = 954..=988;
 
 /// The settings of the agent's DNS server.
@@ -100,8 +102,8 @@ pub(crate) struct DnsService {
 impl DnsService {
     /// Starts the server if the settings and the agent's privileges allow it.
     ///
-    /// `interface` is the mesh interface, if there is one. `is_reachable` is `true` if processes on this machine can
-    /// reach the members' addresses.
+    /// `interface` is the mesh interface, if there is one. `is_reachable` is `true` if processes on
+    /// this machine can reach the members' addresses.
     pub(crate) async fn start(
         settings: &DnsSettings,
         cluster: Name,
@@ -129,7 +131,8 @@ impl DnsService {
         }
 
         let may_write = settings.resolver == DnsResolver::Auto && is_reachable;
-        // As the first server in `resolv.conf`, the agent receives all queries and must forward other domains.
+        // As the first server in `resolv.conf`, the agent receives all queries and must forward
+        // other domains.
         let receives_all_queries = may_write && !system_resolver::is_resolved_running();
         let upstreams = if receives_all_queries {
             system_resolver::upstreams(settings.listen.ip())
@@ -196,8 +199,8 @@ impl DnsService {
     }
 }
 
-/// Keeps the system's resolver configured. Other processes replace `resolv.conf`, and systemd-resolved forgets
-/// the agent when it restarts.
+/// Keeps the system's resolver configured. Other processes replace `resolv.conf`, and
+/// systemd-resolved forgets the agent when it restarts.
 #[derive(Debug)]
 struct ResolverKeeper {
     local: SocketAddr,
@@ -257,8 +260,9 @@ impl ResolverKeeper {
         self.handle.set_report(self.summary(resolver), None);
     }
 
-    /// Makes the agent the first server in `resolv.conf` again, after another process has written `text` to the file.
-    /// Returns a fault if that fails, or if the file has been replaced too often.
+    /// Makes the agent the first server in `resolv.conf` again, after another process has written
+    /// `text` to the file. Returns a fault if that fails, or if the file has been replaced too
+    /// often.
     fn reapply(&mut self, resolv_conf: &ResolvConf, text: &str) -> Option<Fault> {
         let now = Instant::now();
         self.rewrites.retain(|at| now.duration_since(*at) < REWRITES_WINDOW);
@@ -278,9 +282,10 @@ impl ResolverKeeper {
 
 /// Starts the DNS server at `listen`.
 ///
-/// For port 53 of a loopback address, the server binds another port and the kernel redirects queries there, because
-/// a socket on port 53 would keep the machine's own name server from starting. In that case, the function also
-/// returns the task that keeps the redirect rules in place.
+/// For port 53 of a loopback address, the server binds another port and the kernel redirects
+/// queries there, because a socket on port 53 would keep the machine's own name server from
+/// starting. In that case, the function also returns the task that keeps the redirect rules in
+/// place.
 async fn serve(
     listen: SocketAddr,
     handle: &DnsHandle,
@@ -319,11 +324,13 @@ async fn serve_at_redirect_port(
 
 /// Reinstalls the redirect rules whenever they disappear. Never returns.
 ///
-/// A firewall that reloads its rules also flushes raptor's rules, and the machine then cannot resolve any name.
+/// A firewall that reloads its rules also flushes raptor's rules, and the machine then cannot
+/// resolve any name.
 async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // A restored ruleset may have the port of an earlier agent. A port in use belongs to another cluster's agent.
+        // A restored ruleset may have the port of an earlier agent. A port in use belongs to
+        // another cluster's agent.
         let is_served =
             |found| found == port || UdpSocket::bind((Ipv4Addr::LOCALHOST, found)).is_err();
         let is_gone = !dns_redirect::current_port().is_some_and(is_served);

@@ -1,5 +1,6 @@
-//! Redirects DNS queries for one loopback address to the agent's port, with the kernel's address translation.
-//! The agent therefore does not need port 53, and the machine's own name server can use it on every address.
+//! Redirects DNS queries for one loopback address to the agent's port, with the kernel's address
+//! translation. The agent therefore does not need port 53, and the machine's own name server can
+//! use it on every address.
 
 use std::io;
 use std::net::Ipv4Addr;

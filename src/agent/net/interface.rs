@@ -1,7 +1,7 @@
 //! The mesh's network interface on this machine.
 //!
-//! While no agent runs, a firewall blocks unencrypted traffic to the mesh's addresses. It is set up early at
-//! boot and removed when raptor is uninstalled.
+//! While no agent runs, a firewall blocks unencrypted traffic to the mesh's addresses. It is set up
+//! early at boot and removed when raptor is uninstalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -29,7 +29,8 @@ use crate::host::Socket;
 pub enum InterfaceChoice {
     /// Always create the interface, and report a problem if that fails.
     On,
-    /// Create the interface if the agent has the privileges and does not share its host with other members.
+    /// Create the interface if the agent has the privileges and does not share its host with other
+    /// members.
     Auto,
     /// Never create the interface.
     #[default]
@@ -85,7 +86,8 @@ struct RunningDevice {
     worker: TunWorker,
     device: Device,
     protection: AddressProtection,
-    /// The probes of the machine's firewall for IPv6 and IPv4, in that order. `None` if probing is disabled.
+    /// The probes of the machine's firewall for IPv6 and IPv4, in that order. `None` if probing is
+    /// disabled.
     inbound: Option<[FirewallCheck; 2]>,
     /// The maximum packet size in bytes for each member's address.
     members: BTreeMap<IpAddr, usize>,
@@ -102,7 +104,8 @@ fn segments(mtu: usize) -> usize {
 }
 
 impl Interface {
-    /// Creates the interface if the settings and privileges allow it. The interface's threads then read from `socket`.
+    /// Creates the interface if the settings and privileges allow it. The interface's threads then
+    /// read from `socket`.
     pub fn open(
         settings: &InterfaceSettings,
         is_local: bool,
@@ -118,7 +121,8 @@ impl Interface {
                 Err(NoInterfaceReason::SharedHost)
             }
             InterfaceChoice::Auto | InterfaceChoice::On => {
-                // Without this capability, for example in a plain container, a missing interface is not a problem.
+                // Without this capability, for example in a plain container, a missing interface is
+                // not a problem.
                 is_wanted |= has_cap_net_admin();
                 create_device(settings, plane, socket, clock)
             }
@@ -143,10 +147,11 @@ impl Interface {
         running.bridges = interfaces::docker_bridges();
     }
 
-    /// Routes exactly the addresses of `members` into the interface, and sets its MTU to their largest path MTU.
+    /// Routes exactly the addresses of `members` into the interface, and sets its MTU to their
+    /// largest path MTU.
     ///
-    /// Also blocks unencrypted traffic to `former` members, and lets containers reach the `published` ports. Returns
-    /// the IPv4 addresses that must be protected at the next boot.
+    /// Also blocks unencrypted traffic to `former` members, and lets containers reach the
+    /// `published` ports. Returns the IPv4 addresses that must be protected at the next boot.
     pub fn set_member_routes(
         &mut self,
         members: impl Iterator<Item = Ipv6Addr>,
@@ -160,7 +165,8 @@ impl Interface {
         let mut table: BTreeMap<Ipv4Addr, Ipv6Addr> =
             ipv4.members.iter().map(|(node, address)| (*address, node.address())).collect();
 
-        // A host route to an address that no member has does no harm. It may belong to another cluster.
+        // A host route to an address that no member has does no harm. It may belong to another
+        // cluster.
         let overlap = running.networks.iter().find(|other| {
             other.overlaps(range) && (other.prefix < 32 || table.contains_key(&other.network))
         });
@@ -192,18 +198,20 @@ impl Interface {
         ProtectedIpv4 { range, own, addresses }
     }
 
-    /// Returns this machine's mesh addresses on the interface, IPv6 first. The list is empty without an interface.
+    /// Returns this machine's mesh addresses on the interface, IPv6 first. The list is empty
+    /// without an interface.
     pub fn addresses(&self) -> Vec<IpAddr> {
         self.running.as_ref().map(|running| running.device.addresses()).unwrap_or_default()
     }
 
-    /// Returns a fault if the mesh's IPv4 range overlaps another network, in which case the interface has no IPv4.
+    /// Returns a fault if the mesh's IPv4 range overlaps another network, in which case the
+    /// interface has no IPv4.
     pub fn ipv4_overlap_fault(&self) -> Option<&Fault> {
         self.overlap.as_ref()
     }
 
-    /// Checks and repairs the routes and rules that other processes may have changed, and tests the firewall.
-    /// Call it every few seconds.
+    /// Checks and repairs the routes and rules that other processes may have changed, and tests the
+    /// firewall. Call it every few seconds.
     pub fn check_and_repair(&mut self) {
         if let Ok(running) = &mut self.running {
             self.faults = running.check();
@@ -214,8 +222,8 @@ impl Interface {
         self.running.is_ok()
     }
 
-    /// Waits for the next event from the interface's threads. Returns `None` if only the data plane has events.
-    /// Never returns if there is no interface. Cancel safe.
+    /// Waits for the next event from the interface's threads. Returns `None` if only the data plane
+    /// has events. Never returns if there is no interface. Cancel safe.
     pub async fn next_event(&mut self) -> Option<ControlEvent> {
         match &mut self.running {
             Ok(running) => running.worker.next_event().await,
@@ -237,7 +245,8 @@ impl Interface {
         }
     }
 
-    /// Returns a line for `raptor status` that describes the interface, or explains why there is none.
+    /// Returns a line for `raptor status` that describes the interface, or explains why there is
+    /// none.
     pub fn summary(&self) -> String {
         match &self.running {
             Ok(RunningDevice { device, .. }) => {
@@ -249,7 +258,8 @@ impl Interface {
         }
     }
 
-    /// Returns why the interface could not be created. `None` if it is up, or if the settings ask for none.
+    /// Returns why the interface could not be created. `None` if it is up, or if the settings ask
+    /// for none.
     pub fn creation_error(&self) -> Option<String> {
         match self.running.as_ref().err()? {
             NoInterfaceReason::Disabled
@@ -287,7 +297,8 @@ impl RunningDevice {
     ) -> std::io::Result<()> {
         let own = settings.own;
         if own.is_none() {
-            // Remove the address before its protection, so that open connections cannot send unencrypted packets.
+            // Remove the address before its protection, so that open connections cannot send
+            // unencrypted packets.
             self.device.set_ipv4(None)?;
         }
         protected.extend(self.members.keys());
@@ -331,7 +342,8 @@ impl RunningDevice {
         faults
     }
 
-    /// Returns whether packets to `member` are routed into the interface, after trying to repair the routes if not.
+    /// Returns whether packets to `member` are routed into the interface, after trying to repair
+    /// the routes if not.
     fn ensure_route_to(&mut self, member: IpAddr) -> bool {
         let index = self.device.index();
         if self.protection.is_routed_to(member, index) {
@@ -346,7 +358,8 @@ impl RunningDevice {
     }
 }
 
-/// Returns whether the mesh socket is bound to loopback, so that only processes on this host can be neighbours.
+/// Returns whether the mesh socket is bound to loopback, so that only processes on this host can be
+/// neighbours.
 fn is_on_loopback(socket: &dyn Socket) -> bool {
     socket.local_address().is_ok_and(|address| address.ip().is_loopback())
 }
@@ -381,8 +394,8 @@ fn create_device(
     })
 }
 
-/// The IPv4 addresses to which unencrypted traffic is blocked at the next boot.
-/// They must be stored because, unlike IPv6 addresses, they cannot be derived from the members' keys.
+/// The IPv4 addresses to which unencrypted traffic is blocked at the next boot. They must be stored
+/// because, unlike IPv6 addresses, they cannot be derived from the members' keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProtectedIpv4 {
     pub(crate) range: Ipv4Range,

@@ -15,7 +15,8 @@ pub struct LinkPolicy {
 }
 
 impl LinkPolicy {
-    /// Returns the ID of this leaf's parent, or `None` if this machine is not a leaf or the parent is not a member.
+    /// Returns the ID of this leaf's parent, or `None` if this machine is not a leaf or the parent
+    /// is not a member.
     pub(crate) fn parent_among(&self, members: &BTreeMap<NodeId, MemberRecord>) -> Option<NodeId> {
         let parent = self.leaf_parent()?;
         members.iter().find(|(_, admission)| admission.name == *parent).map(|(node, _)| *node)

@@ -1,9 +1,9 @@
-//! Maps a port of the router to the mesh's socket, so that others can always connect to this machine
-//! (`mesh.port_mapping`). It tries PCP (RFC 6887), NAT-PMP (RFC 6886) and `UPnP`, in this order. The mapping
-//! is renewed in time and deleted when the agent stops.
+//! Maps a port of the router to the mesh's socket, so that others can always connect to this
+//! machine (`mesh.port_mapping`). It tries PCP (RFC 6887), NAT-PMP (RFC 6886) and `UPnP`, in this
+//! order. The mapping is renewed in time and deleted when the agent stops.
 //!
-//! `UPnP` requests block, so each runs in its own thread. On a thread of the runtime, a router that does not respond
-//! would delay the agent's shutdown.
+//! `UPnP` requests block, so each runs in its own thread. On a thread of the runtime, a router that
+//! does not respond would delay the agent's shutdown.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
@@ -24,21 +24,24 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// The delay before retrying after the router has rejected a mapping. The router's settings may change meanwhile.
+/// The delay before retrying after the router has rejected a mapping. The router's settings may
+/// change meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The maximum interval between renewals of a mapping, because a router forgets its mappings when it restarts.
-/// A mapping with a short lifetime is renewed earlier, after half of that lifetime.
+/// The maximum interval between renewals of a mapping, because a router forgets its mappings when
+/// it restarts. A mapping with a short lifetime is renewed earlier, after half of that lifetime.
 const RENEW_MAX: Duration = Duration::from_secs(300);
 
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The lifetime that is requested for a mapping. It is short, so that the mapping of a killed agent expires soon.
+/// The lifetime that is requested for a mapping. It is short, so that the mapping of a killed agent
+/// expires soon.
 const LIFETIME_SECONDS: u32 = 1_200;
 
-/// The timeouts for PCP and NAT-PMP requests: one attempt and two retries, each with twice the previous timeout.
+/// The timeouts for PCP and NAT-PMP requests: one attempt and two retries, each with twice the
+/// previous timeout.
 const RESPONSE_TIMEOUTS: TimeoutConfig = TimeoutConfig {
     initial_timeout: Duration::from_millis(250),
     max_retries: 2,
@@ -53,10 +56,12 @@ const ROUTE_FLAG_UP: u32 = 0x1;
 /// The flag of a route that goes through a router (`linux/route.h`).
 const ROUTE_FLAG_GATEWAY: u32 = 0x2;
 
-/// The external address that the router forwards to this machine, or the reason why there is no mapping.
+/// The external address that the router forwards to this machine, or the reason why there is no
+/// mapping.
 pub type MappingReport = Result<SocketAddr, Arc<MappingError>>;
 
-/// A background task that maintains a port mapping on the router, and reports its state to the event loop.
+/// A background task that maintains a port mapping on the router, and reports its state to the
+/// event loop.
 pub struct PortMapping {
     end: oneshot::Sender<()>,
     task: JoinHandle<()>,
@@ -359,16 +364,18 @@ impl DefaultGateway {
     }
 }
 
-/// Returns the router of the default route with the lowest metric in `table`, the content of [`ROUTE_TABLE`].
+/// Returns the router of the default route with the lowest metric in `table`, the content of
+/// [`ROUTE_TABLE`].
 fn router_in(table: &str) -> Option<Ipv4Addr> {
     let routes = table.lines().skip(1).filter_map(default_route);
     routes.min_by_key(|(metric, _)| *metric).map(|(_, router)| router)
 }
 
-/// Parses a line of [`ROUTE_TABLE`], and returns its metric and router if it is an active default route.
+/// Parses a line of [`ROUTE_TABLE`], and returns its metric and router if it is an active default
+/// route.
 ///
-/// The columns are: interface, destination, router, flags, two counts, metric and mask. Addresses are hexadecimal,
-/// in the machine's byte order.
+/// The columns are: interface, destination, router, flags, two counts, metric and mask. Addresses
+/// are hexadecimal, in the machine's byte order.
 fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
     let columns: Vec<&str> = line.split_whitespace().collect();
     let number = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();
@@ -419,8 +426,8 @@ impl UpnpGateway {
         .await
     }
 
-    /// Maps `external_port` to the local address `internal` for `seconds`, and returns the external endpoint.
-    /// Tries other external ports if `external_port` is taken.
+    /// Maps `external_port` to the local address `internal` for `seconds`, and returns the external
+    /// endpoint. Tries other external ports if `external_port` is taken.
     async fn map_port(
         &self,
         internal: SocketAddr,
@@ -455,8 +462,8 @@ fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, SearchErro
     search_gateway(options)
 }
 
-/// Adds a `UPnP` port mapping. Falls back to a permanent mapping if the router supports no other kind.
-/// A permanent mapping is also deleted when the agent stops.
+/// Adds a `UPnP` port mapping. Falls back to a permanent mapping if the router supports no other
+/// kind. A permanent mapping is also deleted when the agent stops.
 fn add(
     gateway: &Gateway,
     port: u16,

@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 
-/// The buffer size for each direction of a forwarded connection, in bytes. When a slow reader lets the buffer fill
-/// up, the writer has to wait. The buffer is small, because a busy service has thousands of mostly idle connections.
+/// The buffer size for each direction of a forwarded connection, in bytes. When a slow reader lets
+/// the buffer fill up, the writer has to wait. The buffer is small, because a busy service has
+/// thousands of mostly idle connections.
 const BUFFER_SIZE: usize = 16 * 1024;
 
 /// An error from connecting to a port of this machine.
@@ -24,8 +25,9 @@ pub(crate) enum DialError {
     },
 }
 
-/// Connects to `port` of this machine. It tries the loopback addresses first, then the mesh address `own`,
-/// because some services only listen there. [`DialError::Refused`] means that nothing listens on any of them.
+/// Connects to `port` of this machine. It tries the loopback addresses first, then the mesh address
+/// `own`, because some services only listen there. [`DialError::Refused`] means that nothing
+/// listens on any of them.
 pub(crate) async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialError> {
     let addresses: [IpAddr; 3] =
         [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into(), own.into()];
@@ -45,8 +47,9 @@ pub(crate) async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialErro
     Err(failure.unwrap_or(DialError::Refused { port }))
 }
 
-/// Returns whether a connection error means that nothing listens on the address, or that the machine does not have
-/// the address. IPv6 may be disabled, or the mesh may have no network interface.
+/// Returns whether a connection error means that nothing listens on the address, or that the
+/// machine does not have the address. IPv6 may be disabled, or the mesh may have no network
+/// interface.
 fn means_no_listener(error: &io::Error) -> bool {
     matches!(
         error.kind(),

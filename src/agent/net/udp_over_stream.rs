@@ -1,7 +1,7 @@
 //! Tunnels the mesh's datagrams through a stream, for two members between which UDP is blocked.
 //!
-//! On each member, a UDP socket on loopback stands in for the other member. The agents authenticate and encrypt as on
-//! any other link, so the stream does not need to be trusted.
+//! On each member, a UDP socket on loopback stands in for the other member. The agents authenticate
+//! and encrypt as on any other link, so the stream does not need to be trusted.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,17 +20,19 @@ use crate::cluster::handle::{Command, EventLoopHandle};
 /// The maximum size of a UDP datagram, in bytes.
 const DATAGRAM_SIZE_MAX: usize = 65_535;
 
-/// The maximum number of datagrams that are queued for a slow stream. Further datagrams are dropped.
+/// The maximum number of datagrams that are queued for a slow stream. Further datagrams are
+/// dropped.
 const QUEUE_LENGTH: usize = 256;
 
 /// The number of bytes that the stream buffers in each direction.
 const PIPE_SIZE: usize = 64 * 1024;
 
-/// How often the agent is reminded of the tunnel's endpoint, which it would otherwise forget after a minute.
+/// How often the agent is reminded of the tunnel's endpoint, which it would otherwise forget after
+/// a minute.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Opens a stream that carries datagrams between this agent and the member `remote`. Closing the stream ends the link.
-/// Fails if `remote` is this member.
+/// Opens a stream that carries datagrams between this agent and the member `remote`. Closing the
+/// stream ends the link. Fails if `remote` is this member.
 pub async fn open(handle: EventLoopHandle, remote: NodeId) -> Result<DuplexStream, AgentError> {
     let status = handle.ask(Command::Status).await?;
     if remote == status.node {

@@ -22,7 +22,8 @@ impl Core {
         let mut addresses = BTreeMap::new();
         let mut members = Vec::new();
         for (node, admission) in admissions {
-            // The facts also contain the member's public address behind a NAT, as its neighbours see it.
+            // The facts also contain the member's public address behind a NAT, as its neighbours
+            // see it.
             let announced = self.parts.gossip.facts(*node).map(|facts| &facts.endpoints);
             let known =
                 [announced, self.parts.saved_endpoints.get(node), Some(&admission.endpoints)];

@@ -241,8 +241,9 @@ impl Core {
         status
     }
 
-    /// Returns a problem if no other member is reachable once the agent has run for [`ALONE_AFTER`]. The cause may be
-    /// an eviction, because members that only make outgoing connections no longer contact an evicted machine.
+    /// Returns a problem if no other member is reachable once the agent has run for
+    /// [`ALONE_AFTER`]. The cause may be an eviction, because members that only make outgoing
+    /// connections no longer contact an evicted machine.
     pub(crate) fn isolation_problem(&self) -> Option<Problem> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
@@ -287,7 +288,8 @@ impl Core {
     }
 
     fn handle_write(&mut self, request: &WriteRequest, reply: ReplySender<()>) {
-        // `FieldPath::join` does not check the limits of a path, and the agent's own requests are never parsed.
+        // `FieldPath::join` does not check the limits of a path, and the agent's own requests are
+        // never parsed.
         for path in request.changes.iter().map(FieldChange::path) {
             if let Err(error) = FieldPath::from_keys(path.keys()) {
                 return send_reply(reply, Err(AgentError::Invalid(format!("{path}: {error}"))));
@@ -345,8 +347,8 @@ impl Core {
         });
     }
 
-    /// Calls `read` with the history's directory on the blocking pool, once the history contains every acknowledged
-    /// write. The event loop does not wait for that.
+    /// Calls `read` with the history's directory on the blocking pool, once the history contains
+    /// every acknowledged write. The event loop does not wait for that.
     fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
         let directory = self.parts.home.document_directory();
         let recorded = self.parts.storage.history_flushed();
@@ -471,7 +473,8 @@ impl Core {
             }
         }
 
-        // A worker could announce another machine's address, and so have the user's command run there.
+        // A worker could announce another machine's address, and so have the user's command run
+        // there.
         let hosts = if member.role.is_worker() && host_keys.is_none() {
             Vec::new()
         } else {

@@ -22,7 +22,8 @@ impl Core {
     pub(crate) fn host_groups(&self) -> HostGroups {
         let records = &self.committed;
         let site = |compute_type: &str, scope: &str| {
-            // The built-in compute types are not in the document, and are named after their drivers.
+            // The built-in compute types are not in the document, and are named after their
+            // drivers.
             let driver = records.config["compute_types"][compute_type]["driver"].as_str();
             DriverSite::new(driver.unwrap_or(compute_type), scope)
         };
@@ -40,7 +41,8 @@ impl Core {
         }
 
         for (node, admission) in &self.document_members().members {
-            // A lying worker could make two hosts look like one, and so influence where copies are placed.
+            // A lying worker could make two hosts look like one, and so influence where copies are
+            // placed.
             if admission.role.is_worker() {
                 continue;
             }

@@ -94,7 +94,8 @@ impl Core {
             .with(|zone| zone.services.get(app).is_some_and(|names| names.contains(service)))
     }
 
-    /// Pings a member and sends the result to `reply`. If the member does not respond, nothing is sent.
+    /// Pings a member and sends the result to `reply`. If the member does not respond, nothing is
+    /// sent.
     pub(crate) fn ping_member(&mut self, request: &EchoRequest, reply: ReplySender<EchoReport>) {
         let found = self.find_member(&request.node);
         let member = match found {

@@ -22,15 +22,18 @@ use crate::node::storage::{StorageError, StorageResult};
 use crate::node::view::affects_secret_readers;
 use crate::node::{Core, CoreEvent};
 
-/// The largest push, in bytes. A member gets each push from all of its neighbours, so it pulls larger updates from
-/// just one of them (decision 68). This also bounds the updates that wait for a slow neighbour.
+/// The largest push, in bytes. A member gets each push from all of its neighbours, so it pulls
+/// larger updates from just one of them (decision 68). This also bounds the updates that wait for a
+/// slow neighbour.
 const PUSH_SIZE_MAX: usize = 32 * 1024;
 
-/// The limits on the number and total size of writes that wait for the disk. Further changes are rejected.
+/// The limits on the number and total size of writes that wait for the disk. Further changes are
+/// rejected.
 const PENDING_COUNT_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
-/// The delay before the settings are exported to disk, so that several changes cause a single export.
+/// The delay before the settings are exported to disk, so that several changes cause a single
+/// export.
 const EXPORT_DELAY: Duration = Duration::from_millis(200);
 
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -79,7 +82,8 @@ fn size(batches: &[Batch]) -> usize {
 }
 
 impl Core {
-    /// Returns the time with which changes are dated: this machine's time, unless most neighbours disagree with it.
+    /// Returns the time with which changes are dated: this machine's time, unless most neighbours
+    /// disagree with it.
     pub(crate) fn document_clock(&self) -> Timestamp {
         agreed_time(wall_clock(), self.neighbours_clocks())
     }
@@ -125,8 +129,9 @@ impl Core {
         Err(AgentError::Unavailable("the disk is too slow; try again later".to_owned()))
     }
 
-    /// Fails unless `source` may send updates. Only members may, because an evicted member could otherwise re-add
-    /// itself. Until this machine has the member list, it also accepts the peers that were named when it joined.
+    /// Fails unless `source` may send updates. Only members may, because an evicted member could
+    /// otherwise re-add itself. Until this machine has the member list, it also accepts the peers
+    /// that were named when it joined.
     fn check_source(&self, source: NodeId) -> Result<(), AgentError> {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let is_introduced = self.introduced.contains_key(&source) && !evicted.contains_key(&source);
@@ -138,8 +143,8 @@ impl Core {
 
     /// Handles updates that `source` has pushed.
     ///
-    /// They may build on updates that have not arrived, such as the eviction before a removal. Applying them could
-    /// leave half of a change in place, so the documents are synced instead.
+    /// They may build on updates that have not arrived, such as the eviction before a removal.
+    /// Applying them could leave half of a change in place, so the documents are synced instead.
     pub(crate) fn handle_pushed_updates(
         &mut self,
         source: NodeId,
@@ -195,7 +200,8 @@ impl Core {
             self.update_staged_document();
         }
 
-        // Even an empty write is queued, because its result may depend on a write that still waits for the disk.
+        // Even an empty write is queued, because its result may depend on a write that still waits
+        // for the disk.
         if self.parts.storage.append(batches.clone()) {
             self.pending.push_back(PendingWrite {
                 bytes: size(&batches),
@@ -213,7 +219,8 @@ impl Core {
         }
     }
 
-    /// Rewrites the document after a disk failure, so that a repaired disk is noticed even without a new change.
+    /// Rewrites the document after a disk failure, so that a repaired disk is noticed even without
+    /// a new change.
     pub(crate) fn retry_storage(&mut self) {
         if self.disk_problem.is_some() && self.pending.is_empty() {
             self.rewrite();
@@ -277,7 +284,8 @@ impl Core {
         }
         (write.done)(self, done);
 
-        // This must precede the coordinator's next round, so that a worker gets its keys before its tasks.
+        // This must precede the coordinator's next round, so that a worker gets its keys before its
+        // tasks.
         if affects_secret_readers(&previous, &self.committed) {
             self.refresh_secrets();
         }
@@ -329,19 +337,22 @@ impl Core {
         self.finish_push(node);
     }
 
-    /// Handles the end of a push to `node`. `ahead` counts the batches dated too far ahead of that member's clock.
+    /// Handles the end of a push to `node`. `ahead` counts the batches dated too far ahead of that
+    /// member's clock.
     pub fn handle_push_finished(&mut self, node: NodeId, ahead: usize) {
         self.record_deferred_updates(node, ahead);
         self.finish_push(node);
     }
 
-    /// Marks the message to `node` as finished, and sends the updates that were queued in the meantime.
+    /// Marks the message to `node` as finished, and sends the updates that were queued in the
+    /// meantime.
     fn finish_push(&mut self, node: NodeId) {
         self.pushing.remove(&node);
         self.push_to(node);
     }
 
-    /// Records whether `node` has deferred updates because they are dated too far ahead of its clock.
+    /// Records whether `node` has deferred updates because they are dated too far ahead of its
+    /// clock.
     pub(crate) fn record_deferred_updates(&mut self, node: NodeId, ahead: usize) {
         self.clock_ahead_of = if ahead > 0 { Some(node) } else { None };
     }
@@ -356,7 +367,8 @@ impl Core {
         Some(self.own_problem(Reason::ChangesDatedAhead, message, &remedy))
     }
 
-    /// Corrects the timestamps of the changes that were written while this machine's clock was ahead.
+    /// Corrects the timestamps of the changes that were written while this machine's clock was
+    /// ahead.
     pub(crate) fn correct_future_timestamps(&mut self) {
         let now = self.document_clock();
         // Without the neighbours' clocks, it could be that this machine's clock is now behind.
@@ -400,8 +412,8 @@ impl Core {
         }
     }
 
-    /// Replaces all session keys, because this machine may have been restored to an earlier state. Reusing a key with
-    /// the same counters would reveal the traffic.
+    /// Replaces all session keys, because this machine may have been restored to an earlier state.
+    /// Reusing a key with the same counters would reveal the traffic.
     pub fn renew_session_keys(&mut self) {
         match clock::random_bytes() {
             Ok(seed) => {

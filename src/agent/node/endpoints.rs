@@ -1,7 +1,8 @@
 //! Tracks the UDP endpoints at which members are reachable.
 //!
-//! This covers this machine's own endpoints (local, and as seen from outside), the endpoints that a new member gets
-//! when it joins, and the other members' endpoints, which are saved for the next start.
+//! This covers this machine's own endpoints (local, and as seen from outside), the endpoints that a
+//! new member gets when it joins, and the other members' endpoints, which are saved for the next
+//! start.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,24 +19,28 @@ use crate::host::Socket;
 use crate::net::port_mapping::{MappingError, MappingReport};
 use crate::node::{Core, storage};
 
-/// The minimum time between two announcements of this machine's public addresses. Each announcement goes to all
-/// members, some routers keep changing these addresses, and a neighbour may lie about them.
+/// The minimum time between two announcements of this machine's public addresses. Each announcement
+/// goes to all members, some routers keep changing these addresses, and a neighbour may lie about
+/// them.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The maximum number of endpoints that a member publishes. A machine with many bridges has more addresses.
+/// The maximum number of endpoints that a member publishes. A machine with many bridges has more
+/// addresses.
 const ENDPOINTS_MAX: usize = 16;
 
-/// The delay between an address change and the scan, because the kernel reports one change in several messages.
+/// The delay between an address change and the scan, because the kernel reports one change in
+/// several messages.
 const SCAN_DELAY: Duration = Duration::from_millis(20);
 
 /// How often this machine's addresses are scanned even if the kernel reports no change.
 const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The delay before a second scan after an address change, because the default route appears after the address.
+/// The delay before a second scan after an address change, because the default route appears after
+/// the address.
 const RESCAN_DELAY: Duration = Duration::from_millis(230);
 
-/// The maximum number of peers that a new member is told about through the API or SSH. It covers all machines of one
-/// batch, so that the new member can reach at least one of them.
+/// The maximum number of peers that a new member is told about through the API or SSH. It covers
+/// all machines of one batch, so that the new member can reach at least one of them.
 pub(super) const BOOTSTRAP_PEERS_MAX: usize = 100;
 
 /// The maximum number of peers in the response to a join request, which must fit into one packet.
@@ -55,8 +60,8 @@ pub(crate) fn first_addresses(members: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Ve
     members.values().filter_map(|endpoints| endpoints.first()).map(SocketAddr::ip).collect()
 }
 
-/// Returns the endpoints on this machine's own interfaces. `members` holds the last known addresses of the other
-/// members.
+/// Returns the endpoints on this machine's own interfaces. `members` holds the last known addresses
+/// of the other members.
 pub(crate) fn own_endpoints(
     socket: &dyn Socket,
     file: &MachineFile,
@@ -93,8 +98,8 @@ pub(crate) struct EndpointTracker {
 }
 
 impl Core {
-    /// Returns this machine's endpoints, best first: its main addresses, its public addresses as others see them,
-    /// and finally its addresses in container networks.
+    /// Returns this machine's endpoints, best first: its main addresses, its public addresses as
+    /// others see them, and finally its addresses in container networks.
     pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
         let own = &self.parts.own_endpoints;
         let mut endpoints = own.main.clone();
@@ -111,8 +116,8 @@ impl Core {
         self.endpoint_tracker.receives_address_events = receives_address_events;
     }
 
-    /// Scans this machine's addresses if the kernel does not report changes, or if the last scan is old. Always checks
-    /// the addresses that the neighbours see.
+    /// Scans this machine's addresses if the kernel does not report changes, or if the last scan is
+    /// old. Always checks the addresses that the neighbours see.
     pub(crate) fn poll_addresses(&mut self) {
         let tracker = &self.endpoint_tracker;
         if tracker.receives_address_events && self.now() < tracker.scanned_at + SCAN_INTERVAL {
@@ -128,8 +133,9 @@ impl Core {
         self.endpoint_tracker.is_rescan_due = true;
     }
 
-    /// Scans the addresses after a reported change, and schedules a second scan. The neighbours are contacted even if
-    /// the addresses are unchanged, because most private networks use the same addresses.
+    /// Scans the addresses after a reported change, and schedules a second scan. The neighbours are
+    /// contacted even if the addresses are unchanged, because most private networks use the same
+    /// addresses.
     pub(crate) fn scan_after_change(&mut self) {
         let now = self.now();
         let is_rescan_due = std::mem::take(&mut self.endpoint_tracker.is_rescan_due);
@@ -201,8 +207,8 @@ impl Core {
         self.refresh_members_soon();
     }
 
-    /// Returns what a new member needs to join. Its list of peers starts with this member, followed by the reachable
-    /// members and then by those that are still booting.
+    /// Returns what a new member needs to join. Its list of peers starts with this member, followed
+    /// by the reachable members and then by those that are still booting.
     pub(crate) fn bootstrap_info(&self, name: Name, peers_max: usize) -> BootstrapInfo {
         let me = BootstrapPeer { id: self.me(), endpoints: self.endpoints() };
         let living = self.other_alive_members();
@@ -224,10 +230,12 @@ impl Core {
         BootstrapInfo { genesis: self.parts.genesis.clone(), name, peers }
     }
 
-    /// Adds the peers that a user supplies after adding this machine to the cluster or finding it isolated.
+    /// Adds the peers that a user supplies after adding this machine to the cluster or finding it
+    /// isolated.
     ///
-    /// These peers are trusted for a while even if the document does not list them, because the document may be
-    /// outdated. That grants nothing new, because the caller could admit them anyway.
+    /// These peers are trusted for a while even if the document does not list them, because the
+    /// document may be outdated. That grants nothing new, because the caller could admit them
+    /// anyway.
     pub(crate) fn add_bootstrap_peers(
         &mut self,
         bootstrap: &BootstrapInfo,
@@ -293,8 +301,8 @@ impl Core {
             let has_new =
                 saved_endpoints.keys().any(|node| !self.parts.saved_endpoints.contains_key(node));
             self.parts.saved_endpoints = saved_endpoints;
-            // At the next boot, the firewall protects only the addresses of saved members. A new member is therefore
-            // saved at once, even without endpoints.
+            // At the next boot, the firewall protects only the addresses of saved members. A new
+            // member is therefore saved at once, even without endpoints.
             if has_new { self.write_peer_cache() } else { self.schedule_peer_cache() }
         }
     }

@@ -1,7 +1,8 @@
-//! The event loop. It waits for packets, requests, the disk and timers, and passes them to [`Core`].
+//! The event loop. It waits for packets, requests, the disk and timers, and passes them to
+//! [`Core`].
 //!
-//! The loop has its own thread, so that a controller that computes or waits for the disk cannot make the member look
-//! dead (decision 65).
+//! The loop has its own thread, so that a controller that computes or waits for the disk cannot
+//! make the member look dead (decision 65).
 
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// pause, controllers treat what they knew as outdated.
 const HEARTBEAT_LATE: Duration = Duration::from_millis(1500);
 
-/// If the main thread is blocked for this long, the event loop stops too, so that other members take over.
+/// If the main thread is blocked for this long, the event loop stops too, so that other members
+/// take over.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The channels from which the event loop receives its work.
@@ -51,7 +53,8 @@ pub struct LoopExit {
     pub reason: std::io::Result<StopReason>,
 }
 
-/// Runs the event loop on `thread` until the agent stops. The caller's thread counts as the main thread.
+/// Runs the event loop on `thread` until the agent stops. The caller's thread counts as the main
+/// thread.
 pub async fn run_on(thread: &RuntimeThread, mut core: Core, sources: EventSources) -> LoopExit {
     let (heartbeat, last_heartbeat) = watch::channel(Instant::now());
     let mut task = thread.enter(|| {
@@ -145,7 +148,8 @@ async fn run(
     }
 }
 
-/// Returns when to handle a timer that is due at `due`: at the end of its [`TICK`], or at once if it is overdue.
+/// Returns when to handle a timer that is due at `due`: at the end of its [`TICK`], or at once if
+/// it is overdue.
 fn round_up_to_tick(due: Moment, now: Moment) -> Moment {
     if due <= now {
         return due;

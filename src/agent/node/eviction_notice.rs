@@ -1,8 +1,9 @@
-//! Tells a member that was evicted while it was unreachable, in response to its first handshake (decision 47).
+//! Tells a member that was evicted while it was unreachable, in response to its first handshake
+//! (decision 47).
 //!
-//! A notice names the admission that has ended, so it has no effect once the key has been admitted again.
-//! A full member is believed, because it could evict the receiver anyway. A worker can only pass on the
-//! signature of the full member that wrote the eviction.
+//! A notice names the admission that has ended, so it has no effect once the key has been admitted
+//! again. A full member is believed, because it could evict the receiver anyway. A worker can only
+//! pass on the signature of the full member that wrote the eviction.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Returns the value of [`EVICTION_PROOF_FIELD`]. It is an array, so that no merge mixes two proofs.
+    /// Returns the value of [`EVICTION_PROOF_FIELD`]. It is an array, so that no merge mixes two
+    /// proofs.
     pub(crate) fn sign_eviction(&self, key: &SecretKey) -> Value {
         let signature = key.sign(SigningDomain::Eviction, &self.signed_bytes());
         json!([key.node_id(), signature.to_text()])
@@ -64,7 +66,8 @@ impl Admission {
     }
 }
 
-/// Encodes `added_at (8) || signer (32) || signature (64)`. Without a proof, a notice has only the time.
+/// Encodes `added_at (8) || signer (32) || signature (64)`. Without a proof, a notice has only the
+/// time.
 fn encode_notice(added_at: Timestamp, proof: Option<&Value>) -> Vec<u8> {
     let mut notice = added_at.as_millis().to_be_bytes().to_vec();
     if let Some(proof) = proof
@@ -88,19 +91,22 @@ pub(super) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<Node
 }
 
 impl Core {
-    /// Returns the current admission of `node`, or `None` if the document does not list it as a member.
+    /// Returns the current admission of `node`, or `None` if the document does not list it as a
+    /// member.
     pub(crate) fn admission_of(&self, node: NodeId) -> Option<Admission> {
         let added_at = self.document_members().members.get(&node)?.added_at;
         Some(Admission { cluster: self.parts.genesis.cluster_id(), node, added_at })
     }
 
-    /// Handles a proof of eviction that a user's command has delivered. Returns whether this member is evicted.
+    /// Handles a proof of eviction that a user's command has delivered. Returns whether this member
+    /// is evicted.
     pub(crate) fn receive_eviction_proof(&mut self, proof: &DeliverEviction) -> bool {
         let notice = encode_notice(proof.added_at, Some(&proof.eviction_proof));
         self.receive_eviction_notice(None, &notice)
     }
 
-    /// Verifies an eviction notice, and starts to leave the cluster if it is valid. Returns whether it is valid.
+    /// Verifies an eviction notice, and starts to leave the cluster if it is valid. Returns whether
+    /// it is valid.
     pub(crate) fn receive_eviction_notice(
         &mut self,
         sender: Option<NodeId>,

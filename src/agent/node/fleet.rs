@@ -1,5 +1,5 @@
-//! Builds the [`FleetObservation`] for this agent's controllers, publishes this member's capacity in its facts, and
-//! reports problems with missing members and with this machine's clock.
+//! Builds the [`FleetObservation`] for this agent's controllers, publishes this member's capacity
+//! in its facts, and reports problems with missing members and with this machine's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,11 +39,12 @@ const DRIVES: &str = "drives";
 /// The key in a member's facts that holds its [`MachineHostingCapacity`].
 const CAPACITY: &str = "capacity";
 
-/// The key in a member's facts that is set while its agent stops and expects to be restarted by the init system.
+/// The key in a member's facts that is set while its agent stops and expects to be restarted by the
+/// init system.
 const IS_RESTARTING: &str = "is_restarting";
 
-/// The key in a member's facts that is set just after its agent has started. The start time is not enough, because
-/// clocks may be wrong.
+/// The key in a member's facts that is set just after its agent has started. The start time is not
+/// enough, because clocks may be wrong.
 const IS_STARTING: &str = "is_starting";
 
 /// The largest difference between two clocks that is not reported.
@@ -74,7 +75,8 @@ fn with_last_copies(
 }
 
 impl Core {
-    /// Describes each member of the committed document, from its record, its facts and its gossip status.
+    /// Describes each member of the committed document, from its record, its facts and its gossip
+    /// status.
     fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
         let now = self.now();
         let me = self.me();
@@ -201,8 +203,8 @@ impl Core {
 
     /// Returns the members that may have run while this agent was stopped or suspended.
     ///
-    /// Facts are kept only in memory, and are passed on to every agent that starts. If the facts of a member
-    /// are missing, no running agent has heard from it, not even through others.
+    /// Facts are kept only in memory, and are passed on to every agent that starts. If the facts of
+    /// a member are missing, no running agent has heard from it, not even through others.
     fn unobserved_members(
         &self,
         members: &BTreeMap<NodeId, SeenMember>,
@@ -238,8 +240,8 @@ impl Core {
                 || has_facts && self.initial_sync.has_synced_with_all(self.me(), members))
     }
 
-    /// Returns the members whose facts report a fault in one of `subsystems`. This member is judged by its published
-    /// facts too, so that all members agree.
+    /// Returns the members whose facts report a fault in one of `subsystems`. This member is judged
+    /// by its published facts too, so that all members agree.
     pub(crate) fn members_with_fault_in(&self, subsystems: &[Subsystem]) -> BTreeSet<NodeId> {
         let has_fault =
             |facts: &Facts| subsystems.iter().any(|subsystem| subsystem.has_fault(facts));
@@ -263,7 +265,8 @@ impl Core {
         Some(format!("this agent has just started; automatic repair starts within {left} s"))
     }
 
-    /// Returns the problems of the members that are not alive, including whether each has been replaced.
+    /// Returns the problems of the members that are not alive, including whether each has been
+    /// replaced.
     pub(crate) fn member_problems(&self) -> Vec<Problem> {
         let mut members = self.members();
         let alive: Vec<Member> =
@@ -306,7 +309,8 @@ impl Core {
         member_overview::member_problems(&missing, wall_clock())
     }
 
-    /// Returns an error if the requested machine cannot join because it has been destroyed in the meantime.
+    /// Returns an error if the requested machine cannot join because it has been destroyed in the
+    /// meantime.
     pub(crate) fn withdrawn_machine_error(&self, request_id: RequestId) -> Option<AgentError> {
         let tombstone = self.committed.tombstones.get(&request_id)?;
         Some(AgentError::Conflict(format!(
@@ -418,7 +422,8 @@ fn capacity_of(facts: &Facts) -> Option<MachineHostingCapacity> {
     MachineHostingCapacity::deserialize(facts.rest.get(CAPACITY)?).ok()
 }
 
-/// Returns the scope of each compute type that a member can drive, or `None` if its facts have no valid list.
+/// Returns the scope of each compute type that a member can drive, or `None` if its facts have no
+/// valid list.
 pub(super) fn driver_scopes_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let driver_scopes = facts.rest.get(DRIVES)?.as_object()?;
 
@@ -431,7 +436,8 @@ pub(super) fn driver_scopes_of(facts: &Facts) -> Option<BTreeMap<String, String>
     Some(scopes)
 }
 
-/// Returns a problem if the time `own` differs by more than [`CLOCK_SKEW_MAX`] from most of the neighbours' `clocks`.
+/// Returns a problem if the time `own` differs by more than [`CLOCK_SKEW_MAX`] from most of the
+/// neighbours' `clocks`.
 fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<Problem> {
     let offset = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
     let agreeing = clocks.iter().filter(|theirs| offset(theirs) <= CLOCK_SKEW_MAX).count();
@@ -452,7 +458,8 @@ fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Opti
     Some(wrong_clock(Reason::ClockSkewed, name, message))
 }
 
-/// Returns a problem if the clock showed an earlier time at this start than during the previous run.
+/// Returns a problem if the clock showed an earlier time at this start than during the previous
+/// run.
 fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) -> Option<Problem> {
     let behind = last_ran_at.since(started_at);
     if behind <= CLOCK_SKEW_MAX {

@@ -8,11 +8,13 @@ use raptor_planner::machines::SeenMember;
 
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 
-/// The shortest time that a starting agent waits before it acts, so that its document is up to date.
+/// The shortest time that a starting agent waits before it acts, so that its document is up to
+/// date.
 const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
 
-/// Tracks a starting agent's first contact with the other members. The phase is over once all members have been alive
-/// at the same time, so that a member that is missing later has really gone.
+/// Tracks a starting agent's first contact with the other members. The phase is over once all
+/// members have been alive at the same time, so that a member that is missing later has really
+/// gone.
 #[derive(Debug, Default)]
 pub struct InitialSync {
     is_over: bool,
@@ -27,13 +29,15 @@ impl InitialSync {
         }
     }
 
-    /// Returns whether all other members are alive and synced, so that waiting longer would bring nothing new.
+    /// Returns whether all other members are alive and synced, so that waiting longer would bring
+    /// nothing new.
     pub fn has_synced_with_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
         let mut others = members.iter().filter(|(node, _)| **node != me);
         others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
     }
 
-    /// Returns whether an agent that has run for `running_for` may act. Once the phase is over, it stays over.
+    /// Returns whether an agent that has run for `running_for` may act. Once the phase is over, it
+    /// stays over.
     pub fn is_over(
         &mut self,
         running_for: Duration,

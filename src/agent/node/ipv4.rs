@@ -1,4 +1,5 @@
-//! Keeps the members' IPv4 addresses in the document valid, and decides which addresses reach a member (decision 28).
+//! Keeps the members' IPv4 addresses in the document valid, and decides which addresses reach a
+//! member (decision 28).
 
 use std::net::IpAddr;
 
@@ -12,8 +13,9 @@ use crate::node::Core;
 const MISSING_FAMILIES_KEY: &str = "without";
 
 impl Core {
-    /// Assigns IPv4 addresses to the members that have none, lost theirs after a network partition, or have an address
-    /// outside the range. Only the reachable full member with the lowest id writes the change.
+    /// Assigns IPv4 addresses to the members that have none, lost theirs after a network partition,
+    /// or have an address outside the range. Only the reachable full member with the lowest id
+    /// writes the change.
     pub(crate) fn correct_ipv4_addresses(&mut self) {
         let document = self.document_members();
         let me = self.me();
@@ -64,8 +66,9 @@ impl Core {
         }
     }
 
-    /// Returns the mesh addresses of `node`, IPv6 first. A family that its interface or this machine's interface lacks
-    /// is omitted, because connections to such an address would time out or reach an unrelated host.
+    /// Returns the mesh addresses of `node`, IPv6 first. A family that its interface or this
+    /// machine's interface lacks is omitted, because connections to such an address would time out
+    /// or reach an unrelated host.
     pub(crate) fn mesh_addresses(&self, node: NodeId) -> Vec<IpAddr> {
         let facts = self.parts.gossip.facts(node);
         let missing_there =

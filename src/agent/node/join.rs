@@ -1,8 +1,9 @@
-//! How a machine joins the cluster with a ticket: the join request, its response, and the client that sends it.
+//! How a machine joins the cluster with a ticket: the join request, its response, and the client
+//! that sends it.
 //!
-//! Tickets are signed, expiring invitations that fit on one line. Each has its own secret key, whose public
-//! half is in the document. Members only accept join requests with this key. They ignore it after the ticket
-//! has expired, is used up or was revoked.
+//! Tickets are signed, expiring invitations that fit on one line. Each has its own secret key,
+//! whose public half is in the document. Members only accept join requests with this key. They
+//! ignore it after the ticket has expired, is used up or was revoked.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -21,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
-/// A machine's join request. It is sent under the ticket's key and also proves the machine's own key.
+/// A machine's join request. It is sent under the ticket's key and also proves the machine's own
+/// key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
     pub node: NodeId,
@@ -31,8 +33,8 @@ pub(crate) struct JoinRequest {
     proof: String,
 }
 
-/// The reason why a member rejects a join request. It is serialised as a sentence, so that a version that does not
-/// know the reason can still print it.
+/// The reason why a member rejects a join request. It is serialised as a sentence, so that a
+/// version that does not know the reason can still print it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum JoinRejection {
     #[error("the join request is not valid")]
@@ -47,12 +49,13 @@ pub(crate) enum JoinRejection {
     Other(String),
 }
 
-/// A request that checks whether a ticket is valid, before anything changes on the new machine. It does not use up
-/// the ticket.
+/// A request that checks whether a ticket is valid, before anything changes on the new machine. It
+/// does not use up the ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TicketCheck {
-    /// The new machine's key, if it has one. A machine can join again with a ticket that it used up.
+    /// The new machine's key, if it has one. A machine can join again with a ticket that it used
+    /// up.
     pub newcomer: Option<NodeId>,
 }
 
@@ -161,12 +164,13 @@ pub enum JoinError {
     },
 }
 
-/// Asks the issuer of `ticket` to admit the machine that has `key`, under `name` if that name is free.
+/// Asks the issuer of `ticket` to admit the machine that has `key`, under `name` if that name is
+/// free.
 ///
 /// # Errors
 ///
-/// Fails if the ticket has expired, or if its issuer is unreachable or rejects the request. A failed request does not
-/// use up the ticket.
+/// Fails if the ticket has expired, or if its issuer is unreachable or rejects the request. A
+/// failed request does not use up the ticket.
 pub async fn join_with_ticket(
     ticket: Ticket,
     key: &SecretKey,
@@ -183,8 +187,8 @@ pub async fn join_with_ticket(
     }
 }
 
-/// Asks the issuer of `ticket` whether it is valid, without using it up. `newcomer` is the id of the joining machine,
-/// if it already has a key.
+/// Asks the issuer of `ticket` whether it is valid, without using it up. `newcomer` is the id of
+/// the joining machine, if it already has a key.
 ///
 /// # Errors
 ///

@@ -16,7 +16,8 @@ impl Core {
     pub(crate) fn maintain_journal(&mut self) {
         let journal = &self.parts.features.journal;
         journal.maintain(self.journal_cutoff());
-        // The fault has no cause: the disk's error may differ each time, and new facts go to all members.
+        // The fault has no cause: the disk's error may differ each time, and new facts go to all
+        // members.
         let fault = if journal.is_incomplete() { Some(Fault::JournalIncomplete) } else { None };
         self.set_faults(Subsystem::Journal, fault);
     }
@@ -39,8 +40,8 @@ impl Core {
         }
     }
 
-    /// Returns the time before which events expire. Both this machine's clock and the neighbours' clocks must agree
-    /// that an event is that old.
+    /// Returns the time before which events expire. Both this machine's clock and the neighbours'
+    /// clocks must agree that an event is that old.
     fn journal_cutoff(&self) -> Timestamp {
         retention_cutoff(self.document_clock().min(wall_clock()))
     }

@@ -1,7 +1,7 @@
 //! Manages who is a member of the cluster.
 //!
-//! This module applies the document's member list to the mesh, gossip and streams. It also admits and evicts members,
-//! leaves gracefully, and detects a second machine with this machine's key.
+//! This module applies the document's member list to the mesh, gossip and streams. It also admits
+//! and evicts members, leaves gracefully, and detects a second machine with this machine's key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,17 +37,20 @@ use crate::node::{Core, CoreEvent, StopReason};
 /// know no other member. It usually leaves within a second.
 const EVICTION_GRACE: Duration = Duration::from_secs(10);
 
-/// How long after this agent's start a previously known member may take to respond before it counts as failed.
+/// How long after this agent's start a previously known member may take to respond before it counts
+/// as failed.
 const MISSING_AFTER: Duration = Duration::from_secs(10);
 
 const PEER_ENDPOINTS_MAX: usize = 24;
 
-/// How long a leaving agent may take to hand its state to its neighbours. The time is short because a machine that is
-/// being destroyed is soon killed. Unit tests get longer, because they run many agents in one process.
+/// How long a leaving agent may take to hand its state to its neighbours. The time is short because
+/// a machine that is being destroyed is soon killed. Unit tests get longer, because they run many
+/// agents in one process.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 8 } else { 2 });
 
-/// How long an evicted member keeps running if it is the last reachable grantor of a volume's lease. The time is longer
-/// than the interval between the owner's requests, and shorter than [`EVICTION_GRACE`].
+/// How long an evicted member keeps running if it is the last reachable grantor of a volume's
+/// lease. The time is longer than the interval between the owner's requests, and shorter than
+/// [`EVICTION_GRACE`].
 const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -82,8 +85,9 @@ impl Core {
             self.introduced.keys().filter(is_evicted).copied().collect();
         let invitations = self.invitations();
         if !admissions.contains_key(&me) {
-            // Without the document, or without our own admission in it, the only known members are those that
-            // were named when this machine joined. Their roles are unknown, so they get the least rights.
+            // Without the document, or without our own admission in it, the only known members are
+            // those that were named when this machine joined. Their roles are unknown, so they get
+            // the least rights.
             for peer in &self.parts.file.peers {
                 roles.entry(peer.id).or_insert(Role::Worker);
                 peers.entry(peer.id).or_default();
@@ -165,8 +169,8 @@ impl Core {
 
     /// Returns the public keys of the tickets that this member accepts join requests for.
     ///
-    /// Only the issuer accepts a ticket, because only the issuer can count its uses. A used-up ticket still gets a
-    /// response, which is either an error or the same admission again.
+    /// Only the issuer accepts a ticket, because only the issuer can count its uses. A used-up
+    /// ticket still gets a response, which is either an error or the same admission again.
     fn invitations(&self) -> BTreeSet<NodeId> {
         let me = self.me();
         let wall = wall_clock();
@@ -177,7 +181,8 @@ impl Core {
             .collect()
     }
 
-    /// Describes a member for the mesh. The endpoints from its facts come before those in `announced` and the cache.
+    /// Describes a member for the mesh. The endpoints from its facts come before those in
+    /// `announced` and the cache.
     fn peer(&self, id: NodeId, announced: &[SocketAddr]) -> Peer {
         let facts = self.parts.gossip.facts(id);
         let mut endpoints = facts.map(|facts| facts.endpoints.clone()).unwrap_or_default();
@@ -193,7 +198,8 @@ impl Core {
         Peer { id, endpoints, alive: !gone, link_mode }
     }
 
-    /// Returns the only member that this machine links to in the link mode `leaf`. It is never this machine itself.
+    /// Returns the only member that this machine links to in the link mode `leaf`. It is never this
+    /// machine itself.
     pub(crate) fn leaf_parent(&self) -> Option<NodeId> {
         let me = self.me();
         self.parts
@@ -257,8 +263,8 @@ impl Core {
             .collect()
     }
 
-    /// Returns the status of a member. A previously known member that has not responded since this agent started
-    /// counts as failed instead of booting.
+    /// Returns the status of a member. A previously known member that has not responded since this
+    /// agent started counts as failed instead of booting.
     pub(crate) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
         if self.awaited_restarts.contains(&node) {
@@ -341,9 +347,11 @@ impl Core {
         }
     }
 
-    /// Admits a machine, and replies with the endpoints of up to `peers_max` members. The request is idempotent.
+    /// Admits a machine, and replies with the endpoints of up to `peers_max` members. The request
+    /// is idempotent.
     ///
-    /// `ticket_use` holds the changes that count the use of a ticket, and is empty if no ticket is used up.
+    /// `ticket_use` holds the changes that count the use of a ticket, and is empty if no ticket is
+    /// used up.
     pub(crate) fn admit(
         &mut self,
         request: &AdmitRequest,
@@ -372,7 +380,8 @@ impl Core {
         if admissions.contains_key(&request.node) {
             changes.push(record.endpoints().set(&request.endpoints));
         } else {
-            // Eviction notices tell the admissions of a key apart by this time, so it must increase.
+            // Eviction notices tell the admissions of a key apart by this time, so it must
+            // increase.
             let mut added_at = wall_clock();
             if let Some(earlier) = self.document_members().evicted.get(&request.node) {
                 added_at = added_at.max(earlier.added_at.after(Duration::from_millis(1)));
@@ -407,12 +416,13 @@ impl Core {
         );
     }
 
-    /// Returns whether a new member with `role` must not get `name`. `is_self_named` means that the machine chose the
-    /// name itself, because it joins with a ticket.
+    /// Returns whether a new member with `role` must not get `name`. `is_self_named` means that the
+    /// machine chose the name itself, because it joins with a ticket.
     fn is_name_taken(&self, name: &Name, role: Role, is_self_named: bool) -> bool {
         let DocumentMembers { members, evicted, .. } = self.document_members();
 
-        // Compose files may name a former full member, and must not give its apps to whoever has a ticket.
+        // Compose files may name a former full member, and must not give its apps to whoever has a
+        // ticket.
         let is_reserved = |former: &MemberRecord| {
             is_self_named && role.is_worker() && !former.role.is_worker() && former.name == *name
         };
@@ -426,9 +436,11 @@ impl Core {
             || evicted.values().any(is_reserved)
     }
 
-    /// Returns an error if the key in `request` was stolen, or was admitted with another role before.
+    /// Returns an error if the key in `request` was stolen, or was admitted with another role
+    /// before.
     ///
-    /// A key must keep its role. A full member's key can sign changes forever, and a worker's key was less protected.
+    /// A key must keep its role. A full member's key can sign changes forever, and a worker's key
+    /// was less protected.
     fn role_conflict(&self, request: &AdmitRequest) -> Option<AgentError> {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let known = members.get(&request.node).or_else(|| evicted.get(&request.node));
@@ -488,7 +500,8 @@ impl Core {
             }
         };
 
-        // Stay in contact for a grace period, so that the member learns of its eviction from the document.
+        // Stay in contact for a grace period, so that the member learns of its eviction from the
+        // document.
         if member.id != self.me() {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
@@ -500,7 +513,8 @@ impl Core {
             changes
                 .push(FieldChange::Set { path: record.path().join(EVICTION_PROOF_FIELD), value });
         }
-        // The member's facts disappear with it, but a later `destroy` must know which guests run inside its machine.
+        // The member's facts disappear with it, but a later `destroy` must know which guests run
+        // inside its machine.
         if let Some((machine, guests)) =
             self.host_groups().guest_record_update(member.id, &self.committed.machines)
         {
@@ -513,7 +527,8 @@ impl Core {
             &note,
             &changes,
             Box::new(move |core, outcome| {
-                // This is only a courtesy, because the other members reject the evicted member in any case.
+                // This is only a courtesy, because the other members reject the evicted member in
+                // any case.
                 if outcome.is_ok() && member.id != core.me() {
                     core.sync_with(member.id);
                 }
@@ -606,18 +621,20 @@ pub(crate) struct LeaveState {
     /// Whether a termination signal has been received. A second signal stops the agent at once.
     is_signalled: bool,
     deadline: Moment,
-    /// The time until which the agent keeps running, even if the neighbours already have all its state.
+    /// The time until which the agent keeps running, even if the neighbours already have all its
+    /// state.
     earliest_stop: Moment,
     check_at: Moment,
-    /// The neighbours that still need the facts of all members. They get the document first, because they drop facts
-    /// about members that their document does not list.
+    /// The neighbours that still need the facts of all members. They get the document first,
+    /// because they drop facts about members that their document does not list.
     unconfirmed: BTreeSet<NodeId>,
 }
 
-/// The graceful stop. Before it closes its links, the agent hands its state to its neighbours, because a member that
-/// joined through this member may know no other.
+/// The graceful stop. Before it closes its links, the agent hands its state to its neighbours,
+/// because a member that joined through this member may know no other.
 impl Core {
-    /// Starts a graceful stop, which ends once each neighbour has the document and the endpoints of all members.
+    /// Starts a graceful stop, which ends once each neighbour has the document and the endpoints of
+    /// all members.
     pub(crate) fn leave(&mut self, reason: StopReason, leave: bool) {
         if let Some(leaving) = &mut self.leaving {
             leaving.leave |= leave;
@@ -683,8 +700,8 @@ impl Core {
         self.leaving.as_ref().is_some_and(|leaving| leaving.reason == StopReason::Evicted)
     }
 
-    /// Returns whether the agent is stopping, but its init system will start it again, now or at the next boot.
-    /// Local members are plain processes, which no init system restarts.
+    /// Returns whether the agent is stopping, but its init system will start it again, now or at
+    /// the next boot. Local members are plain processes, which no init system restarts.
     pub(crate) fn announces_restart(&self) -> bool {
         let leaving = self.leaving.as_ref();
         leaving.is_some_and(|leaving| leaving.reason == StopReason::Asked && !leaving.leave)
@@ -698,9 +715,11 @@ impl Core {
         }
     }
 
-    /// Sends the facts of all members to the neighbour `node`, if this agent is stopping and has not done so yet.
+    /// Sends the facts of all members to the neighbour `node`, if this agent is stopping and has
+    /// not done so yet.
     ///
-    /// A running exchange covers only what was known when it began, so this does nothing until that has finished.
+    /// A running exchange covers only what was known when it began, so this does nothing until that
+    /// has finished.
     pub(crate) fn send_last_facts(&mut self, node: NodeId) {
         if !self.exchanging.contains(&node)
             && let Some(leaving) = &mut self.leaving
@@ -710,7 +729,8 @@ impl Core {
         }
     }
 
-    /// Returns when [`Self::finish_leave_if_ready`] is next due, or `None` unless a graceful stop is in progress.
+    /// Returns when [`Self::finish_leave_if_ready`] is next due, or `None` unless a graceful stop
+    /// is in progress.
     pub(crate) fn next_leave_check_at(&self) -> Option<Moment> {
         if self.stopping.is_some() {
             return None;
@@ -718,8 +738,8 @@ impl Core {
         self.leaving.as_ref().map(|leaving| leaving.check_at)
     }
 
-    /// Finishes a graceful stop once the neighbours have all state or the deadline has passed. Neighbours that have
-    /// left are ignored.
+    /// Finishes a graceful stop once the neighbours have all state or the deadline has passed.
+    /// Neighbours that have left are ignored.
     pub(crate) fn finish_leave_if_ready(&mut self) {
         if self.stopping.is_some() {
             return;
@@ -747,12 +767,13 @@ impl Core {
     }
 }
 
-/// One run of an agent. Each run publishes a random id in its facts, so that two machines with the same key,
-/// such as a disk and its copy, detect each other.
+/// One run of an agent. Each run publishes a random id in its facts, so that two machines with the
+/// same key, such as a disk and its copy, detect each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentInstance {
     id: u64,
-    /// Whether the hardware shows that this run is on the machine that was admitted, rather than on a copy.
+    /// Whether the hardware shows that this run is on the machine that was admitted, rather than on
+    /// a copy.
     is_original: bool,
     /// The id of another run with the same key that this run has seen and thereby acknowledges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -764,8 +785,9 @@ impl AgentInstance {
         Self { id, is_original, answers: None }
     }
 
-    /// Acknowledges another run with the same key. Returns whether that run has acknowledged this run too, which
-    /// proves that both are running and that one must stop. It does not matter which run sees the other first.
+    /// Acknowledges another run with the same key. Returns whether that run has acknowledged this
+    /// run too, which proves that both are running and that one must stop. It does not matter which
+    /// run sees the other first.
     fn meet(&mut self, other: &Self) -> bool {
         self.answers = Some(other.id);
         other.answers == Some(self.id)
@@ -781,8 +803,8 @@ impl AgentInstance {
 }
 
 impl Core {
-    /// Handles facts that are signed with this machine's key, but are not the latest facts of this run. They come from
-    /// an earlier run or from a copy of this machine.
+    /// Handles facts that are signed with this machine's key, but are not the latest facts of this
+    /// run. They come from an earlier run or from a copy of this machine.
     pub(crate) fn handle_facts_with_own_key(&mut self, facts: &Facts) {
         let instance = facts
             .rest
@@ -806,9 +828,9 @@ impl Core {
             }
         }
 
-        // The members keep only the latest facts, and the other machine has to read this run's acknowledgement.
-        // Versions are milliseconds, so both runs can publish the same one. The members then keep whichever
-        // came first, and this run must publish again too.
+        // The members keep only the latest facts, and the other machine has to read this run's
+        // acknowledgement. Versions are milliseconds, so both runs can publish the same one. The
+        // members then keep whichever came first, and this run must publish again too.
         if facts.version >= self.facts_version || self.instance.answers != acknowledged_before {
             self.facts_version = self.facts_version.max(facts.version);
             self.facts_outdated = true;

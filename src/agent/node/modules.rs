@@ -46,11 +46,13 @@ impl Core {
         by_member
     }
 
-    /// Returns the healthy modules and the modules' problems. Members with identical reports share an entry.
+    /// Returns the healthy modules and the modules' problems. Members with identical reports share
+    /// an entry.
     pub(crate) fn module_status(&self) -> (Vec<ModuleHealth>, Vec<Problem>) {
         let mut members_by_report = BTreeMap::<(ModuleReport, Role), Vec<Name>>::new();
         for (node, reports) in self.reports_by_member() {
-            // Use the name from the document. With the name in its facts, a member could blame another member.
+            // Use the name from the document. With the name in its facts, a member could blame
+            // another member.
             let Some(member) = self.document_members().members.get(&node) else { continue };
             for report in reports {
                 let key = (report, member.role);
@@ -80,8 +82,9 @@ impl Core {
         (health, problems)
     }
 
-    /// Records in the document which machines have a module's data. The facts are not enough, because rules also
-    /// decide about machines that nobody has heard from since the agents started.
+    /// Records in the document which machines have a module's data. The facts are not enough,
+    /// because rules also decide about machines that nobody has heard from since the agents
+    /// started.
     pub(crate) fn record_module_data(&mut self) {
         let me = self.me();
         let members = &self.document_members().members;

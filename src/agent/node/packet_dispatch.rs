@@ -29,8 +29,8 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// Handles the packets that the interface's threads have passed on. `first` is `None` if only the data plane has
-    /// events.
+    /// Handles the packets that the interface's threads have passed on. `first` is `None` if only
+    /// the data plane has events.
     pub fn receive_interface_packets(&mut self, first: Option<ControlEvent>) {
         /// The maximum number of packets per call, so that other work is not delayed.
         const BATCH: usize = 256;
@@ -104,7 +104,8 @@ impl Core {
         }
     }
 
-    /// Adapts the interface to network changes that other software has made, such as disabling IPv6.
+    /// Adapts the interface to network changes that other software has made, such as disabling
+    /// IPv6.
     pub(crate) fn check_interface(&mut self) {
         self.parts.interface.scan_other_networks();
         self.refresh_interface();
@@ -182,14 +183,15 @@ impl Core {
         self.parts.socket.flush();
     }
 
-    /// Broadcasts this machine's presence in its local networks. Members that share a host or use an existing network
-    /// skip this, because they know each other's addresses.
+    /// Broadcasts this machine's presence in its local networks. Members that share a host or use
+    /// an existing network skip this, because they know each other's addresses.
     fn announce(&mut self, ports: &[u16], datagram: &[u8]) {
         if self.parts.is_external || self.parts.file.description.is_local() {
             return;
         }
         for remote in interfaces::broadcast_destinations(ports) {
-            // The address is not canonicalised, because an IPv6 address carries the id of its interface.
+            // The address is not canonicalised, because an IPv6 address carries the id of its
+            // interface.
             let destination = Endpoint { remote, local: None, offload: false };
             self.parts.socket.send(destination, datagram);
         }
@@ -222,7 +224,8 @@ impl Core {
                     self.refresh_members_soon();
                 }
                 GossipOutput::FactsChanged { node, has_restarted } => {
-                    // Without a link to it, the next request would be the first to find the connection dead.
+                    // Without a link to it, the next request would be the first to find the
+                    // connection dead.
                     if has_restarted {
                         self.client.replace_connection(node);
                     }
@@ -273,8 +276,8 @@ impl Core {
         self.sync_with(chosen);
     }
 
-    /// Starts a document sync with `node`. If a sync is already running, another follows it, because the running sync
-    /// may have missed the latest changes.
+    /// Starts a document sync with `node`. If a sync is already running, another follows it,
+    /// because the running sync may have missed the latest changes.
     pub(crate) fn sync_with(&mut self, node: NodeId) {
         if let Some(once_more) = self.syncing.get_mut(&node) {
             *once_more = true;
@@ -312,15 +315,16 @@ impl Core {
         }
         self.send_last_facts(node);
 
-        // The sync may have added members whose facts were dropped before, because nobody knew them.
+        // The sync may have added members whose facts were dropped before, because nobody knew
+        // them.
         let members = &self.document_members().members;
         if members.keys().any(|member| self.parts.gossip.facts(*member).is_none()) {
             self.exchange_with(node);
         }
     }
 
-    /// Tells gossip at once about members that are new in the document. Gossip drops facts about unknown members, and
-    /// the member that sends those facts may be gone soon.
+    /// Tells gossip at once about members that are new in the document. Gossip drops facts about
+    /// unknown members, and the member that sends those facts may be gone soon.
     pub(crate) fn add_new_members(&mut self) {
         let is_unknown = |member: &NodeId| self.parts.gossip.status(*member).is_none();
         if self.document_members().members.keys().any(is_unknown) {

@@ -1,5 +1,5 @@
-//! The problems that an agent knows. Members tell each other their faults in their facts, because `raptor status`
-//! asks only one of them.
+//! The problems that an agent knows. Members tell each other their faults in their facts, because
+//! `raptor status` asks only one of them.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,8 @@ impl Core {
     pub(crate) fn own_faults(&self) -> Faults {
         let mut faults = self.faults.clone();
 
-        // Only the root cause: the names of files differ each time, and new facts go to all members.
+        // Only the root cause: the names of files differ each time, and new facts go to all
+        // members.
         let cause = self.disk_problem.as_ref().map(|error| innermost_message(error));
         faults.set(Subsystem::Document, cause.map(|cause| Fault::ChangesNotSaved { cause }));
 
@@ -69,7 +70,8 @@ impl Core {
         faults
     }
 
-    /// Describes the faults of this member and of all reachable members. Members with the same fault share a problem.
+    /// Describes the faults of this member and of all reachable members. Members with the same
+    /// fault share a problem.
     fn fault_problems(&self) -> Vec<Problem> {
         let mut members_by_fault = BTreeMap::<(Fault, Role), Vec<Name>>::new();
 
@@ -83,7 +85,8 @@ impl Core {
         for facts in
             self.other_alive_members().into_iter().filter_map(|node| self.parts.gossip.facts(node))
         {
-            // Use the name from the document. With the name in its facts, a member could blame another member.
+            // Use the name from the document. With the name in its facts, a member could blame
+            // another member.
             let Some(member) = self.document_members().members.get(&facts.node) else { continue };
             let Some(faults) = facts.rest.get(FAULTS_KEY) else { continue };
             for fault in Faults::from_json(faults).into_list() {
@@ -100,8 +103,8 @@ impl Core {
             .collect()
     }
 
-    /// Returns the problems of volumes that no app uses any more. They follow from the document alone, so they are
-    /// known without a coordinator.
+    /// Returns the problems of volumes that no app uses any more. They follow from the document
+    /// alone, so they are known without a coordinator.
     fn old_volume_problems(&self) -> Vec<Problem> {
         let name_of = |node: NodeId| Some(self.document_members().members.get(&node)?.name.clone());
         let find_member = |node: NodeId| {
@@ -149,7 +152,8 @@ impl Core {
         Problem::new(reason, [Subject::member(self.own_name())], message, remedy)
     }
 
-    /// Returns the problems with this machine's clock, key and settings. See [`Subsystem::Machine`].
+    /// Returns the problems with this machine's clock, key and settings. See
+    /// [`Subsystem::Machine`].
     fn machine_problems(&self) -> Vec<Problem> {
         let name = self.own_name();
         let mut problems = Vec::new();
@@ -211,7 +215,8 @@ impl Core {
         Some(self.own_problem(Reason::PortNotMapped, message, remedy).into_warning())
     }
 
-    /// Returns all problems for `raptor status`, except those of the apps, the modules and the fleet plan.
+    /// Returns all problems for `raptor status`, except those of the apps, the modules and the
+    /// fleet plan.
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         let features = &self.parts.features;
         let mut problems: Vec<Problem> = self.committed.backups.problems().collect();

@@ -1,7 +1,8 @@
 //! Keeps the recipients of each secret in line with the members.
 //!
-//! New members get the keys that they may read, evicted ones lose them, and the document records which
-//! secrets an evicted member knows. The cluster's SSH key is installed on machines that raptor created.
+//! New members get the keys that they may read, evicted ones lose them, and the document records
+//! which secrets an evicted member knows. The cluster's SSH key is installed on machines that
+//! raptor created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -29,7 +30,8 @@ enum RewrapError {
 }
 
 impl Core {
-    /// Re-encrypts the keys of the secrets whose recipients have changed, if this member is assigned to do so.
+    /// Re-encrypts the keys of the secrets whose recipients have changed, if this member is
+    /// assigned to do so.
     pub(crate) fn refresh_secrets(&mut self) {
         let secrets = Arc::clone(&self.staged.secrets);
         let me = self.me();
@@ -43,7 +45,8 @@ impl Core {
             return;
         }
 
-        // If the disk rejects a staged write, it also rejects these writes, so no reader gets a key by mistake.
+        // If the disk rejects a staged write, it also rejects these writes, so no reader gets a key
+        // by mistake.
         let lost = self.lost_recipients(&secrets);
         for rewrap in self.assigned_rewraps(&secrets, me, lost) {
             match self.rewrap_changes(&secrets, &rewrap) {
@@ -59,8 +62,8 @@ impl Core {
         }
     }
 
-    /// Returns the recipients of secrets whose member record has been missing for long enough to count as lost.
-    /// Schedules a refresh for when the next recipient will count as lost.
+    /// Returns the recipients of secrets whose member record has been missing for long enough to
+    /// count as lost. Schedules a refresh for when the next recipient will count as lost.
     fn lost_recipients(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
         let now = self.now();
         let mut unknown = std::mem::take(&mut self.unknown_recipients);
@@ -132,7 +135,8 @@ impl Core {
     ) -> Result<Vec<FieldChange>, RewrapError> {
         let mut rewrapped = RewrappedKeys::default();
         let value = secrets.get(&rewrap.secret).and_then(|record| record.current());
-        // If no living member can decrypt the secret, the changes that need no decryption are still written.
+        // If no living member can decrypt the secret, the changes that need no decryption are still
+        // written.
         let me = self.me();
         if let Some((_, value)) = value
             && rewrap.needs_decryption()
@@ -151,8 +155,8 @@ impl Core {
         Ok(secrets::rewrap_changes(rewrap, rewrapped, wall_clock()))
     }
 
-    /// Replaces the cluster's previous SSH key with the current one, and removes revoked keys. Machines that
-    /// were added, not created, get no key: they belong to their owner.
+    /// Replaces the cluster's previous SSH key with the current one, and removes revoked keys.
+    /// Machines that were added, not created, get no key: they belong to their owner.
     fn refresh_authorized_keys(&mut self, secrets: &SecretRecords) {
         let description = &self.parts.file.description;
         let Some(user) = description.ssh_user.clone() else { return };

@@ -1,7 +1,8 @@
-//! Writes the agent's state to disk. A separate thread does all writing, so that a slow disk never delays a heartbeat.
+//! Writes the agent's state to disk. A separate thread does all writing, so that a slow disk never
+//! delays a heartbeat.
 //!
-//! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
-//! cluster whose agents all stopped at once could not reconnect.
+//! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in
+//! memory, and a cluster whose agents all stopped at once could not reconnect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +23,8 @@ use crate::net::interface::ProtectedIpv4;
 
 const VERSION: u32 = 1;
 
-/// The maximum number of members whose endpoints are saved. Among that many, some will still have their old address.
+/// The maximum number of members whose endpoints are saved. Among that many, some will still have
+/// their old address.
 pub(super) const PEERS_MAX: usize = 1_000;
 
 const SIZE_MAX: u64 = 4 * 1024 * 1024;
@@ -35,8 +37,8 @@ struct PeersFile {
     ipv4: ProtectedIpv4,
 }
 
-/// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the
-/// result is empty.
+/// Loads the saved members. The file is optional: if it is missing, damaged or newer than this
+/// version, the result is empty.
 pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
     load(home).peers
 }
@@ -75,7 +77,8 @@ fn save_peers(
     write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())
 }
 
-/// The contents of `agent/peers.json`, which let the next agent reconnect and protect the members' addresses.
+/// The contents of `agent/peers.json`, which let the next agent reconnect and protect the members'
+/// addresses.
 #[derive(Debug)]
 pub(super) struct PeerCache {
     pub(super) peers: Vec<BootstrapPeer>,
@@ -87,7 +90,8 @@ const GROUP_COMMIT_MAX: usize = 64;
 
 #[derive(Debug)]
 enum StorageJob {
-    /// Appends these batches and flushes them. Each such job yields one [`StorageResult::Appended`], in order.
+    /// Appends these batches and flushes them. Each such job yields one
+    /// [`StorageResult::Appended`], in order.
     Append {
         batches: Vec<Batch>,
         attempt: u64,
@@ -102,7 +106,8 @@ enum StorageJob {
     Confirm(oneshot::Sender<()>),
     Export(Json),
     Peers(PeerCache),
-    /// Deletes the copies of damaged files, which are not needed once another member has an equal document.
+    /// Deletes the copies of damaged files, which are not needed once another member has an equal
+    /// document.
     ForgetDamage,
 }
 
@@ -129,13 +134,15 @@ pub enum StorageResult {
 
 /// The handle of the thread that writes to disk.
 ///
-/// The queue is unbounded, so the caller must limit the number of appends and history readers. Each other kind of
-/// job is queued at most once.
+/// The queue is unbounded, so the caller must limit the number of appends and history readers. Each
+/// other kind of job is queued at most once.
 #[derive(Debug)]
 pub struct Storage {
-    /// The queue of jobs. It must be dropped before the worker, which exits only once the queue is closed.
+    /// The queue of jobs. It must be dropped before the worker, which exits only once the queue is
+    /// closed.
     jobs: mpsc::UnboundedSender<StorageJob>,
-    /// A counter that increases after each failed append. Jobs with an older value build on that append, and fail too.
+    /// A counter that increases after each failed append. Jobs with an older value build on that
+    /// append, and fail too.
     attempt: u64,
     waiting: Arc<QueuedJobs>,
     _worker: QueueThread,
@@ -165,8 +172,8 @@ impl Storage {
         Ok((Self { jobs, attempt: 0, waiting, _worker: worker }, receiver))
     }
 
-    /// Writes and flushes `batches` after everything that was queued before. Returns false if the thread has
-    /// crashed.
+    /// Writes and flushes `batches` after everything that was queued before. Returns false if the
+    /// thread has crashed.
     pub fn append(&self, batches: Vec<Batch>) -> bool {
         self.queue(StorageJob::Append { batches, attempt: self.attempt })
     }
@@ -189,15 +196,16 @@ impl Storage {
         }
     }
 
-    /// Appends entries to the document's history. Call this at most once per append, so that the queue stays bounded.
+    /// Appends entries to the document's history. Call this at most once per append, so that the
+    /// queue stays bounded.
     pub fn append_history(&self, entries: Vec<HistoryEntry>) {
         if !entries.is_empty() {
             self.queue(StorageJob::Record(entries));
         }
     }
 
-    /// Returns a receiver that completes when all history recorded so far is on disk, or when the thread has crashed.
-    /// Writes are acknowledged before their history is on disk.
+    /// Returns a receiver that completes when all history recorded so far is on disk, or when the
+    /// thread has crashed. Writes are acknowledged before their history is on disk.
     pub fn history_flushed(&self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.queue(StorageJob::Confirm(sender));
@@ -301,8 +309,9 @@ impl StorageWorker {
         work(&mut self.store).map_err(|error| StorageError::Store(Arc::new(error)))
     }
 
-    /// Appends `batches` and the appends that directly follow in the queue, with a single flush. Returns the first
-    /// other job that was taken from the queue, which the caller must perform next.
+    /// Appends `batches` and the appends that directly follow in the queue, with a single flush.
+    /// Returns the first other job that was taken from the queue, which the caller must perform
+    /// next.
     fn append(
         &mut self,
         batches: Vec<Batch>,

@@ -1,5 +1,5 @@
-//! Notices that this agent was suspended, as on a sleeping laptop. The other members may have changed the
-//! cluster in the meantime.
+//! Notices that this agent was suspended, as on a sleeping laptop. The other members may have
+//! changed the cluster in the meantime.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How long after a suspension a member that died in the meantime can still count as alive.
 const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
 
-/// One instant on both clocks. The monotonic clock stops while the host sleeps, but not while only the process is
-/// paused. The wall clock shows both, but it can jump.
+/// One instant on both clocks. The monotonic clock stops while the host sleeps, but not while only
+/// the process is paused. The wall clock shows both, but it can jump.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClockReading {
     pub(crate) monotonic: Moment,
@@ -54,7 +54,8 @@ impl SuspensionDetector {
         });
     }
 
-    /// Returns the history of pauses, including short pauses and a pause after which no timer has fired yet.
+    /// Returns the history of pauses, including short pauses and a pause after which no timer has
+    /// fired yet.
     pub(crate) fn pauses(&self, now: ClockReading) -> PauseHistory {
         let mut pauses =
             PauseHistory { running_time: self.running_time(now.monotonic), ..self.pauses };
@@ -65,8 +66,8 @@ impl SuspensionDetector {
         pauses
     }
 
-    /// Returns how long the agent has run since its start, without pauses. Only in that time could it hear from
-    /// other members.
+    /// Returns how long the agent has run since its start, without pauses. Only in that time could
+    /// it hear from other members.
     pub(crate) fn running_time(&self, now: Moment) -> Duration {
         now.elapsed().saturating_sub(self.paused_for + self.current_pause(now))
     }
@@ -76,8 +77,8 @@ impl SuspensionDetector {
         now.since(due_at).saturating_sub(PAUSE_MIN)
     }
 
-    /// Returns whether a member that has been unreachable for `unreachable_for` may have last run while this agent
-    /// was suspended.
+    /// Returns whether a member that has been unreachable for `unreachable_for` may have last run
+    /// while this agent was suspended.
     pub(crate) fn may_have_missed(&self, now: Moment, unreachable_for: Duration) -> bool {
         self.resumed_at.is_some_and(|resumed_at| {
             now.since(resumed_at).saturating_sub(unreachable_for) < FAILURE_DETECTION_MAX

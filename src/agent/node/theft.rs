@@ -40,7 +40,8 @@ impl Core {
             ));
         }
 
-        // An author with a damaged record appears in no list of members, but its changes still count.
+        // An author with a damaged record appears in no list of members, but its changes still
+        // count.
         let is_hidden = |node: &NodeId| !members.contains_key(node) && !evicted.contains_key(node);
         let is_recorded =
             |node: &NodeId| self.parts.document.get(fields::member(*node).path()).is_some();
@@ -71,7 +72,8 @@ impl Core {
         problems
     }
 
-    /// Returns a warning if there are several recovery keys. raptor never adds a key without removing the previous key.
+    /// Returns a warning if there are several recovery keys. raptor never adds a key without
+    /// removing the previous key.
     fn extra_recovery_keys(&self) -> Option<Problem> {
         let count = self.staged.recovery_keys.len();
         if count <= 1 {

@@ -1,4 +1,5 @@
-//! Publishes the progress of upgrades, and keeps the document readable for members of older versions.
+//! Publishes the progress of upgrades, and keeps the document readable for members of older
+//! versions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -95,7 +96,8 @@ impl Core {
         }
     }
 
-    /// Records which failed members are only restarting for an upgrade, so that they count as suspect for a while.
+    /// Records which failed members are only restarting for an upgrade, so that they count as
+    /// suspect for a while.
     pub(crate) fn record_upgrade_restarts(&mut self) {
         let now = self.now();
         let gossip = &self.parts.gossip;
@@ -116,7 +118,8 @@ impl Core {
         }
     }
 
-    /// Returns each member's gossip status and when it began. Members that restart for an upgrade count as suspect.
+    /// Returns each member's gossip status and when it began. Members that restart for an upgrade
+    /// count as suspect.
     pub(crate) fn member_statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
         let mut statuses = self.parts.gossip.statuses();
         for node in &self.awaited_restarts {
@@ -144,7 +147,8 @@ impl Core {
     }
 }
 
-/// Returns whether a member may be too old to read changes that need `protocol`, which forbids writing them.
+/// Returns whether a member may be too old to read changes that need `protocol`, which forbids
+/// writing them.
 fn blocks_protocol(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     // A worker can claim any version. An honest worker reports the records that it cannot read.
     if role.is_worker() {

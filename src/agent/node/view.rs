@@ -1,7 +1,8 @@
 //! Keeps the parsed document up to date, and publishes the [`crate::cluster::view::ClusterView`].
 //!
-//! The event loop has two states of the document. The *staged* state includes the writes that wait for the disk, so
-//! that a new write can build on them. The *committed* state is on disk, and is the state that the view contains.
+//! The event loop has two states of the document. The *staged* state includes the writes that wait
+//! for the disk, so that a new write can build on them. The *committed* state is on disk, and is
+//! the state that the view contains.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,7 +18,8 @@ use crate::cluster::faults::Subsystem;
 use crate::node::Core;
 
 impl Core {
-    /// Returns the members in the staged document, which includes the writes that wait for the disk.
+    /// Returns the members in the staged document, which includes the writes that wait for the
+    /// disk.
     pub(crate) fn document_members(&self) -> &DocumentMembers {
         &self.staged.admissions
     }
@@ -35,7 +37,8 @@ impl Core {
         self.staged = Arc::new(next);
     }
 
-    /// Publishes a state that has reached the disk. This happens before the writer gets its response.
+    /// Publishes a state that has reached the disk. This happens before the writer gets its
+    /// response.
     pub(crate) fn commit_view(&mut self, document: Arc<DocumentView>) {
         let previous = std::mem::replace(&mut self.committed, document);
         let has_new_members = affects_membership(&previous, &self.committed);
@@ -71,7 +74,8 @@ impl Core {
 
     /// Publishes the parts of the view that follow from gossip.
     pub(crate) fn publish_membership(&self) {
-        // An announced restart makes no difference: other members reach its tasks only through its agent.
+        // An announced restart makes no difference: other members reach its tasks only through its
+        // agent.
         let mut dead_members = BTreeSet::new();
         for (node, (status, _)) in self.member_statuses() {
             if status == Status::Failed {
@@ -88,8 +92,9 @@ impl Core {
         });
     }
 
-    /// Returns whether this member is only one process among others on its host: it is a `local` member, or its
-    /// agent listens on a loopback address. Such a member must not change the host's network.
+    /// Returns whether this member is only one process among others on its host: it is a `local`
+    /// member, or its agent listens on a loopback address. Such a member must not change the host's
+    /// network.
     pub(crate) fn shares_host(&self) -> bool {
         let address = self.parts.socket.local_address();
         let is_on_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
@@ -131,7 +136,8 @@ fn affects_membership(old: &DocumentView, new: &DocumentView) -> bool {
         || old.upgrade != new.upgrade
 }
 
-/// Returns whether the recipients of secrets may have to change, for a reason other than a change of the members.
+/// Returns whether the recipients of secrets may have to change, for a reason other than a change
+/// of the members.
 pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
     old.secrets != new.secrets
         || old.grants != new.grants

@@ -1,4 +1,5 @@
-//! Applies the limits on workers and the `accept` settings: which members are trusted, and what each may do.
+//! Applies the limits on workers and the `accept` settings: which members are trusted, and what
+//! each may do.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use crate::cluster::faults::ACCEPT_NOT_APPLIED_MESSAGE;
 use crate::node::Core;
 use crate::peers::table::MemberTrust;
 
-/// The key in a member's facts that lists its `accept` settings that are false. It is absent if all are true.
+/// The key in a member's facts that lists its `accept` settings that are false. It is absent if all
+/// are true.
 const ACCEPT: &str = "accept";
 
 impl Core {
@@ -27,7 +29,8 @@ impl Core {
         if self.is_worker(self.me()) { Role::Worker } else { Role::Full }
     }
 
-    /// Fails if this member is a worker. The other members would drop its changes without any explanation.
+    /// Fails if this member is a worker. The other members would drop its changes without any
+    /// explanation.
     pub(crate) fn check_full_role(&self) -> Result<(), AgentError> {
         if self.own_role().is_worker() { Err(worker_rejection(&self.own_name())) } else { Ok(()) }
     }
@@ -58,8 +61,8 @@ impl Core {
         self.parts.peer_table.set_trust(recorded);
     }
 
-    /// Returns the current time on the neighbours' clocks. Workers are excluded, because a single neighbour can move
-    /// the document's clock ahead.
+    /// Returns the current time on the neighbours' clocks. Workers are excluded, because a single
+    /// neighbour can move the document's clock ahead.
     pub(crate) fn neighbours_clocks(&self) -> Vec<Timestamp> {
         let table = &self.parts.peer_table;
         self.parts.mesh.neighbours_clocks(self.now(), |address| !table.is_worker_at(address))
@@ -76,8 +79,8 @@ impl Core {
         Some((ACCEPT.to_owned(), rejected))
     }
 
-    /// Returns a problem if the machine's owner has restricted `accept` since the agent started. The owner must not believe
-    /// that the machine rejects requests which it still accepts.
+    /// Returns a problem if the machine's owner has restricted `accept` since the agent started.
+    /// The owner must not believe that the machine rejects requests which it still accepts.
     pub(crate) fn accept_problem(&self) -> Option<Problem> {
         let home = &self.parts.home;
         let in_force = self.parts.features.tasks.accept;

@@ -65,7 +65,8 @@ impl MemberApi {
         }
     }
 
-    /// Like [`Self::call`], but names the member in errors, and fails at once if the member is known to be down.
+    /// Like [`Self::call`], but names the member in errors, and fails at once if the member is
+    /// known to be down.
     pub(crate) async fn call_member<R>(
         &self,
         node: NodeId,

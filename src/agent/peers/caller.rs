@@ -13,7 +13,8 @@ pub(crate) const TASKS_REFUSED_MESSAGE: &str =
 pub(crate) enum Caller {
     /// A caller with all rights: a user of the unix socket, or the agent itself.
     Owner,
-    /// A full member that calls a machine with `accept.commands = false`. Other machines treat it as [`Self::Owner`].
+    /// A full member that calls a machine with `accept.commands = false`. Other machines treat it
+    /// as [`Self::Owner`].
     FullMember,
     Worker(NodeId),
 }

@@ -1,4 +1,5 @@
-//! The client side of streams between members: gossip, document sync, gateway connections and API requests.
+//! The client side of streams between members: gossip, document sync, gateway connections and API
+//! requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct SyncResult {
     /// Whether both documents were already equal.
     pub is_equal: bool,
-    /// The number of this member's updates whose timestamps are too far ahead of the other member's clock.
+    /// The number of this member's updates whose timestamps are too far ahead of the other member's
+    /// clock.
     pub ahead: usize,
     /// The digest of the other member's journal, or `None` if it did not arrive.
     pub journal: Option<u64>,
@@ -143,8 +145,9 @@ impl PeerClient {
         .await
     }
 
-    /// Compares this member's document with that of `node`, and exchanges the updates that either lacks. `journal`
-    /// is the digest of this member's journal. An error never leaves the updates partly applied on either side.
+    /// Compares this member's document with that of `node`, and exchanges the updates that either
+    /// lacks. `journal` is the digest of this member's journal. An error never leaves the updates
+    /// partly applied on either side.
     pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
         let (result, mut receive) = self.exchange_batches(node, Some(journal)).await?;
         if !result.is_equal {
@@ -153,14 +156,14 @@ impl PeerClient {
         Ok(SyncResult { journal: read_digest(&mut receive).await, ..result })
     }
 
-    /// Like [`Self::sync`], but succeeds as soon as this member has stored the updates that it lacked, even if the
-    /// disk of `node` is full.
+    /// Like [`Self::sync`], but succeeds as soon as this member has stored the updates that it
+    /// lacked, even if the disk of `node` is full.
     pub async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
         self.exchange_batches(node, None).await.map(drop)
     }
 
-    /// Exchanges the missing updates with `node`. Also returns the stream on which `node` will confirm that it has
-    /// stored them.
+    /// Exchanges the missing updates with `node`. Also returns the stream on which `node` will
+    /// confirm that it has stored them.
     async fn exchange_batches(
         &self,
         node: NodeId,
@@ -190,8 +193,8 @@ impl PeerClient {
         Ok((SyncResult { is_equal: false, ahead: request.ahead, journal: None }, receive))
     }
 
-    /// Sends new updates to `node` and waits until they are on its disk. Returns the number of batches whose
-    /// timestamps are too far ahead of its clock.
+    /// Sends new updates to `node` and waits until they are on its disk. Returns the number of
+    /// batches whose timestamps are too far ahead of its clock.
     pub async fn push(&self, node: NodeId, batches: &[Batch]) -> Result<usize, AgentError> {
         with_timeout(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open_stream(node, &PeerRequest::Push).await?;
@@ -203,14 +206,15 @@ impl PeerClient {
         .await
     }
 
-    /// Asks `node` to pull this member's updates, and waits until it has done so. A pull over a slow link may take
-    /// minutes, so only its steps have timeouts.
+    /// Asks `node` to pull this member's updates, and waits until it has done so. A pull over a
+    /// slow link may take minutes, so only its steps have timeouts.
     pub async fn request_pull(&self, node: NodeId) -> Result<(), AgentError> {
         let mut stream = self.open_duplex(node, &PeerRequest::Notify).await?;
         read_body_frame(&mut stream).await.map(drop)
     }
 
-    /// Opens a stream to the gateway of `node`. The stream closes at once if `node` runs no gateway.
+    /// Opens a stream to the gateway of `node`. The stream closes at once if `node` runs no
+    /// gateway.
     pub async fn open_gateway_stream(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         Ok(self.open_duplex(node, &PeerRequest::Gateway).await?)
     }
@@ -220,14 +224,16 @@ impl PeerClient {
     }
 }
 
-/// Carries HTTP requests to another member's agent. Each request has its own stream, so there is nothing to pool.
+/// Carries HTTP requests to another member's agent. Each request has its own stream, so there is
+/// nothing to pool.
 struct MeshTransport {
     client: PeerClient,
     node: NodeId,
 }
 
 impl MeshTransport {
-    /// Returns the filter for the response to `request`, or `None` for a full member, whose responses are trusted.
+    /// Returns the filter for the response to `request`, or `None` for a full member, whose
+    /// responses are trusted.
     fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, ClientError> {
         let table = &self.client.table;
         if table.role(self.node) == Some(Role::Full) {
@@ -235,8 +241,8 @@ impl MeshTransport {
         }
 
         let Some(worker) = table.worker_record(self.node) else {
-            // Only full members grant leases. An evicted grantor may release its lease during its grace
-            // period, which a stolen member does not get.
+            // Only full members grant leases. An evicted grantor may release its lease during its
+            // grace period, which a stolen member does not get.
             if request.is::<RequestLease>() && table.role(self.node).is_some() {
                 return Ok(None);
             }
@@ -262,7 +268,8 @@ impl Transport for MeshTransport {
     }
 }
 
-/// Returns whether the caller consumes the response piece by piece, and limits the size of each piece itself.
+/// Returns whether the caller consumes the response piece by piece, and limits the size of each
+/// piece itself.
 fn has_streamed_response(request: &RawRequest) -> bool {
     request.is::<GetOwnLogs>()
         || request.is::<StartRun>()
@@ -286,7 +293,8 @@ async fn send_over(
     let size_max = if reads_repository { LocalRepository::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
 
-    // A faulty member must not exhaust this member's memory. Only streamed responses are never buffered.
+    // A faulty member must not exhaust this member's memory. Only streamed responses are never
+    // buffered.
     let is_unlimited = is_stream && response.status().is_success();
     let limit = if is_unlimited { usize::MAX } else { size_max };
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))

@@ -8,7 +8,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream that holds a guard, such as a permit, until the stream is dropped.
 ///
-/// An HTTP upgrade moves a stream out of the task that served the request. The guard moves with the stream.
+/// An HTTP upgrade moves a stream out of the task that served the request. The guard moves with the
+/// stream.
 pub(crate) struct GuardedStream<S, G> {
     stream: S,
     _guard: G,

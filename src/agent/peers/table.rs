@@ -41,7 +41,8 @@ impl PeerTable {
         *lock(&self.recorded) = recorded;
     }
 
-    /// Returns the record of the worker `node`, or `None` for a full member or a peer that the document lacks.
+    /// Returns the record of the worker `node`, or `None` for a full member or a peer that the
+    /// document lacks.
     pub(crate) fn worker_record(&self, node: NodeId) -> Option<Arc<Worker>> {
         lock(&self.recorded).workers.get(&node).cloned()
     }

@@ -1,8 +1,9 @@
 //! The filter through which every API response of a worker passes (decision 46).
 //!
-//! A request is sent to a worker only if [`rule_for`] lists it, or if it opens a terminal or a port. The response is
-//! parsed, bound to the worker and to the request, and encoded again. So no caller sees a worker speak for another member.
-//! `docs/internals/security.md` lists the other paths on which data from a worker arrives.
+//! A request is sent to a worker only if [`rule_for`] lists it, or if it opens a terminal or a
+//! port. The response is parsed, bound to the worker and to the request, and encoded again. So no
+//! caller sees a worker speak for another member. `docs/internals/security.md` lists the other
+//! paths on which data from a worker arrives.
 
 use std::sync::Arc;
 
@@ -40,7 +41,8 @@ use serde_json::Value;
 /// The longest duration in a response, 100 years. Callers add durations, which panics on overflow.
 const DURATION_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 
-/// The highest task serial that a worker may report. The task's successors on other members need higher serials.
+/// The highest task serial that a worker may report. The task's successors on other members need
+/// higher serials.
 const SERIAL_MAX: u64 = u64::MAX / 2;
 
 /// The maximum size of a command's output in one event, in bytes.
@@ -68,7 +70,8 @@ impl ResponseFilter {
     ///
     /// # Errors
     ///
-    /// Fails if workers do not get such requests. This includes every request to a standby or a grantor.
+    /// Fails if workers do not get such requests. This includes every request to a standby or a
+    /// grantor.
     pub(crate) fn new(worker: Arc<Worker>, request: &RawRequest) -> Result<Self, AgentError> {
         let path = request.path().to_owned();
         let expected = if request.is::<OpenOwnTerminal>() || request.is::<OpenOwnPort>() {
@@ -100,7 +103,8 @@ impl ResponseFilter {
             ExpectedResponse::Upgrade if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 return Ok(response);
             }
-            // The client reads any other response to an upgrade as an error, even if its status is 200.
+            // The client reads any other response to an upgrade as an error, even if its status
+            // is 200.
             ExpectedResponse::Upgrade => false,
         };
 
@@ -143,7 +147,8 @@ impl ResponseFilter {
         rule(&self.worker, value).map_err(|_| self.malformed())
     }
 
-    /// Returns the error for an unparsable response. It omits the parser's error, which quotes the worker's text.
+    /// Returns the error for an unparsable response. It omits the parser's error, which quotes the
+    /// worker's text.
     fn malformed(&self) -> ClientError {
         let why = format!("the worker {} sent a malformed response", self.worker.member.name);
         ClientError::Malformed { request: self.path.clone(), why }
@@ -220,8 +225,9 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
     rules.into_iter().flatten().next()
 }
 
-/// If `request` is an `R`, returns the rule for a response that contains no names and no messages. The caller
-/// spells out the response's type, so that a change of that type does not compile without a review.
+/// If `request` is an `R`, returns the rule for a response that contains no names and no messages.
+/// The caller spells out the response's type, so that a change of that type does not compile
+/// without a review.
 fn verbatim<R: Request<Response = T>, T: DeserializeOwned + 'static>(
     request: &RawRequest,
 ) -> Option<Rule> {
@@ -242,7 +248,8 @@ fn bound<R: Request<Response: Serialize + DeserializeOwned>>(
     }
 
     Some(Box::new(move |worker, value| {
-        // serde also reads a struct from an array. Encoding it again gives the form that `sanitize` knows.
+        // serde also reads a struct from an array. Encoding it again gives the form that `sanitize`
+        // knows.
         let mut value = serde_json::to_value(parse::<R::Response>(&value)?)?;
         sanitize(&mut value);
 
@@ -297,7 +304,8 @@ fn check_program_event(line: &Value) -> serde_json::Result<Option<Value>> {
     let mut event: CommandEvent = parse(line)?;
     match &mut event {
         CommandEvent::Started | CommandEvent::Exited { .. } => {}
-        // The caller merges this output with that of other members, so invalid data must not reach it.
+        // The caller merges this output with that of other members, so invalid data must not reach
+        // it.
         CommandEvent::Output { data, .. } => {
             let output = BASE64.decode(data.as_bytes()).map_err(serde_json::Error::custom)?;
             if output.len() > OUTPUT_SIZE_MAX {
@@ -329,7 +337,8 @@ fn check_log_line(
 
 /// Removes everything from a worker's report that the worker may not claim.
 ///
-/// The coordinator also checks the tasks against the worker's slots, in `scheduler/worker_reports.rs`.
+/// The coordinator also checks the tasks against the worker's slots, in
+/// `scheduler/worker_reports.rs`.
 fn bind_report(worker: &Worker, report: &mut MemberReport) {
     report.network.name = worker.member.name.to_string();
     report.network.worker = Some(worker.member.clone());
@@ -358,12 +367,14 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
 }
 
 fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
-    // This name is not a `DataName`, because even an honest member lists directories such as `lost+found`.
+    // This name is not a `DataName`, because even an honest member lists directories such as
+    // `lost+found`.
     volumes.retain(|volume| volume.name.is_empty() || is_valid_name(&volume.name));
     for volume in volumes {
         volume.node = Some(worker.member.name.clone());
         volume.apps.retain(|app| worker.grant.apps.contains(app));
-        // A volume of a shared engine is listed once, so this claim would hide another member's volume.
+        // A volume of a shared engine is listed once, so this claim would hide another member's
+        // volume.
         if !worker.is_local {
             volume.engine = None;
         }
@@ -398,7 +409,8 @@ fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
 
 /// Removes the metrics that a worker may not report.
 ///
-/// Prometheus's text format cannot escape names, so an invalid name could add arbitrary lines to a scrape.
+/// Prometheus's text format cannot escape names, so an invalid name could add arbitrary lines to a
+/// scrape.
 fn bind_metrics(worker: &Worker, families: &mut Vec<MetricFamily>) {
     families.retain(|family| {
         let has_prefix = family.name.starts_with("raptor_") || family.name.starts_with("process_");
@@ -409,7 +421,8 @@ fn bind_metrics(worker: &Worker, families: &mut Vec<MetricFamily>) {
     }
 }
 
-/// Returns whether the labels of `sample` are valid, and name only apps and services that the worker has.
+/// Returns whether the labels of `sample` are valid, and name only apps and services that the
+/// worker has.
 fn may_report(worker: &Worker, sample: &MetricSample) -> bool {
     sample.labels.iter().all(|(key, value)| match key.as_str() {
         // Prometheus identifies the member by these labels.

@@ -1,6 +1,6 @@
-//! Runs file operations that the agent's systemd sandbox forbids: changing a file's owner, accessing the files of
-//! other users, and writing outside raptor's home directory. A sandboxed agent runs such a job as
-//! `raptor agent task files`, in a separate unit.
+//! Runs file operations that the agent's systemd sandbox forbids: changing a file's owner,
+//! accessing the files of other users, and writing outside raptor's home directory. A sandboxed
+//! agent runs such a job as `raptor agent task files`, in a separate unit.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// The default timeout of a file job.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A blocking job that can run in a child process. `daemon/file_jobs.rs` must list every implementation.
+/// A blocking job that can run in a child process. `daemon/file_jobs.rs` must list every
+/// implementation.
 pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     /// The name that identifies the job in a request to the child process.
     const NAME: &'static str;
@@ -35,7 +36,8 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     /// Performs the job on the current thread, which it blocks.
     fn perform(self) -> anyhow::Result<Self::Output>;
 
-    /// Runs the job outside the sandbox. It continues if this future is dropped, and exits with the agent.
+    /// Runs the job outside the sandbox. It continues if this future is dropped, and exits with the
+    /// agent.
     ///
     /// # Errors
     ///
@@ -44,8 +46,8 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
         self.run_with_rights(true).await
     }
 
-    /// Runs the job outside the sandbox if `needs_rights` is true. Otherwise the job runs on a blocking thread of the
-    /// agent, which saves a process.
+    /// Runs the job outside the sandbox if `needs_rights` is true. Otherwise the job runs on a
+    /// blocking thread of the agent, which saves a process.
     async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, FileJobError> {
         if !needs_rights || !is_systemd_unit() {
             let result = spawn_blocking(move || self.perform()).await?;
@@ -83,7 +85,8 @@ impl JobRequest for FileJobRequest {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NoCall {}
 
-/// The error that a file job has returned, with its causes flattened to text so that a child process can send it.
+/// The error that a file job has returned, with its causes flattened to text so that a child
+/// process can send it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{0}")]
 pub(crate) struct JobFailure(String);
@@ -117,7 +120,8 @@ impl fmt::Display for FileJobError {
 
 impl std::error::Error for FileJobError {}
 
-/// Reports a failed tokio task as a panic. A tokio task is otherwise cancelled only while the agent exits.
+/// Reports a failed tokio task as a panic. A tokio task is otherwise cancelled only while the agent
+/// exits.
 impl From<JoinError> for FileJobError {
     fn from(error: JoinError) -> Self {
         Self::Panicked(error.to_string())

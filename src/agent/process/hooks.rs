@@ -1,4 +1,5 @@
-//! Runs hooks: first the predicate, then the command. Both receive the event as JSON on standard input.
+//! Runs hooks: first the predicate, then the command. Both receive the event as JSON on standard
+//! input.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ pub struct HookRun {
     /// Whether the command ran, and whether it succeeded.
     #[serde(flatten)]
     pub outcome: HookOutcome,
-    /// The first 64 KiB of the command's standard output and standard error. This is empty after a timeout.
+    /// The first 64 KiB of the command's standard output and standard error. This is empty after a
+    /// timeout.
     pub output: String,
 }
 
@@ -53,8 +55,9 @@ pub fn machine_payload(request_id: RequestId, record: &MachineRecord) -> Value {
     })
 }
 
-/// Runs those of `hooks` that are for `event` one after the other, and logs their results. Each hook receives
-/// `payload` on standard input, and `raptor` commands in a hook use the home directory `home`.
+/// Runs those of `hooks` that are for `event` one after the other, and logs their results. Each
+/// hook receives `payload` on standard input, and `raptor` commands in a hook use the home
+/// directory `home`.
 pub async fn run_all(
     hooks: &Hooks,
     event: HookEvent,
@@ -77,7 +80,8 @@ pub async fn run_all(
     runs
 }
 
-/// Runs one hook with `payload` on standard input. Unlike [`run_all`], this does not log the result.
+/// Runs one hook with `payload` on standard input. Unlike [`run_all`], this does not log the
+/// result.
 pub async fn run(name: &str, hook: &Hook, payload: &Value, home: &Home) -> HookRun {
     let mut output = String::new();
     let outcome = run_predicate_and_command(hook, payload, home, &mut output).await;

@@ -1,8 +1,10 @@
-//! The protocol between an agent and a child process that performs one job for it: `raptor agent task MODE`.
+//! The protocol between an agent and a child process that performs one job for it:
+//! `raptor agent task MODE`.
 //!
-//! The agent sends one request to the child's standard input. The child may then make calls, to which the agent
-//! responds one at a time. The child's last message has the result of the job, or reports a panic. Each message is a
-//! line of JSON, followed by as many bytes of content as that line announces.
+//! The agent sends one request to the child's standard input. The child may then make calls, to
+//! which the agent responds one at a time. The child's last message has the result of the job, or
+//! reports a panic. Each message is a line of JSON, followed by as many bytes of content as that
+//! line announces.
 //!
 //! The child exits when the agent closes the child's standard output. Every job must survive that.
 
@@ -131,14 +133,14 @@ pub(crate) enum JobEvent<C> {
     Done(Value),
 }
 
-/// The result of waiting for a child's next message. After anything but a call, the child has exited, and its
-/// [`JobProcess`] must not be used again.
+/// The result of waiting for a child's next message. After anything but a call, the child has
+/// exited, and its [`JobProcess`] must not be used again.
 type JobProgress<R> = Result<JobEvent<<R as JobRequest>::Call>, JobError<<R as JobRequest>::Error>>;
 
 /// The agent's connection to a child process that performs a job.
 ///
-/// Dropping it terminates the child, but not the processes that the child has started. The guard that resumes paused
-/// containers must outlive the copier that started it.
+/// Dropping it terminates the child, but not the processes that the child has started. The guard
+/// that resumes paused containers must outlive the copier that started it.
 pub(crate) struct JobProcess<R> {
     /// The child and its pipes, or `None` once the child has exited.
     running: Option<RunningChild>,
@@ -206,8 +208,9 @@ impl<R: JobRequest> JobProcess<R> {
         // Only a request can fail to be encoded: it may have a path that is not UTF-8.
         let line = header_line(message, content).map_err(JobError::NotStarted)?;
 
-        // Sending fails if the child has exited. One of its threads may have reported an error or a panic while
-        // another thread waited for this response, so the child's output must be read in any case.
+        // Sending fails if the child has exited. One of its threads may have reported an error or a
+        // panic while another thread waited for this response, so the child's output must be read
+        // in any case.
         let _ = self.send(&line, content).await;
 
         let result = match self.receive().await {
@@ -264,7 +267,8 @@ impl<R: JobRequest> JobProcess<R> {
         }
         self.release();
 
-        // The agent cannot wait for a child in a systemd unit, but the child closes this pipe when it exits.
+        // The agent cannot wait for a child in a systemd unit, but the child closes this pipe when
+        // it exits.
         match (&mut self.stderr).await {
             Ok(Ok(bytes)) => (status, last_lines(&bytes)),
             _ => (status, String::new()),
@@ -287,7 +291,8 @@ impl<R> Drop for JobProcess<R> {
     }
 }
 
-/// The lock that a thread of the child holds from its call until the response, so that calls do not interleave.
+/// The lock that a thread of the child holds from its call until the response, so that calls do not
+/// interleave.
 static CALL_LOCK: Mutex<()> = Mutex::new(());
 
 /// In the child, sends a call to the agent, and returns the response with its content.
@@ -304,7 +309,8 @@ pub(crate) fn call_agent<R: JobRequest, T: DeserializeOwned>(
     read_message(&mut io::stdin().lock())
 }
 
-/// Runs the child's side of a job: reads the request, performs it, reports the result, and exits the process.
+/// Runs the child's side of a job: reads the request, performs it, reports the result, and exits
+/// the process.
 ///
 /// # Errors
 ///
@@ -314,7 +320,8 @@ pub(crate) fn serve<R: JobRequest>(
 ) -> io::Result<()> {
     std::thread::Builder::new().spawn(exit_with_agent)?;
 
-    // Other threads would wait forever for a thread that has panicked, so a panic terminates the process.
+    // Other threads would wait forever for a thread that has panicked, so a panic terminates the
+    // process.
     std::panic::set_hook(Box::new(|panic| {
         report_and_exit(&ChildMessage::<(), ()>::Panicked(panic.to_string()), 1)
     }));
@@ -330,8 +337,8 @@ fn report_and_exit(message: &impl Serialize, status: i32) -> ! {
     std::process::exit(if is_reported { status } else { 1 })
 }
 
-/// Waits until the agent has exited, and then exits this process. The next agent does not know about this process,
-/// which would otherwise change data while that agent's tasks use it.
+/// Waits until the agent has exited, and then exits this process. The next agent does not know
+/// about this process, which would otherwise change data while that agent's tasks use it.
 fn exit_with_agent() {
     let output = io::stdout();
     // Without flags, this waits until the pipe has no reader.

@@ -1,6 +1,7 @@
 //! Runs a command on this machine for another member or the API, and streams its output.
 //!
-//! If systemd sandboxes the agent, each user command runs in its own transient unit, outside that sandbox.
+//! If systemd sandboxes the agent, each user command runs in its own transient unit, outside that
+//! sandbox.
 
 use std::ffi::OsString;
 use std::io::{Seek as _, Write as _};
@@ -30,13 +31,15 @@ use tokio_util::sync::CancellationToken;
 /// The most bytes of output in one event.
 const CHUNK_SIZE: usize = 16 * 1024;
 
-/// The capacity of a queue of [`ProcessEvent`]s. When a slow reader fills the queue, the command has to wait.
+/// The capacity of a queue of [`ProcessEvent`]s. When a slow reader fills the queue, the command
+/// has to wait.
 pub(crate) const EVENT_QUEUE_CAPACITY: usize = 32;
 
 /// How long a process has to exit after SIGTERM, before it gets SIGKILL.
 const KILL_GRACE: Duration = Duration::from_secs(2);
 
-/// An event in the life of a command that runs for `raptor exec`. The last event is `Exited` or `Failed`.
+/// An event in the life of a command that runs for `raptor exec`. The last event is `Exited` or
+/// `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessEvent {
     /// The machine has accepted the command, and is about to start it.
@@ -70,15 +73,18 @@ pub(crate) enum ProgramError {
 pub(crate) struct ProgramOutput {
     /// The exit status, or 128 + N after signal N.
     pub(crate) status: i32,
-    /// The beginning of the command's standard output and standard error, interleaved in the order of arrival.
+    /// The beginning of the command's standard output and standard error, interleaved in the order
+    /// of arrival.
     pub(crate) text: String,
 }
 
-/// How long to wait for more output after a command has exited, if a background process still holds its pipes open.
+/// How long to wait for more output after a command has exited, if a background process still holds
+/// its pipes open.
 const OUTPUT_LINGER: Duration = Duration::from_millis(500);
 
-/// Runs `argv` in its own process group with `input` on standard input, and sends its events to `events`. The
-/// whole group is killed after `limit`, when nobody receives the events, and when this future is dropped.
+/// Runs `argv` in its own process group with `input` on standard input, and sends its events to
+/// `events`. The whole group is killed after `limit`, when nobody receives the events, and when
+/// this future is dropped.
 ///
 /// A `raptor` command that `argv` runs uses the member in `home`.
 pub(crate) async fn run(
@@ -99,8 +105,8 @@ pub(crate) async fn run(
     let _ = events.send(last).await;
 }
 
-/// Returns a standard input that provides `bytes`. It is an in-memory file rather than a pipe, so a command that
-/// ignores its input blocks nobody.
+/// Returns a standard input that provides `bytes`. It is an in-memory file rather than a pipe, so a
+/// command that ignores its input blocks nobody.
 pub(crate) fn stdin_from(bytes: &[u8]) -> std::io::Result<Stdio> {
     if bytes.is_empty() {
         return Ok(Stdio::null());
@@ -210,8 +216,8 @@ async fn forward(
     }
 }
 
-/// Reads output into `buffer`, and returns its length. Returns `None` at the end of the output, or if the command
-/// has exited and its background processes write nothing for [`OUTPUT_LINGER`].
+/// Reads output into `buffer`, and returns its length. Returns `None` at the end of the output, or
+/// if the command has exited and its background processes write nothing for [`OUTPUT_LINGER`].
 pub(super) async fn read_output(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
@@ -234,13 +240,14 @@ pub(crate) struct ChildGroup {
     pub(crate) child: Child,
     /// The process group, or `None` once the group has been released.
     id: Option<ProcessGroup>,
-    /// The name of the command's systemd unit, or `None` if the command is a direct child of the agent.
+    /// The name of the command's systemd unit, or `None` if the command is a direct child of the
+    /// agent.
     unit: Option<String>,
 }
 
 impl ChildGroup {
-    /// Starts `argv` as the leader of a new process group, without the agent's `RAPTOR_*` environment variables.
-    /// `configure` sets up the pipes.
+    /// Starts `argv` as the leader of a new process group, without the agent's `RAPTOR_*`
+    /// environment variables. `configure` sets up the pipes.
     pub(crate) fn spawn(
         argv: &[String],
         configure: impl FnOnce(&mut Command),
@@ -265,8 +272,8 @@ impl ChildGroup {
 
     fn signal(&self, signal: Signal) {
         let Some(group) = self.id else { return };
-        // `systemd-run` exits together with its unit. It is killed first, because its last request to
-        // systemd must arrive before the unit is killed.
+        // `systemd-run` exits together with its unit. It is killed first, because its last request
+        // to systemd must arrive before the unit is killed.
         if self.unit.is_none() || signal == Signal::KILL {
             group.signal(signal);
         }
@@ -279,13 +286,15 @@ impl ChildGroup {
     pub(super) async fn terminate(mut self) {
         self.signal(Signal::TERM);
         let _ = timeout(KILL_GRACE, self.child.wait()).await;
-        // Send SIGKILL even if the leader has exited, because other processes may remain in its group.
+        // Send SIGKILL even if the leader has exited, because other processes may remain in its
+        // group.
         self.signal(Signal::KILL);
         let _ = self.child.wait().await;
         self.detach();
     }
 
-    /// Gives up the process group without killing it, so that the command's background processes keep running.
+    /// Gives up the process group without killing it, so that the command's background processes
+    /// keep running.
     pub(crate) fn detach(mut self) {
         self.id = None;
     }
@@ -297,8 +306,8 @@ impl Drop for ChildGroup {
     }
 }
 
-/// Returns the names of the agent's `RAPTOR_*` environment variables. They belong to the user who started the agent,
-/// so commands must not inherit them.
+/// Returns the names of the agent's `RAPTOR_*` environment variables. They belong to the user who
+/// started the agent, so commands must not inherit them.
 pub(super) fn raptor_variable_names() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_str().is_some_and(|name| name.starts_with("RAPTOR_")))
@@ -306,8 +315,8 @@ pub(super) fn raptor_variable_names() -> impl Iterator<Item = OsString> {
 
 type Variables = Vec<(&'static str, OsString)>;
 
-/// Returns the environment variables with which a `raptor` command finds the member in `home`. An installed member
-/// needs none, and they would mislead the commands of other users there.
+/// Returns the environment variables with which a `raptor` command finds the member in `home`. An
+/// installed member needs none, and they would mislead the commands of other users there.
 pub(super) fn member_variables(home: &Home) -> Variables {
     if home.root() == Path::new(&InstallPaths::default().home()) {
         return Variables::new();
@@ -333,12 +342,14 @@ pub(super) fn path_with_raptor() -> Option<OsString> {
     std::env::join_paths(std::env::split_paths(&path).chain([directory.to_owned()])).ok()
 }
 
-/// Converts an exit status to the number that a shell reports: the exit code, or 128 + N after signal N.
+/// Converts an exit status to the number that a shell reports: the exit code, or 128 + N after
+/// signal N.
 pub(crate) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
 }
 
-/// The environment variable that the agent's systemd unit sets to [`SYSTEMD`]; see `provision::service`.
+/// The environment variable that the agent's systemd unit sets to [`SYSTEMD`]; see
+/// `provision::service`.
 const RUN_THROUGH_VARIABLE: &str = "RAPTOR_RUN_THROUGH";
 
 /// The environment variable that is set if systemd could set up only a part of the agent's sandbox.
@@ -355,24 +366,27 @@ pub(crate) enum UnitStdio<'a> {
     Terminal(&'a str),
 }
 
-/// A shell script that runs a command and turns its death by a signal into an exit status, because `systemd-run`
-/// does not report signals. The shell's own message about the signal is dropped.
+/// A shell script that runs a command and turns its death by a signal into an exit status, because
+/// `systemd-run` does not report signals. The shell's own message about the signal is dropped.
 const EXIT_STATUS_WRAPPER: &str = r#"{ (exec 2>&3 3>&-; exec "$@"); exit $?; } 3>&2 2>/dev/null"#;
 
 /// The command line that starts a user's command, wrapped in `systemd-run` if necessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LaunchCommand {
     pub(crate) argv: Vec<String>,
-    /// The name of the transient unit, or `None` if the command runs as a direct child of the agent.
+    /// The name of the transient unit, or `None` if the command runs as a direct child of the
+    /// agent.
     pub(crate) unit: Option<String>,
 }
 
-/// Returns whether this agent runs as a systemd unit, which sandboxes it and restarts it after a crash.
+/// Returns whether this agent runs as a systemd unit, which sandboxes it and restarts it after a
+/// crash.
 pub(crate) fn is_systemd_unit() -> bool {
     std::env::var_os(RUN_THROUGH_VARIABLE).is_some_and(|through| through == SYSTEMD)
 }
 
-/// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this is `argv` itself.
+/// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this
+/// is `argv` itself.
 pub(super) fn command_outside_sandbox(
     argv: &[String],
     channel: UnitStdio<'_>,
@@ -393,8 +407,8 @@ pub(super) fn command_outside_sandbox(
     Ok(LaunchCommand { argv: systemd_run_argv(&argv, channel, &unit), unit: Some(unit) })
 }
 
-/// Returns whether the executable `program` is found in `PATH`. A path with a slash always counts as installed,
-/// because it may be visible only outside the sandbox.
+/// Returns whether the executable `program` is found in `PATH`. A path with a slash always counts
+/// as installed, because it may be visible only outside the sandbox.
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     program.contains('/')
@@ -504,7 +518,8 @@ mod tests {
     async fn program_that_exceeds_its_time_limit_is_killed_with_its_children() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
-        // Let the timeout expire only once the command has started its child, however long that takes.
+        // Let the timeout expire only once the command has started its child, however long that
+        // takes.
         let child = read_printed_pid(&mut receiver).await;
         tokio::time::pause();
         tokio::time::advance(LONG).await;

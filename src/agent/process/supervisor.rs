@@ -1,5 +1,5 @@
-//! Supervises the agent on machines without an init system that could do so. The supervisor starts the agent,
-//! restarts it after a crash, and forwards signals.
+//! Supervises the agent on machines without an init system that could do so. The supervisor starts
+//! the agent, restarts it after a crash, and forwards signals.
 
 use std::io;
 use std::path::Path;
@@ -13,12 +13,12 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-/// The exit status of an agent that must not be restarted, because another agent is running or the machine was
-/// evicted. This is `EX_CONFIG` of sysexits.h.
+/// The exit status of an agent that must not be restarted, because another agent is running or the
+/// machine was evicted. This is `EX_CONFIG` of sysexits.h.
 pub const EXIT_NO_RESTART: i32 = 78;
 
-/// The exit status with which an agent asks its supervisor to restart itself from the current binary. This is
-/// `EX_TEMPFAIL` of sysexits.h.
+/// The exit status with which an agent asks its supervisor to restart itself from the current
+/// binary. This is `EX_TEMPFAIL` of sysexits.h.
 pub const EXIT_RESTART: i32 = 75;
 
 /// The environment variable in which the supervisor passes its process id to the agent.
@@ -31,10 +31,12 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 const STABLE_RUN_TIME: Duration = Duration::from_secs(30);
 /// How long the agent has to exit after SIGTERM, before it gets SIGKILL.
 const KILL_GRACE: Duration = Duration::from_secs(5);
-/// How often the size of the log is checked. Other members can cause log lines, so the log may grow quickly.
+/// How often the size of the log is checked. Other members can cause log lines, so the log may grow
+/// quickly.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Detaches this process from the caller's terminal and process group, so that the agent outlives them.
+/// Detaches this process from the caller's terminal and process group, so that the agent outlives
+/// them.
 pub fn detach() {
     // This only fails for the leader of a process group, which needs no new session.
     let _ = rustix::process::setsid();
@@ -49,12 +51,14 @@ async fn rotate_log(path: &Path) {
     }
 }
 
-/// Runs `raptor ARGUMENTS` and restarts it after each crash, until it exits on purpose or this process gets SIGTERM
-/// or SIGINT. Returns the exit status. Meanwhile, this rotates `log`, to which both processes write.
+/// Runs `raptor ARGUMENTS` and restarts it after each crash, until it exits on purpose or this
+/// process gets SIGTERM or SIGINT. Returns the exit status. Meanwhile, this rotates `log`, to which
+/// both processes write.
 ///
 /// # Errors
 ///
-/// Fails if the signal handlers cannot be installed, or if waiting for the agent or killing it fails.
+/// Fails if the signal handlers cannot be installed, or if waiting for the agent or killing it
+/// fails.
 pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
     tokio::select! {
         status = restart_after_crashes(arguments) => status,
@@ -62,7 +66,8 @@ pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
     }
 }
 
-/// Retries `work` with exponential backoff until it succeeds, and logs each error. A disk error may be temporary.
+/// Retries `work` with exponential backoff until it succeeds, and logs each error. A disk error may
+/// be temporary.
 pub async fn retry_until_success<T, E, F>(work: impl FnMut() -> F) -> T
 where
     E: std::error::Error,
@@ -116,8 +121,8 @@ fn next_restart_delay(delay: Duration, run_time: Duration) -> Duration {
     if run_time >= STABLE_RUN_TIME { RESTART_DELAY_MIN } else { (delay * 2).min(RESTART_DELAY_MAX) }
 }
 
-/// Terminates `child` with SIGTERM, or with SIGKILL after a grace period. Returns the child's exit code, or 0 if it
-/// was killed or has asked for a restart.
+/// Terminates `child` with SIGTERM, or with SIGKILL after a grace period. Returns the child's exit
+/// code, or 0 if it was killed or has asked for a restart.
 pub(crate) async fn terminate_child(mut child: Child) -> io::Result<i32> {
     let process = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(process) = process {
@@ -140,11 +145,12 @@ pub enum ExitAction {
     Restart,
 }
 
-/// The environment variable in which the old binary passes its process id to the new binary during an upgrade.
+/// The environment variable in which the old binary passes its process id to the new binary during
+/// an upgrade.
 pub(crate) const TRIAL_PARENT_PID_VARIABLE: &str = "RAPTOR_UPGRADE_TRIAL";
 
-/// Returns whether the environment variable `variable` contains the id of this process's parent. It is not enough
-/// that the variable is set, because it is inherited.
+/// Returns whether the environment variable `variable` contains the id of this process's parent. It
+/// is not enough that the variable is set, because it is inherited.
 pub(crate) fn is_child_of(variable: &str) -> bool {
     let parent = getppid().map(|parent| parent.as_raw_nonzero().to_string());
     parent.is_some() && std::env::var(variable).ok() == parent

@@ -27,14 +27,16 @@ const CANNOT_START: i32 = 127;
 /// Control-D, which a terminal turns into the end of the input.
 const END_OF_TRANSMISSION: u8 = 4;
 
-/// How long a `raptor` command may keep running after the caller has disconnected. It notices that its pipes are
-/// closed, cleans up and exits.
+/// How long a `raptor` command may keep running after the caller has disconnected. It notices that
+/// its pipes are closed, cleans up and exits.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the command in `request`, and connects it to the caller on `stream`. Returns once the caller has disconnected.
+/// Runs the command in `request`, and connects it to the caller on `stream`. Returns once the
+/// caller has disconnected.
 ///
-/// A request without a command runs the login shell, and a request with zero rows uses pipes instead of a terminal.
-/// If the caller disconnects early, the command and everything that it has started are killed.
+/// A request without a command runs the login shell, and a request with zero rows uses pipes
+/// instead of a terminal. If the caller disconnects early, the command and everything that it has
+/// started are killed.
 pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest, home: Home) {
     let request = with_home(request, home.root());
     let (mut reader, mut writer) = split(stream);
@@ -50,7 +52,8 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
     }
 }
 
-/// Replaces the placeholder [`OWN_HOME_PLACEHOLDER`] with `home` in the options of a request that runs raptor itself.
+/// Replaces the placeholder [`OWN_HOME_PLACEHOLDER`] with `home` in the options of a request that
+/// runs raptor itself.
 fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
     if request.argv.first().is_some_and(|program| program == OWN_BINARY) {
         for word in request.argv.iter_mut().take_while(|word| *word != "--") {
@@ -78,8 +81,8 @@ async fn send_exit_status<S: AsyncRead + AsyncWrite>(
 ) {
     let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
     let _ = writer.shutdown().await;
-    // Drain the input before closing. If input in transit hit a closed stream, the agent that relays the
-    // session would give up, and drop the last output and the exit status.
+    // Drain the input before closing. If input in transit hit a closed stream, the agent that
+    // relays the session would give up, and drop the last output and the exit status.
     let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
 }
 
@@ -146,8 +149,8 @@ fn empty_reader() -> Box<dyn AsyncRead + Send + Unpin> {
     Box::new(tokio::io::empty())
 }
 
-/// Copies bytes in both directions independently, because a command may wait for its output to be read.
-/// Returns the exit status, or `None` if the caller disconnected first.
+/// Copies bytes in both directions independently, because a command may wait for its output to be
+/// read. Returns the exit status, or `None` if the caller disconnected first.
 async fn relay(
     reader: impl AsyncRead + Unpin,
     writer: &mut (impl AsyncWrite + Unpin),
@@ -197,7 +200,8 @@ async fn send_output<W: AsyncWrite + Unpin>(
     Some(())
 }
 
-/// Passes the caller's input to the command, until the caller disconnects or sends an invalid frame.
+/// Passes the caller's input to the command, until the caller disconnects or sends an invalid
+/// frame.
 async fn forward_input(mut reader: impl AsyncRead + Unpin, mut input: ProgramInput) {
     let mut frames = FrameDecoder::default();
     let mut buffer = vec![0u8; CHUNK_SIZE];
@@ -213,8 +217,8 @@ async fn forward_input(mut reader: impl AsyncRead + Unpin, mut input: ProgramInp
     }
 }
 
-/// Passes one frame from the caller to the command. Errors are ignored, because a command that has closed its input
-/// may still write output.
+/// Passes one frame from the caller to the command. Errors are ignored, because a command that has
+/// closed its input may still write output.
 async fn apply_frame(input: &mut ProgramInput, frame: ClientFrame) {
     let _ = match (input, frame) {
         (ProgramInput::Terminal(pty), ClientFrame::Data(data)) => pty.write_all(&data).await,

@@ -70,8 +70,8 @@ impl KnownApp {
         let revision = self.revision_of_task(revision);
         let target =
             self.service_targets().get(revision).and_then(|targets| targets.get(id.service()));
-        // The time since the engine's last confirmation does not count. A busy engine may not respond for seconds, and
-        // the task may have crashed meanwhile.
+        // The time since the engine's last confirmation does not count. A busy engine may not
+        // respond for seconds, and the task may have crashed meanwhile.
         let state = match (task.condition, task.confirmed_for) {
             (TaskState::Ready { .. }, Some(lasted)) => TaskState::Ready { lasted },
             (state, _) => aged(state, member.age),
@@ -103,7 +103,8 @@ impl KnownApp {
         let spec = self.specs.get(&plan.revision);
         let mut services: BTreeMap<_, _> =
             spec.into_iter().flat_map(|spec| &spec.services).collect();
-        // A job keeps running after a rollback or a deploy that removes it, and an operator may have to stop it.
+        // A job keeps running after a rollback or a deploy that removes it, and an operator may
+        // have to stop it.
         let is_active = |runs: &BTreeMap<_, JobRun>| runs.values().any(|run| run.state.is_active());
         let unknown = ServiceSpec::default();
         for (job, _) in self.record.observed.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
@@ -128,7 +129,8 @@ impl KnownApp {
         }
     }
 
-    /// Returns whether `task` is shutting down and may have opened host ports itself, which will then be free.
+    /// Returns whether `task` is shutting down and may have opened host ports itself, which will
+    /// then be free.
     fn releases_ports(&self, task: &TaskReport) -> bool {
         let spec = self.specs.get(&task.revision);
         let service = spec.and_then(|spec| spec.services.get(task.id.service()));
@@ -136,8 +138,9 @@ impl KnownApp {
             && service.is_none_or(ServiceSpec::may_open_host_ports)
     }
 
-    /// Warns of each task that listens on no port, although its service has listened before. Nothing else would show
-    /// that, because a task without a port or a health check in the Compose file is ready as soon as it runs.
+    /// Warns of each task that listens on no port, although its service has listened before.
+    /// Nothing else would show that, because a task without a port or a health check in the Compose
+    /// file is ready as soon as it runs.
     fn stopped_listening_warnings(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
         let mut warnings = Vec::new();
         for (_, member, task) in tasks_of(app, members) {
@@ -380,8 +383,8 @@ pub(super) fn removed_app_report(app: &str, members: &KnownReports) -> AppReport
     }
 }
 
-/// Returns the problems of the Docker engines that `service` needs. A member that runs none of its containers usually
-/// does not count. See [`ServiceReport::engine_problems`].
+/// Returns the problems of the Docker engines that `service` needs. A member that runs none of its
+/// containers usually does not count. See [`ServiceReport::engine_problems`].
 fn engine_problems(
     tasks: &AppTasks<'_>,
     service: &str,
@@ -410,7 +413,8 @@ fn engine_problems(
     affected.into_iter().filter_map(problem).collect()
 }
 
-/// Returns whether `task` is still in its health check's start period. See [`TaskReport::is_in_start_period`].
+/// Returns whether `task` is still in its health check's start period. See
+/// [`TaskReport::is_in_start_period`].
 fn is_in_start_period(member: &KnownReport, task: &MemberTask, spec: &ServiceSpec) -> bool {
     let start_period = Duration::from_millis(spec.healthcheck.start_period_ms.unwrap_or(0));
     task.report.state == TaskStateSummary::Starting

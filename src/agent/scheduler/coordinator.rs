@@ -1,14 +1,16 @@
-//! The coordinator plans all apps and orders the members to run them. One elected member does this for the cluster.
+//! The coordinator plans all apps and orders the members to run them. One elected member does this
+//! for the cluster.
 //!
-//! No plan is remembered. If the coordinator dies, its successor continues from the tasks that are running. A planning
-//! round waits only for the document and for members to accept their orders. Work that needs a runtime, such as reading
-//! a log or fetching an image, runs in the background and is cancelled with the [`Term`].
+//! No plan is remembered. If the coordinator dies, its successor continues from the tasks that are
+//! running. A planning round waits only for the document and for members to accept their orders.
+//! Work that needs a runtime, such as reading a log or fetching an image, runs in the background
+//! and is cancelled with the [`Term`].
 //!
 //! A coordinator may have missed writes. Stamps keep it from acting on an outdated document: see
 //! [`crate::scheduler::stamps`].
 //!
-//! The coordinator records in the document where tasks and data are, which revision is good, and which deploy attempt
-//! has failed.
+//! The coordinator records in the document where tasks and data are, which revision is good, and
+//! which deploy attempt has failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,19 +63,22 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between two planning rounds while nothing is changing.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The coordinator rests after a round for this many times the time that planning took, up to [`COOLDOWN_MAX`].
-/// Otherwise a stream of reports could leave the event loop no time to respond to probes.
+/// The coordinator rests after a round for this many times the time that planning took, up to
+/// [`COOLDOWN_MAX`]. Otherwise a stream of reports could leave the event loop no time to respond to
+/// probes.
 const COOLDOWN_FACTOR: u32 = 3;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
 
-/// How long a planning round waits for a worker to confirm its orders. Workers are untrusted, and a slow response
-/// would delay all apps.
+/// How long a planning round waits for a worker to confirm its orders. Workers are untrusted, and a
+/// slow response would delay all apps.
 const WORKER_WAIT: Duration = Duration::from_millis(500);
 
-/// How long planning may wait for a member before the reported state of the apps counts as outdated.
+/// How long planning may wait for a member before the reported state of the apps counts as
+/// outdated.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Schedules the tasks of all apps. Every agent runs a coordinator, but only the elected one is active.
+/// Schedules the tasks of all apps. Every agent runs a coordinator, but only the elected one is
+/// active.
 pub(crate) struct Coordinator {
     pub(crate) me: NodeId,
     pub(crate) cluster: ClusterId,
@@ -125,7 +130,8 @@ impl Controller for Coordinator {
         // An agent that is stopping is not elected.
         let seen = self.link.membership().await.unwrap_or_default();
         let is_elected = seen.coordinator == Some(self.me);
-        // A new coordinator must ask even without apps, because the tasks of the last app may still run.
+        // A new coordinator must ask even without apps, because the tasks of the last app may still
+        // run.
         let is_new = self.scheduler.reports.borrow().is_none();
         let has_work =
             is_new || !input.apps.is_empty() || self.term.as_ref().is_some_and(Term::has_tasks);
@@ -138,7 +144,8 @@ impl Controller for Coordinator {
             let coordinator = seen.coordinator.and_then(|node| seen.members.get(&node));
             let interval = match coordinator.map(|member| member.status) {
                 Some(Status::Alive) => IDLE_INTERVAL,
-                // A suspected coordinator loses its role after a while, without a change of the view.
+                // A suspected coordinator loses its role after a while, without a change of the
+                // view.
                 Some(_) => RETRY_INTERVAL,
                 None => BUSY_INTERVAL,
             };
@@ -166,11 +173,13 @@ impl Controller for Coordinator {
 }
 
 impl Coordinator {
-    /// Plans all apps, and sends the orders that are due. Returns the longest time to wait until the next round.
+    /// Plans all apps, and sends the orders that are due. Returns the longest time to wait until
+    /// the next round.
     ///
     /// # Errors
     ///
-    /// Fails if the decisions cannot be written. The orders that need no write have been sent even then.
+    /// Fails if the decisions cannot be written. The orders that need no write have been sent even
+    /// then.
     async fn round(
         &self,
         term: &mut Term,
@@ -242,7 +251,8 @@ impl Coordinator {
             self.decide(term, view, plan, &reports, &mut decisions);
         }
 
-        // The views must come first, because a current report tells `last_plan_input` that they are current too.
+        // The views must come first, because a current report tells `last_plan_input` that they are
+        // current too.
         let planned = Arc::new((views, members));
         self.scheduler.views.send_replace(Arc::clone(&planned));
         self.report(term, seen, &plans, &reports);
@@ -288,7 +298,8 @@ impl Coordinator {
         self.write(term, decisions).await
     }
 
-    /// Removes the tasks that the worker `node` may not run from its `report`, and orders it to stop them.
+    /// Removes the tasks that the worker `node` may not run from its `report`, and orders it to
+    /// stop them.
     fn check_worker(
         &self,
         term: &mut Term,
@@ -316,8 +327,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds the document changes that follow from `plan` to `decisions`: where tasks and data are, and whether the
-    /// deploy attempt has succeeded or failed.
+    /// Adds the document changes that follow from `plan` to `decisions`: where tasks and data are,
+    /// and whether the deploy attempt has succeeded or failed.
     fn decide(
         &self,
         term: &mut Term,
@@ -406,7 +417,8 @@ impl Coordinator {
         }
     }
 
-    /// Publishes the state of all apps for the API, and runs the hooks for copies that have become late.
+    /// Publishes the state of all apps for the API, and runs the hooks for copies that have become
+    /// late.
     fn report(
         &self,
         term: &Term,
@@ -459,7 +471,8 @@ impl Coordinator {
         send_if_changed(&self.scheduler.reports, &Some(Arc::new(reports)));
     }
 
-    /// Adds the reasons why planning waits to the last reports, and marks those as outdated after a while.
+    /// Adds the reasons why planning waits to the last reports, and marks those as outdated after a
+    /// while.
     fn report_wait(&self, term: &mut Term, seen: &Membership) {
         let now = self.clock.now();
         let waiting_since = *term.waiting_since.get_or_insert(now);
@@ -497,8 +510,8 @@ impl Coordinator {
         }
     }
 
-    /// Writes `decisions` to the document unless that has changed since the round began. After a successful write,
-    /// records the decisions' journal events and runs their hooks.
+    /// Writes `decisions` to the document unless that has changed since the round began. After a
+    /// successful write, records the decisions' journal events and runs their hooks.
     async fn write(
         &self,
         term: &mut Term,
@@ -526,7 +539,8 @@ impl Coordinator {
         Ok(WriteOutcome::Stored)
     }
 
-    /// Sends each member its orders in one request. A member that does not respond gets them again in the next round.
+    /// Sends each member its orders in one request. A member that does not respond gets them again
+    /// in the next round.
     async fn order(&self, term: &mut Term, seen: &Membership, orders: &[StepDispatch]) {
         term.note_starts(self.clock.now(), orders);
 
@@ -584,7 +598,8 @@ enum OrderDeliveryResult {
     /// The member has responded with a report that shows the effect of the orders.
     Confirmed(Box<MemberReport>),
     Failed,
-    /// A worker has not responded within [`WORKER_WAIT`]. The caller must keep polling this request.
+    /// A worker has not responded within [`WORKER_WAIT`]. The caller must keep polling this
+    /// request.
     Late(OrderRequest),
 }
 

@@ -1,5 +1,5 @@
-//! The coordinator's part in replicating volumes: it chooses standbys and witnesses, and assesses how well each volume
-//! is protected.
+//! The coordinator's part in replicating volumes: it chooses standbys and witnesses, and assesses
+//! how well each volume is protected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,15 +20,16 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 /// How long a standby may be unreachable before it is replaced.
 const ABSENCE_MAX: Duration = Duration::from_secs(600);
 
-/// How long after a boot an owner that reaches no other member keeps its tasks stopped. Another member may have become
-/// the owner of its volumes meanwhile.
+/// How long after a boot an owner that reaches no other member keeps its tasks stopped. Another
+/// member may have become the owner of its volumes meanwhile.
 const BOOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long after a member becomes reachable its changes to the document are assumed to have arrived.
+/// How long after a member becomes reachable its changes to the document are assumed to have
+/// arrived.
 const SYNC_TIME: Duration = Duration::from_secs(3);
 
-/// Returns the document changes that update an app's standbys, its lease grantors, and the list of members that
-/// keep its named snapshots.
+/// Returns the document changes that update an app's standbys, its lease grantors, and the list of
+/// members that keep its named snapshots.
 pub(super) fn standby_changes(
     record: &AppRecord,
     view: &AppView,
@@ -76,7 +77,8 @@ pub(super) fn standby_changes(
     for group in &groups {
         let current = record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut unfit = unfit.clone();
-        // A worker must not choose its standby, or fill the document's history by changing its mind.
+        // A worker must not choose its standby, or fill the document's history by changing its
+        // mind.
         if seen.members.get(&group.owner).is_some_and(|owner| !owner.role.is_worker())
             && let Some(known) = reports.get(&group.owner)
             && let Some(own) = known.report.copies.owned.get(app)
@@ -97,7 +99,8 @@ pub(super) fn standby_changes(
             }
         }
 
-        // Replaced grantors may still fail over. Their record keeps the standby from being evicted with that data.
+        // Replaced grantors may still fail over. Their record keeps the standby from being evicted
+        // with that data.
         if let Some(held) = grantors_of_lease(app, record, group.owner, seen, reports)
             && grantors.get(&group.owner) != Some(&held)
         {
@@ -146,8 +149,9 @@ fn grantors_of_lease(
     (is_trusted || is_recorded).then_some(reported)
 }
 
-/// Returns the change that updates the list of members with snapshots of `app` that never expire, or `None` if the list
-/// is up to date. A member without a complete report keeps its recorded state.
+/// Returns the change that updates the list of members with snapshots of `app` that never expire,
+/// or `None` if the list is up to date. A member without a complete report keeps its recorded
+/// state.
 fn snapshot_members_change(
     app: &str,
     record: &AppRecord,
@@ -170,8 +174,8 @@ fn snapshot_members_change(
     };
     let mut holders: BTreeSet<NodeId> = seen.members.keys().copied().filter(is_holder).collect();
 
-    // A member that was removed with a fork stays listed, so that `status` can tell a lost fork from a
-    // forgotten fork.
+    // A member that was removed with a fork stays listed, so that `status` can tell a lost fork
+    // from a forgotten fork.
     let checks =
         record.ownership.data.histories.values().flat_map(|history| history.checks.values());
     for holder in checks.filter_map(|check| check.fork_holder) {
@@ -186,8 +190,8 @@ fn snapshot_members_change(
     Some(OwnershipFields(app).snapshot_holders().set(&holders))
 }
 
-/// Returns the changes that record which former owners have compared their old volumes with the current data. A
-/// member's report counts only for its own files.
+/// Returns the changes that record which former owners have compared their old volumes with the
+/// current data. A member's report counts only for its own files.
 pub(super) fn leftover_check_changes(
     app: &str,
     record: &AppRecord,
@@ -210,8 +214,9 @@ pub(super) fn leftover_check_changes(
     changes
 }
 
-/// Returns whether the coordinator `me` must keep an app's tasks stopped, because it has just booted, has a
-/// standby, and has not synchronised with any other member yet. See [`BOOT_SYNC_TIMEOUT`].
+/// Returns whether the coordinator `me` must keep an app's tasks stopped, because it has just
+/// booted, has a standby, and has not synchronised with any other member yet. See
+/// [`BOOT_SYNC_TIMEOUT`].
 pub(super) fn awaits_sync_after_boot(
     record: &AppRecord,
     me: NodeId,
@@ -229,10 +234,11 @@ pub(super) fn awaits_sync_after_boot(
         && seen.members.iter().all(|(node, member)| *node == me || !has_synced(member))
 }
 
-/// Returns the replication status of each of the app's volumes, and the problems with their protection.
+/// Returns the replication status of each of the app's volumes, and the problems with their
+/// protection.
 ///
-/// `silent_since` is when each unreachable member was last seen. Those times stay the same from round to round, so that
-/// rounding does not change the messages.
+/// `silent_since` is when each unreachable member was last seen. Those times stay the same from
+/// round to round, so that rounding does not change the messages.
 pub(super) fn assess_copies(
     app: &str,
     record: &AppRecord,
@@ -272,8 +278,8 @@ mod tests {
     use super::*;
     use crate::scheduler::app_status::KnownReport;
 
-    /// Returns whether a member is listed as keeping snapshots after it has reported a snapshot of `kind`. `None` means
-    /// that it has not reported yet.
+    /// Returns whether a member is listed as keeping snapshots after it has reported a snapshot of
+    /// `kind`. `None` means that it has not reported yet.
     fn is_holder(was_holder: bool, kind: Option<SnapshotKind>) -> bool {
         let node = key(1).node_id();
         let name: Name = "a".parse().unwrap();

@@ -1,5 +1,6 @@
-//! Records the facts in the document that only running tasks reveal: the unnamed volumes, which depend on the image;
-//! the members on which global services have data; and which services listen on a port.
+//! Records the facts in the document that only running tasks reveal: the unnamed volumes, which
+//! depend on the image; the members on which global services have data; and which services listen
+//! on a port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +17,12 @@ use raptor_planner::services::volumes::data_keys;
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
 
-/// How old a listening task must be to count as a server. A job may listen for a moment, for example while it
-/// initialises a database.
+/// How old a listening task must be to count as a server. A job may listen for a moment, for
+/// example while it initialises a database.
 const SERVER_AGE: Duration = Duration::from_secs(10);
 
-/// Returns the document changes that record the unnamed volumes, global data and servers that the app's tasks report.
+/// Returns the document changes that record the unnamed volumes, global data and servers that the
+/// app's tasks report.
 pub(super) fn reported_data_changes(
     app: &str,
     known: &KnownApp,
@@ -45,7 +47,8 @@ fn server_changes(
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {
-    // Only one revision counts, because the tasks of two revisions would keep overwriting each other's record.
+    // Only one revision counts, because the tasks of two revisions would keep overwriting each
+    // other's record.
     let revision =
         known.record.observed.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
     let Some(spec) = known.specs.get(revision) else { return Vec::new() };
@@ -71,7 +74,8 @@ fn server_changes(
     changes
 }
 
-/// Returns the changes that record new unnamed volumes with their owners, and forget those that no task uses any more.
+/// Returns the changes that record new unnamed volumes with their owners, and forget those that no
+/// task uses any more.
 fn unnamed_volume_changes(
     app: &str,
     known: &KnownApp,
@@ -92,7 +96,8 @@ fn unnamed_volume_changes(
         }
     }
 
-    // No volume is forgotten until the desired revision is accepted, because a rollback may need any of them.
+    // No volume is forgotten until the desired revision is accepted, because a rollback may need
+    // any of them.
     let accepted =
         record.observed.last_good.as_ref().filter(|good| *good == record.intent.desired.revision());
     let Some(accepted) = accepted else { return changes };
@@ -105,7 +110,8 @@ fn unnamed_volume_changes(
                 && matches!(task.condition, TaskState::Ready { .. })
                 && task.fingerprint == known.fingerprint(accepted, id.service())
         });
-        // The volume's history stays until `volume rm`, so that no scaling rule removes its machine.
+        // The volume's history stays until `volume rm`, so that no scaling rule removes its
+        // machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
             changes.push(OwnershipFields(app).unnamed_volumes().entry(name).unset());
         }
@@ -113,7 +119,8 @@ fn unnamed_volume_changes(
     changes
 }
 
-/// Returns the changes that add each member on which a global service has started to the locations of its data.
+/// Returns the changes that add each member on which a global service has started to the locations
+/// of its data.
 fn global_data_changes(
     app: &str,
     known: &KnownApp,

@@ -18,12 +18,13 @@ use serde_json::Value;
 use crate::scheduler::jobs;
 use crate::tasks::known_app::KnownApp;
 
-/// How long connections wait for a running task to become ready. Afterwards they are sent to it even if it is not
-/// ready.
+/// How long connections wait for a running task to become ready. Afterwards they are sent to it
+/// even if it is not ready.
 const UNREADY_TIME: Duration = Duration::from_secs(2);
 
-/// The most times within [`RECOVERIES_WINDOW`] that a service is recorded as ready again. A task that keeps opening and
-/// closing its port would otherwise push everything else out of the document's history.
+/// The most times within [`RECOVERIES_WINDOW`] that a service is recorded as ready again. A task
+/// that keeps opening and closing its port would otherwise push everything else out of the
+/// document's history.
 pub(crate) const RECOVERIES_MAX: usize = 6;
 
 const RECOVERIES_WINDOW: Duration = Duration::from_secs(3600);
@@ -79,7 +80,8 @@ pub(crate) struct Decisions {
     pub(crate) events: Vec<JournalEvent>,
     /// The hooks to run once the changes are written, each with its details.
     pub(crate) hooks: Vec<(HookEvent, Value)>,
-    /// The services that were failing and are now ready. [`RecoveryRateLimiter`] counts them once the changes are written.
+    /// The services that were failing and are now ready. [`RecoveryRateLimiter`] counts them once
+    /// the changes are written.
     pub(crate) recovered: Vec<RolloutId>,
 }
 
@@ -92,12 +94,14 @@ impl Decisions {
         }
     }
 
-    /// Removes the finished move of `service` from the document, and adds a journal event if the move was abandoned.
+    /// Removes the finished move of `service` from the document, and adds a journal event if the
+    /// move was abandoned.
     pub(crate) fn end_move(&mut self, app: &str, service: &str, outcome: &MoveOutcome) {
         let mut changes = vec![IntentFields(app).moves().entry(service).unset()];
 
         if let MoveOutcome::Abandoned { reason } = outcome {
-            // The replicas may spread again. A command that waits for the move reads this as its failure.
+            // The replicas may spread again. A command that waits for the move reads this as its
+            // failure.
             changes.push(IntentFields(app).moved().entry(service).unset());
             let text = format!("gave up moving {app}/{service}");
             self.events.push(JournalEvent {
@@ -110,7 +114,8 @@ impl Decisions {
         self.add(format!("end the move of {app}/{service}"), changes);
     }
 
-    /// Marks a deploy attempt as failed, and adds a journal event that says whether the app is rolled back.
+    /// Marks a deploy attempt as failed, and adds a journal event that says whether the app is
+    /// rolled back.
     pub(crate) fn add_failure(
         &mut self,
         view: &AppView,
@@ -143,7 +148,8 @@ impl Decisions {
     }
 }
 
-/// Returns the members on which each service has a live task that is not draining, keyed by service name.
+/// Returns the members on which each service has a live task that is not draining, keyed by service
+/// name.
 pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
@@ -153,8 +159,8 @@ pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>
     nodes
 }
 
-/// Returns the changes that record the owners of new data (`volumes`, keyed by data key), and the members of each
-/// service (`nodes`) where those differ from the document.
+/// Returns the changes that record the owners of new data (`volumes`, keyed by data key), and the
+/// members of each service (`nodes`) where those differ from the document.
 pub(super) fn placement_changes(
     app: &str,
     record: &AppRecord,
@@ -207,8 +213,8 @@ pub(crate) fn unready_mark_changes(
     changes
 }
 
-/// Returns the changes that record which member runs each slot of the services with `balance: hash`. The slots of other
-/// services are not recorded, which saves writes.
+/// Returns the changes that record which member runs each slot of the services with
+/// `balance: hash`. The slots of other services are not recorded, which saves writes.
 pub(crate) fn hash_slot_changes(app: &KnownApp, view: &AppView) -> Vec<FieldChange> {
     let Some(spec) = app.target_spec() else { return Vec::new() };
     let is_hashed =
@@ -232,8 +238,8 @@ pub(crate) fn hash_slot_changes(app: &KnownApp, view: &AppView) -> Vec<FieldChan
     changes
 }
 
-/// Returns the changes that accept `revision` as good, and delete the records of jobs and failures that it makes
-/// obsolete.
+/// Returns the changes that accept `revision` as good, and delete the records of jobs and failures
+/// that it makes obsolete.
 pub(super) fn acceptance_changes(
     app: &str,
     record: &AppRecord,

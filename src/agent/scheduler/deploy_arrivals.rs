@@ -1,6 +1,7 @@
 //! Remembers when each app's latest deploy reached this member.
 //!
-//! The time in the document cannot tell that. It comes from the operator's clock, and precedes the uploads.
+//! The time in the document cannot tell that. It comes from the operator's clock, and precedes the
+//! uploads.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,7 +11,8 @@ use raptor_model::{AppRecords, Attempt};
 use raptor_sys::sync::lock;
 use tokio::time::Instant;
 
-/// The time at which this member first saw each app's desired deploy attempt. Clones share their state.
+/// The time at which this member first saw each app's desired deploy attempt. Clones share their
+/// state.
 #[derive(Clone, Default)]
 pub(crate) struct DeployArrivals {
     by_app: Arc<Mutex<BTreeMap<String, Arrival>>>,
@@ -22,7 +24,8 @@ struct Arrival {
 }
 
 impl DeployArrivals {
-    /// Records the current time for each desired attempt in `records` that is new, and forgets all other attempts.
+    /// Records the current time for each desired attempt in `records` that is new, and forgets all
+    /// other attempts.
     pub(crate) fn record_new_attempts(&self, records: &AppRecords) {
         let mut by_app = lock(&self.by_app);
         by_app.retain(|app, arrival| {
@@ -36,7 +39,8 @@ impl DeployArrivals {
         }
     }
 
-    /// Returns for how long this member has known that `attempt` is desired, or zero if it has not been recorded yet.
+    /// Returns for how long this member has known that `attempt` is desired, or zero if it has not
+    /// been recorded yet.
     pub(crate) fn age(&self, app: &str, attempt: &Attempt) -> Duration {
         match lock(&self.by_app).get(app) {
             Some(arrival) if arrival.attempt == *attempt => arrival.at.elapsed(),

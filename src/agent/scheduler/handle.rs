@@ -1,4 +1,5 @@
-//! The API's access to this agent's coordinator: its latest reports, and plans that are computed on request.
+//! The API's access to this agent's coordinator: its latest reports, and plans that are computed on
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +38,15 @@ pub(crate) fn check_reports_current(reports: &AppReports) -> Result<(), AgentErr
     Ok(())
 }
 
-/// The input of the last planning round: the view of each app, keyed by name, and the views of the members.
+/// The input of the last planning round: the view of each app, keyed by name, and the views of the
+/// members.
 pub(crate) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 
 /// The results of the coordinator's last round. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct SchedulerHandle {
-    /// The state of all apps, or `None` if another member is the coordinator or this coordinator has not planned yet.
+    /// The state of all apps, or `None` if another member is the coordinator or this coordinator
+    /// has not planned yet.
     pub(crate) reports: Arc<watch::Sender<Option<Arc<AppReports>>>>,
     pub(crate) deploy_arrivals: DeployArrivals,
     pub(crate) has_had_apps: Arc<AtomicBool>,
@@ -51,7 +54,8 @@ pub(crate) struct SchedulerHandle {
 }
 
 impl SchedulerHandle {
-    /// Returns whether the document has had an app since this agent started. Until then the coordinator is inactive.
+    /// Returns whether the document has had an app since this agent started. Until then the
+    /// coordinator is inactive.
     pub(crate) fn has_had_apps(&self) -> bool {
         self.has_had_apps.load(Ordering::Relaxed)
     }
@@ -68,9 +72,9 @@ impl SchedulerHandle {
         Ok(self.views.borrow().clone())
     }
 
-    /// Returns the steps that would follow if the revision in `request` were deployed now. Call this on the
-    /// coordinator, which alone knows all tasks. The members are taken from `seen` if the coordinator has not
-    /// planned yet.
+    /// Returns the steps that would follow if the revision in `request` were deployed now. Call
+    /// this on the coordinator, which alone knows all tasks. The members are taken from `seen` if
+    /// the coordinator has not planned yet.
     pub(crate) fn dry_run(
         &self,
         vault: &Vault,
@@ -111,8 +115,8 @@ impl SchedulerHandle {
         Ok(dry_run(view, &possible))
     }
 
-    /// Plans which services and data must move to fulfil `request`. Call this on the coordinator, which alone knows all
-    /// tasks.
+    /// Plans which services and data must move to fulfil `request`. Call this on the coordinator,
+    /// which alone knows all tasks.
     pub(crate) fn plan_moves(
         &self,
         apps: &AppRecords,
@@ -141,7 +145,8 @@ impl SchedulerHandle {
                 )));
             };
 
-            // These fields come from the record, because the view predates what its own round has written.
+            // These fields come from the record, because the view predates what its own round has
+            // written.
             let volumes = record.ownership.volumes.clone();
             let last_good = record.observed.last_good.clone();
             let failed = record.observed.failed.keys().cloned().collect();
@@ -190,8 +195,8 @@ impl SchedulerHandle {
         Ok(plan)
     }
 
-    /// Chooses the member for a one-off task of `service run`. Call this on the coordinator, which alone knows all
-    /// tasks. The caller must record [`RunPlace::volumes`] in the document.
+    /// Chooses the member for a one-off task of `service run`. Call this on the coordinator, which
+    /// alone knows all tasks. The caller must record [`RunPlace::volumes`] in the document.
     pub(crate) fn place_one_off_task(
         &self,
         records: &AppRecords,
@@ -203,7 +208,8 @@ impl SchedulerHandle {
         let views = self.last_plan_input()?;
         let (views, members) = views.as_ref();
         let record = records.get(app);
-        // A deploy command finishes as soon as the document says so, which may be just before the views are updated.
+        // A deploy command finishes as soon as the document says so, which may be just before the
+        // views are updated.
         let view = views
             .get(app)
             .filter(|view| record.is_some_and(|record| record.intent.desired == view.desired));
@@ -218,7 +224,8 @@ impl SchedulerHandle {
             ));
         }
 
-        // The owners come from the record, because the view predates what its own round has written.
+        // The owners come from the record, because the view predates what its own round has
+        // written.
         let view = AppView { volumes: record.ownership.volumes.clone(), ..view.clone() };
         let (node, volumes) = place_one_off(&view, members, service)
             .map_err(|error| rejection(&error.to_string()))?;

@@ -15,10 +15,12 @@ use raptor_planner::services::{AppView, ServicePlan};
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
 
-/// How long after its scheduled time a run may still begin. A run that has not begun by then is skipped.
+/// How long after its scheduled time a run may still begin. A run that has not begun by then is
+/// skipped.
 const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Returns the trigger of each job, keyed by service name, without scheduled triggers that have expired.
+/// Returns the trigger of each job, keyed by service name, without scheduled triggers that have
+/// expired.
 pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
     let mut triggers = record.intent.job_triggers.clone();
     triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
@@ -35,7 +37,8 @@ pub(super) fn last_runs(record: &AppRecord) -> JobRuns {
     runs
 }
 
-/// Returns the document changes that record what `plan` has decided about jobs, and that trigger the jobs that are due.
+/// Returns the document changes that record what `plan` has decided about jobs, and that trigger
+/// the jobs that are due.
 pub(super) fn job_record_changes(
     app: &KnownApp,
     view: &AppView,
@@ -54,9 +57,9 @@ pub(super) fn job_record_changes(
 
 /// Returns the changes that request a run of each scheduled job that is due at `now`.
 ///
-/// A job must not run during a deploy, because the services that it needs may not be ready. So each trigger names the
-/// last good revision. The planner ignores that trigger while it deploys another revision, and `raptor status` reports
-/// the run as skipped.
+/// A job must not run during a deploy, because the services that it needs may not be ready. So each
+/// trigger names the last good revision. The planner ignores that trigger while it deploys another
+/// revision, and `raptor status` reports the run as skipped.
 fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<FieldChange> {
     let Some(revision) = &view.last_good else { return Vec::new() };
     let Some(spec) = app.specs.get(revision) else { return Vec::new() };
@@ -90,8 +93,8 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
     changes
 }
 
-/// Deletes the scheduled triggers whose times are not in the schedules of the accepted `revision`. They would count as
-/// missed runs.
+/// Deletes the scheduled triggers whose times are not in the schedules of the accepted `revision`.
+/// They would count as missed runs.
 pub(super) fn delete_obsolete_triggers(
     app: &str,
     record: &AppRecord,
@@ -147,7 +150,8 @@ fn changed_runs(
     changes
 }
 
-/// Describes the last run of a job. If the job has several replicas, the one that needs the most attention is reported.
+/// Describes the last run of a job. If the job has several replicas, the one that needs the most
+/// attention is reported.
 pub(super) fn last_run_report(
     record: &AppRecord,
     service: &str,

@@ -18,32 +18,33 @@ use crate::peers::client::PeerClient;
 use crate::scheduler::membership::Membership;
 use crate::tasks::handle::TasksHandle;
 
-/// All requests that the coordinator makes. The `node` of a request may be the coordinator's own member. The methods
-/// have no timeouts.
+/// All requests that the coordinator makes. The `node` of a request may be the coordinator's own
+/// member. The methods have no timeouts.
 #[async_trait]
 pub(crate) trait MemberLink: Send + Sync {
     async fn membership(&self) -> Result<Membership, AgentError>;
 
-    /// Writes to the document if that still has the stamp `expected`. Returns the new stamp, or `None` if the document
-    /// has changed. See [`crate::cluster::Cluster::write_if_current`].
+    /// Writes to the document if that still has the stamp `expected`. Returns the new stamp, or
+    /// `None` if the document has changed. See [`crate::cluster::Cluster::write_if_current`].
     async fn write_if_current(
         &self,
         request: WriteRequest,
         expected: SchedulingStamp,
     ) -> Result<Option<SchedulingStamp>, AgentError>;
 
-    /// Pulls the document of `node`, and returns once the view has every write that `node` had at the time of the call.
+    /// Pulls the document of `node`, and returns once the view has every write that `node` had at
+    /// the time of the call.
     async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
 
     /// Records an event in the journal.
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
 
-    /// Waits until `node` has a report whose version is not `after`, and returns it. If nothing changes for some
-    /// seconds, returns the unchanged report.
+    /// Waits until `node` has a report whose version is not `after`, and returns it. If nothing
+    /// changes for some seconds, returns the unchanged report.
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError>;
 
-    /// Sends orders to `node`, and returns its new report. The member responds without waiting for a runtime. Repeating
-    /// an order is safe.
+    /// Sends orders to `node`, and returns its new report. The member responds without waiting for
+    /// a runtime. Repeating an order is safe.
     async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError>;
 
     /// Returns the last lines of the log of `task`.

@@ -1,5 +1,5 @@
-//! Describes the problems of members that affect an app, such as a failed Docker engine, a full disk or a broken
-//! gateway.
+//! Describes the problems of members that affect an app, such as a failed Docker engine, a full
+//! disk or a broken gateway.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::scheduler::app_status::{KnownReport, KnownReports};
 use crate::scheduler::jobs;
 use crate::scheduler::membership::Membership;
 
-/// Returns a copy of `report` in which task problems that the member causes mention the member's `name`. The tasks
-/// themselves do not know where they run.
+/// Returns a copy of `report` in which task problems that the member causes mention the member's
+/// `name`. The tasks themselves do not know where they run.
 pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberReport {
     let mut named = report.clone();
     for MemberTask { report: task, .. } in &mut named.tasks {
@@ -111,7 +111,8 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())
 }
 
-/// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
+/// Warns of members that lack the runtime plug-in of a service, although they run it or are its
+/// standby.
 pub(super) fn plugin_warnings(
     app: &AppSpec,
     record: &AppRecord,
@@ -175,8 +176,8 @@ format!("the gateway of {name} handles internet traffic as root: it cannot chang
     warnings
 }
 
-/// Warns of the features that the tasks of `app` lack on a member whose agent is not root. A `local` member is exempt,
-/// because it has no outside clients and all tasks run on its host.
+/// Warns of the features that the tasks of `app` lack on a member whose agent is not root. A
+/// `local` member is exempt, because it has no outside clients and all tasks run on its host.
 pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
     if !report.is_unprivileged || report.network.is_local {
@@ -221,8 +222,9 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
     warnings
 }
 
-/// Adds a note to each service that should start on a member whose disk is full. Such a member cannot store the
-/// revision and ignores the order, so it has no task that could report the problem.
+/// Adds a note to each service that should start on a member whose disk is full. Such a member
+/// cannot store the revision and ignores the order, so it has no task that could report the
+/// problem.
 pub(super) fn add_full_disk_notes(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
     for step in &plan.steps {
         if let Step::Start { service, node, .. } = step

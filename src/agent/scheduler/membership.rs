@@ -11,7 +11,8 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};
 
-/// The subject that is passed to [`choose_responsible_member`], so that all members elect the same coordinator.
+/// The subject that is passed to [`choose_responsible_member`], so that all members elect the same
+/// coordinator.
 const ELECTION_KEY: &str = "apps";
 
 /// How long to wait for the first report of a reachable member, unless this member is overloaded.
@@ -19,12 +20,13 @@ pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Elects the coordinator among the reachable full members that can store changes.
 ///
-/// An agent that has just started does not know enough yet, and a flapping member would keep losing the role. They are
-/// elected only if there is no other candidate.
+/// An agent that has just started does not know enough yet, and a flapping member would keep losing
+/// the role. They are elected only if there is no other candidate.
 pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
     let mut candidates = Vec::new();
     for (node, member) in &seen.members {
-        // A new coordinator asks every member for a report. Under overload, that is too costly for one lost probe.
+        // A new coordinator asks every member for a report. Under overload, that is too costly for
+        // one lost probe.
         let may_be_slow = member.status == Status::Suspect
             && !member.is_restarting
             && seen.suspicion_slowdowns.get(node).is_some_and(|factor| *factor > 1)
@@ -47,8 +49,8 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
 /// The state of all members, as this member sees it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Membership {
-    /// The elected coordinator, or `None` if there is no candidate or this member has not had time to see who is
-    /// reachable.
+    /// The elected coordinator, or `None` if there is no candidate or this member has not had time
+    /// to see who is reachable.
     pub(crate) coordinator: Option<NodeId>,
     pub(crate) members: BTreeMap<NodeId, ClusterMember>,
     pub(crate) host_groups: HostGroups,
@@ -71,7 +73,8 @@ pub(crate) struct ClusterMember {
     pub(crate) status: Status,
     /// For how long the member has had its `status`.
     pub(crate) status_for: Duration,
-    /// Whether the member is unreachable only because its agent is restarting. It will report the same tasks again.
+    /// Whether the member is unreachable only because its agent is restarting. It will report the
+    /// same tasks again.
     pub(crate) is_restarting: bool,
     /// Whether the member is suspected, and has had time to refute the suspicion without doing so.
     pub(crate) is_suspect: bool,
@@ -87,8 +90,8 @@ impl ClusterMember {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
 
-    /// Builds the planner's view of this member, without the load of its tasks, which the planner adds. A member
-    /// without a `report` does not count as alive.
+    /// Builds the planner's view of this member, without the load of its tasks, which the planner
+    /// adds. A member without a `report` does not count as alive.
     pub(crate) fn planner_view(&self, report: Option<&MemberReport>) -> MemberView {
         MemberView {
             name: self.name.clone(),
@@ -159,7 +162,8 @@ impl Membership {
         lost.map(|member| member.status_for).collect()
     }
 
-    /// Returns views of all members for use before they have reported. Every member is assumed to have Docker.
+    /// Returns views of all members for use before they have reported. Every member is assumed to
+    /// have Docker.
     pub(crate) fn assumed_member_views(&self) -> MemberViews {
         let report = MemberReport { has_docker: true, ..MemberReport::default() };
         self.members

@@ -1,5 +1,5 @@
-//! Keeps a copy of each service's image on a member that does not run the service, so that the image survives the loss
-//! of a machine.
+//! Keeps a copy of each service's image on a member that does not run the service, so that the
+//! image survives the loss of a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -18,14 +18,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::scheduler::member_link::MemberLink;
 
-/// How often the presence of a spare copy is checked, because `docker system prune` removes it. A download that takes
-/// longer than this causes a warning.
+/// How often the presence of a spare copy is checked, because `docker system prune` removes it. A
+/// download that takes longer than this causes a warning.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The longest delay after repeated failures. The delay grows because each attempt may contact a registry.
+/// The longest delay after repeated failures. The delay grows because each attempt may contact a
+/// registry.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The background tasks that keep spare copies of one app's images. Dropping this value cancels the downloads.
+/// The background tasks that keep spare copies of one app's images. Dropping this value cancels the
+/// downloads.
 pub(crate) struct SpareImages {
     single_member_images: Vec<SingleMemberImage>,
     _keepers: JoinSet<()>,
@@ -41,8 +43,9 @@ struct SingleMemberImage {
 }
 
 impl SpareImages {
-    /// Starts keeping spare copies of the app's images. `nodes` are the members that run each service, keyed by service
-    /// name. The app's `standbys` get all its images, because one of them may be the only survivor.
+    /// Starts keeping spare copies of the app's images. `nodes` are the members that run each
+    /// service, keyed by service name. The app's `standbys` get all its images, because one of them
+    /// may be the only survivor.
     pub(crate) fn maintain_copies(
         spec: &AppSpec,
         view: &AppView,
@@ -58,7 +61,8 @@ impl SpareImages {
             let only = nodes.get(name).filter(|nodes| nodes.len() == 1).and_then(BTreeSet::first);
             let only = only.and_then(|node| Some((*node, members.get(node)?)));
 
-            // Even a service that cannot move needs its image when its data is restored on another member.
+            // Even a service that cannot move needs its image when its data is restored on another
+            // member.
             let any_other = || {
                 let (holder, own) = only?;
                 let first = members.iter().filter(|(node, _)| standbys.contains(node));
@@ -97,7 +101,8 @@ impl SpareImages {
         Self { single_member_images, _keepers: keepers }
     }
 
-    /// Returns a warning for each image that only one member has, because its spare copy is late or has failed.
+    /// Returns a warning for each image that only one member has, because its spare copy is late or
+    /// has failed.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
         self.single_member_images.iter().filter_map(
             |SingleMemberImage { subjects, start, failure }| {
@@ -116,7 +121,8 @@ impl SpareImages {
     }
 }
 
-/// Keeps making `node` download `image`, and publishes the current problem, or `None`, in `failure`.
+/// Keeps making `node` download `image`, and publishes the current problem, or `None`, in
+/// `failure`.
 async fn keep_copy(
     link: Arc<dyn MemberLink>,
     node: NodeId,

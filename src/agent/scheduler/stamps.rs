@@ -2,8 +2,8 @@
 //! 59). Each member reports a *stamp*, which is a hash of the scheduling-related writes in its
 //! document.
 //!
-//! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has had that stamp
-//! itself, or if it has pulled the document of the member that reported the stamp.
+//! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has
+//! had that stamp itself, or if it has pulled the document of the member that reported the stamp.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::cluster::view::StampHistory;
 const PUSH_WAIT_TIME: Duration = Duration::from_millis(200);
 /// How long a member may be ahead of the coordinator before `status` reports a problem.
 const PROBLEM_TIME: Duration = Duration::from_secs(5);
-/// How long all planning waits for the writes of one member. Afterwards planning resumes, and that member rejects
-/// its orders until the coordinator has those writes.
+/// How long all planning waits for the writes of one member. Afterwards planning resumes, and that
+/// member rejects its orders until the coordinator has those writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The relation between one member's document and the coordinator's document.
@@ -28,14 +28,16 @@ pub(crate) struct MemberStamps {
     covered: Option<SchedulingStamp>,
     /// The stamp that the member had reported before its document was last pulled.
     pulled: Option<SchedulingStamp>,
-    /// When the member began to report stamps that are not covered, or `None` if its last stamp is covered.
+    /// When the member began to report stamps that are not covered, or `None` if its last stamp is
+    /// covered.
     ahead_since: Option<Moment>,
     /// When the two documents last had the same stamp.
     in_sync_at: Option<Moment>,
 }
 
 impl MemberStamps {
-    /// Compares the stamp that the member has `reported` with the coordinator's `own` stamps, and records the result.
+    /// Compares the stamp that the member has `reported` with the coordinator's `own` stamps, and
+    /// records the result.
     pub(crate) fn compare(&mut self, now: Moment, reported: SchedulingStamp, own: &StampHistory) {
         // A pull leaves out writes whose time is far ahead of this member's clock.
         let has_pulled_all =
@@ -76,13 +78,14 @@ impl MemberStamps {
         self.ahead_since.is_some_and(|since| now.since(since) < CATCH_UP_TIMEOUT)
     }
 
-    /// Returns whether the member is known to have every write that the coordinator had at `moment`.
+    /// Returns whether the member is known to have every write that the coordinator had at
+    /// `moment`.
     pub(crate) fn has_writes_until(&self, moment: Moment) -> bool {
         self.in_sync_at >= Some(moment)
     }
 
-    /// Returns the stamps that the coordinator's document covers. The member obeys an order only if its own stamp is
-    /// among them.
+    /// Returns the stamps that the coordinator's document covers. The member obeys an order only if
+    /// its own stamp is among them.
     pub(crate) fn covered_stamps(&self, own: &StampHistory) -> BTreeSet<SchedulingStamp> {
         own.iter().chain(self.covered).collect()
     }

@@ -1,4 +1,5 @@
-//! The state that a coordinator keeps for as long as it is elected: the members' reports, and its own pending work.
+//! The state that a coordinator keeps for as long as it is elected: the members' reports, and its
+//! own pending work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,29 +43,32 @@ const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the coordinator waits for a member's next report. A member responds sooner even if nothing has changed.
+/// How long the coordinator waits for a member's next report. A member responds sooner even if
+/// nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The delay before a failed request to a member is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The shortest time between two pulls from one member. Without it, a worker could cause constant pulls by reporting
-/// ever new stamps.
+/// The shortest time between two pulls from one member. Without it, a worker could cause constant
+/// pulls by reporting ever new stamps.
 const PULL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the start of a job waits until all full members know of its run.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long after the loss of a member no deploy is marked as failed, because it may need something on that member.
+/// How long after the loss of a member no deploy is marked as failed, because it may need something
+/// on that member.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
-/// How long the members and an app's tasks must have been unchanged before its replicas are rebalanced.
+/// How long the members and an app's tasks must have been unchanged before its replicas are
+/// rebalanced.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 
 const EVENT_QUEUE_SIZE: usize = 256;
 
-/// A future that sends orders to a member. It yields the report that confirms them, or `None` after an error or a
-/// timeout.
+/// A future that sends orders to a member. It yields the report that confirms them, or `None` after
+/// an error or a timeout.
 pub(crate) type OrderRequest = BoxFuture<'static, Option<Box<MemberReport>>>;
 
 /// The state of an elected coordinator. Dropping it cancels its background work.
@@ -94,8 +98,8 @@ pub(crate) struct Term {
     pub(crate) busy_at: BTreeMap<String, Moment>,
     pub(crate) recoveries: RecoveryRateLimiter,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
-    /// The tasks that the last round told members to start. Rounds repeat an order until the task exists, and the value
-    /// is the time of the first order.
+    /// The tasks that the last round told members to start. Rounds repeat an order until the task
+    /// exists, and the value is the time of the first order.
     ordered_starts: BTreeMap<TaskStart, Moment>,
     /// When each unreachable member was last seen.
     pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
@@ -117,7 +121,8 @@ struct PendingJob {
 
 /// What the coordinator tracks about one reachable member.
 pub(crate) struct WatchedMember {
-    /// The member's last report and the time at which it arrived, or `None` before the first report.
+    /// The member's last report and the time at which it arrived, or `None` before the first
+    /// report.
     report: Option<(MemberReport, Moment)>,
     /// When the last report was requested. The member made the report after this time.
     report_requested_at: Instant,
@@ -135,8 +140,9 @@ pub(crate) struct WatchedMember {
     pull: Option<AbortHandle>,
     /// The tasks that the coordinator accepts from this member. This is only used for workers.
     pub(crate) tasks: WorkerTasks,
-    /// The last request to stop the tasks that this worker may not run. Unlike a late order, the request does not block
-    /// other orders, because a stray task that never stops would otherwise block them for ever.
+    /// The last request to stop the tasks that this worker may not run. Unlike a late order, the
+    /// request does not block other orders, because a stray task that never stops would otherwise
+    /// block them for ever.
     pub(crate) stray_stop: Option<AbortHandle>,
     /// The task starts in an order that the member has not confirmed yet, or `None` if there is no
     /// such order. `report` may not show the effects of that order.
@@ -169,8 +175,8 @@ pub(crate) struct DeployFailure {
     pub(crate) lines: Option<Vec<String>>,
 }
 
-/// The spare images of one app, together with the inputs from which their members were chosen. The members are chosen
-/// again only when one of these inputs changes.
+/// The spare images of one app, together with the inputs from which their members were chosen. The
+/// members are chosen again only when one of these inputs changes.
 pub(crate) struct SpareImagePlacement {
     revision: Revision,
     members: BTreeSet<NodeId>,
@@ -186,11 +192,14 @@ pub(crate) enum TermEvent {
         report: Box<MemberReport>,
         requested_at: Instant,
     },
-    /// An order that continued in the background has succeeded, failed or timed out. This member can get new orders.
+    /// An order that continued in the background has succeeded, failed or timed out. This member
+    /// can get new orders.
     LateOrderFinished(NodeId),
-    /// The coordinator's document now has every write that the member had when it reported this stamp.
+    /// The coordinator's document now has every write that the member had when it reported this
+    /// stamp.
     Pulled(NodeId, SchedulingStamp),
-    /// The last log lines for the [`DeployFailure`] of the named app, or `None` if the task's member did not respond.
+    /// The last log lines for the [`DeployFailure`] of the named app, or `None` if the task's
+    /// member did not respond.
     FailureLog(String, Option<Vec<String>>),
 }
 
@@ -231,7 +240,8 @@ impl Term {
         self.stamps.clone_from(stamps);
     }
 
-    /// Returns the members that have been reachable for less than `limit`, and have not reported yet.
+    /// Returns the members that have been reachable for less than `limit`, and have not reported
+    /// yet.
     fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
         let is_new = move |member: &WatchedMember| {
             member.report.is_none() && now.since(member.since) < limit
@@ -239,8 +249,8 @@ impl Term {
         self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
     }
 
-    /// Returns the members whose first report the coordinator must wait for. Planning without those reports would start
-    /// their tasks twice.
+    /// Returns the members whose first report the coordinator must wait for. Planning without those
+    /// reports would start their tasks twice.
     pub(crate) fn awaited_members<'a>(
         &self,
         now: Moment,
@@ -255,8 +265,8 @@ impl Term {
             }
 
             let Some(member) = seen.members.get(node) else { continue };
-            // A worker could hold up all plans by rejoining again and again, so only a new coordinator waits for
-            // workers. A worker without slots has no tasks.
+            // A worker could hold up all plans by rejoining again and again, so only a new
+            // coordinator waits for workers. A worker without slots has no tasks.
             let has_slots =
                 records.values().any(|record| record.observed.worker_slots.contains_key(node));
             let is_new_term = self.began_at.elapsed() < FIRST_REPORT_TIMEOUT;
@@ -267,7 +277,8 @@ impl Term {
         awaited
     }
 
-    /// Builds the planner's input: the view of each app, keyed by name, and the views of the members.
+    /// Builds the planner's input: the view of each app, keyed by name, and the views of the
+    /// members.
     pub(crate) fn planner_views(
         &self,
         now: Moment,
@@ -301,8 +312,9 @@ impl Term {
         (views, members)
     }
 
-    /// Returns the members whose reports may not reflect the current document. See [`AppView::outdated_reports`]. The
-    /// stamp of a worker does not count, because a worker could lie.
+    /// Returns the members whose reports may not reflect the current document. See
+    /// [`AppView::outdated_reports`]. The stamp of a worker does not count, because a worker could
+    /// lie.
     fn outdated_reports(&self, now: Moment, seen: &Membership) -> BTreeSet<NodeId> {
         let mut outdated: BTreeSet<NodeId> =
             self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
@@ -318,10 +330,11 @@ impl Term {
         outdated
     }
 
-    /// Returns the members whose last report may predate another member's write. See [`AppView::unconfirmed_reports`].
+    /// Returns the members whose last report may predate another member's write. See
+    /// [`AppView::unconfirmed_reports`].
     ///
-    /// A report is recent enough if it has the current stamp. A member with a full disk never gets that stamp, so a
-    /// report that was requested after the write counts too.
+    /// A report is recent enough if it has the current stamp. A member with a full disk never gets
+    /// that stamp, so a report that was requested after the write counts too.
     fn unconfirmed_reports(&self) -> BTreeSet<NodeId> {
         let mut unconfirmed = BTreeSet::new();
         for (node, member) in &self.members {
@@ -342,7 +355,8 @@ impl Term {
             && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
     }
 
-    /// Returns a problem for each reachable member that does not report its tasks, or that ignores its orders.
+    /// Returns a problem for each reachable member that does not report its tasks, or that ignores
+    /// its orders.
     pub(crate) fn member_problems(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (node, member) in &self.members {
@@ -376,7 +390,8 @@ impl Term {
         reports.any(|(report, _)| !report.tasks.is_empty())
     }
 
-    /// Waits for results of the background work, and applies all that have arrived. This method is cancel-safe.
+    /// Waits for results of the background work, and applies all that have arrived. This method is
+    /// cancel-safe.
     pub(crate) async fn receive_events(&mut self, clock: Clock) {
         let mut batch = Vec::new();
         self.event_queue.recv_many(&mut batch, EVENT_QUEUE_SIZE).await;
@@ -400,7 +415,8 @@ impl Term {
                         failure.lines = Some(lines);
                     }
                 }
-                // The failure is dropped, because the member may just have died while the revision is good.
+                // The failure is dropped, because the member may just have died while the revision
+                // is good.
                 TermEvent::FailureLog(app, None) => drop(self.failures.remove(&app)),
             }
         }
@@ -426,8 +442,9 @@ impl Term {
         }
     }
 
-    /// Lets the `request` that sends `node` its part of `orders` continue in the background. Cancelling the request
-    /// would keep an honest worker on a slow link from ever getting its orders.
+    /// Lets the `request` that sends `node` its part of `orders` continue in the background.
+    /// Cancelling the request would keep an honest worker on a slow link from ever getting its
+    /// orders.
     pub(crate) fn follow_late_order(
         &mut self,
         node: NodeId,
@@ -450,11 +467,12 @@ impl Term {
         self.futures.spawn(follow.boxed());
     }
 
-    /// Restarts the watches of all members after this agent was paused. Another coordinator may have acted during the
-    /// pause, and the earlier reports would not show that.
+    /// Restarts the watches of all members after this agent was paused. Another coordinator may
+    /// have acted during the pause, and the earlier reports would not show that.
     pub(crate) fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
         while self.event_queue.try_recv().is_ok() {}
-        // The queue may have held the log for which a failure waits. The next plan finds the failure again.
+        // The queue may have held the log for which a failure waits. The next plan finds the
+        // failure again.
         self.failures.clear();
 
         for (node, member) in &mut self.members {
@@ -471,8 +489,8 @@ impl Term {
         }
     }
 
-    /// Returns whether a full member has yet to report since a pause of this agent. Suspected members count too,
-    /// because the pause itself makes healthy members look unreachable.
+    /// Returns whether a full member has yet to report since a pause of this agent. Suspected
+    /// members count too, because the pause itself makes healthy members look unreachable.
     pub(crate) fn awaits_reports_after_pause(&self, seen: &Membership) -> bool {
         self.members.iter().any(|(node, watched)| {
             watched
@@ -534,7 +552,8 @@ impl Term {
         }
     }
 
-    /// Compares each member's stamp with the coordinator's stamps, and pulls the documents that may be ahead.
+    /// Compares each member's stamp with the coordinator's stamps, and pulls the documents that may
+    /// be ahead.
     pub(crate) fn compare_stamps(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
         for (node, member) in &mut self.members {
             let Some((report, _)) = &member.report else { continue };
@@ -550,7 +569,8 @@ impl Term {
         }
     }
 
-    /// Returns the reachable full members. Only their stamps may delay the coordinator, because a worker could lie.
+    /// Returns the reachable full members. Only their stamps may delay the coordinator, because a
+    /// worker could lie.
     pub(crate) fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
         let full = seen
             .members
@@ -559,7 +579,8 @@ impl Term {
         full.filter_map(|(node, _)| self.members.get(node))
     }
 
-    /// Returns the conditions that restrict the plan of each app, such as its leases, keyed by app name.
+    /// Returns the conditions that restrict the plan of each app, such as its leases, keyed by app
+    /// name.
     pub(crate) fn plan_conditions<'a>(
         &'a self,
         me: NodeId,
@@ -583,8 +604,8 @@ impl Term {
         by_app
     }
 
-    /// Returns the ages of recent member losses and of pending starts, from which the planner limits the rate of
-    /// starts.
+    /// Returns the ages of recent member losses and of pending starts, from which the planner
+    /// limits the rate of starts.
     pub(crate) fn start_rate_limit_input(
         &self,
         now: Moment,
@@ -620,7 +641,8 @@ impl Term {
         orders: Vec<StepDispatch>,
         is_written: bool,
     ) -> Vec<StepDispatch> {
-        // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
+        // After a pause, a member that looks dead may be healthy, and may have run the job
+        // meanwhile.
         let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
             && seen
                 .members
@@ -669,8 +691,8 @@ impl Term {
         reports
     }
 
-    /// Updates the parsed apps from `records`, remembers the serial numbers of the reported tasks, and forgets all
-    /// state of removed apps.
+    /// Updates the parsed apps from `records`, remembers the serial numbers of the reported tasks,
+    /// and forgets all state of removed apps.
     pub(crate) fn update_apps(
         &mut self,
         records: &AppRecords,
@@ -689,8 +711,8 @@ impl Term {
         self.prefetches.retain(|app, _| records.contains_key(app));
     }
 
-    /// Translates a step of a plan into the member that must act and its order. Returns `None` if the step is no order
-    /// for a member, or names an unknown app or an invalid task.
+    /// Translates a step of a plan into the member that must act and its order. Returns `None` if
+    /// the step is no order for a member, or names an unknown app or an invalid task.
     pub(crate) fn order_for_step(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
         match step {
             Step::Fetch { service, slot, revision, node } => {
@@ -724,7 +746,8 @@ impl Term {
         }
     }
 
-    /// Makes the member that would take over each service of `app` download its image, so that it can start at once.
+    /// Makes the member that would take over each service of `app` download its image, so that it
+    /// can start at once.
     pub(crate) fn prefetch_spare_images(
         &mut self,
         app: &str,
@@ -793,8 +816,8 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, events: mpsc::Sen
     }
 }
 
-/// Pulls the document of `node`, which has reported `stamp`. Then sleeps for [`PULL_INTERVAL`], because no other pull
-/// from that member starts until this future has finished.
+/// Pulls the document of `node`, which has reported `stamp`. Then sleeps for [`PULL_INTERVAL`],
+/// because no other pull from that member starts until this future has finished.
 async fn pull_document(
     link: Arc<dyn MemberLink>,
     node: NodeId,
@@ -827,8 +850,8 @@ pub(crate) async fn read_failure_log(
     let _ = events.send(TermEvent::FailureLog(app, lines)).await;
 }
 
-/// Returns whether the app may lack something that is on an unreachable member. That is the case if any member was lost
-/// within [`LOSS_GRACE`], or if a member that owns data of the app is down.
+/// Returns whether the app may lack something that is on an unreachable member. That is the case if
+/// any member was lost within [`LOSS_GRACE`], or if a member that owns data of the app is down.
 fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
     seen.members.iter().any(|(node, member)| {
         // An agent that has just started sees the others as booting until it hears of them.

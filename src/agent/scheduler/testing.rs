@@ -1,5 +1,5 @@
-//! A cluster for tests with paused time: real coordinators, managers and runners over fake runtimes and
-//! gateways.
+//! A cluster for tests with paused time: real coordinators, managers and runners over fake runtimes
+//! and gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -87,8 +87,8 @@ impl Call {
     ];
 }
 
-/// An in-memory task runtime. Like a Docker engine, it finishes a `create` or `start` even if the caller has gone.
-/// Clones share their state.
+/// An in-memory task runtime. Like a Docker engine, it finishes a `create` or `start` even if the
+/// caller has gone. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct FakeRuntime {
     state: watch::Sender<RuntimeState>,
@@ -114,7 +114,8 @@ impl FakeRuntime {
         self.hanging.send_replace(calls.iter().copied().collect());
     }
 
-    /// Sets whether the runtime is down. While it is down, all calls fail but its tasks keep running.
+    /// Sets whether the runtime is down. While it is down, all calls fail but its tasks keep
+    /// running.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.change(|state| state.is_down = is_down);
     }
@@ -163,7 +164,8 @@ impl FakeRuntime {
         Ok(())
     }
 
-    /// Performs `call` and `change` in a separate task, so that they finish even if the caller is cancelled.
+    /// Performs `call` and `change` in a separate task, so that they finish even if the caller is
+    /// cancelled.
     async fn detached(
         &self,
         call: Call,
@@ -217,8 +219,8 @@ impl TaskRuntime for FakeRuntime {
             .await
     }
 
-    /// Starts a task, whose `WORD` selects its behaviour: `crash` exits at once, `deaf` never becomes ready, and
-    /// `unconfirmed` runs although the call fails.
+    /// Starts a task, whose `WORD` selects its behaviour: `crash` exits at once, `deaf` never
+    /// becomes ready, and `unconfirmed` runs although the call fails.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         let id = spec.id.clone();
         let word = spec.environment["WORD"].clone();
@@ -434,7 +436,8 @@ impl Member {
     }
 }
 
-/// A fake cluster whose members share one document. The first full member whose agent is running is the coordinator.
+/// A fake cluster whose members share one document. The first full member whose agent is running is
+/// the coordinator.
 pub(crate) struct Cluster {
     pub(crate) members: Vec<Member>,
     document: Mutex<Value>,
@@ -714,8 +717,8 @@ impl MemberLink for Cluster {
                 }
             }
         });
-        // A write takes time, as on a disk. Otherwise a coordinator that writes in each round would stop the paused
-        // clock.
+        // A write takes time, as on a disk. Otherwise a coordinator that writes in each round would
+        // stop the paused clock.
         sleep(Duration::from_millis(1)).await;
         Ok(Some(expected))
     }

@@ -309,7 +309,8 @@ async fn next_agent_adopts_tasks_also_while_the_engine_hangs() {
 async fn no_container_starts_before_the_engine_has_listed_its_containers() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
-    // This simulates a reboot, after which the engine comes up late and starts its containers by itself.
+    // This simulates a reboot, after which the engine comes up late and starts its containers by
+    // itself.
     member.docker.set_down(true);
     member.docker.hang(&[Call::Fetch]);
     cluster.start_agent(0);
@@ -630,7 +631,8 @@ fn cache(word: &str, replicas: Replicas, hash_key: Option<HashKey>) -> ServiceSp
     service
 }
 
-/// Returns the name of each replica in the gateway table of the member `index`, with the task that it finally leads to.
+/// Returns the name of each replica in the gateway table of the member `index`, with the task that
+/// it finally leads to.
 fn replicas(cluster: &Cluster, index: usize) -> BTreeSet<(String, String)> {
     let table = cluster.members[index].gateway.table.borrow();
     let mut found = BTreeSet::new();

@@ -1,8 +1,8 @@
 //! Decides which parts of a worker's report the coordinator believes. This module does no I/O.
 //!
-//! Plans are based on the tasks that members report. A worker that invented tasks would get their requests, and would
-//! cause the real tasks to be stopped. So the document records the slots that each worker was given, and only tasks in
-//! those slots count.
+//! Plans are based on the tasks that members report. A worker that invented tasks would get their
+//! requests, and would cause the real tasks to be stopped. So the document records the slots that
+//! each worker was given, and only tasks in those slots count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,15 @@ use raptor_planner::workers::{Grant, Grants};
 
 use crate::scheduler::app_status::KnownReports;
 
-/// The number of recorded volumes at which an app gets no more unnamed volumes on workers. Without a limit, a worker
-/// could fill the document.
+/// The number of recorded volumes at which an app gets no more unnamed volumes on workers. Without
+/// a limit, a worker could fill the document.
 const VOLUMES_MAX: usize = 1000;
 
 /// The coordinator's memory of one worker's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTasks {
-    /// The tasks that counted in the last report. After `service rm`, the document no longer has their slots.
+    /// The tasks that counted in the last report. After `service rm`, the document no longer has
+    /// their slots.
     accepted: BTreeSet<TaskId>,
 }
 
@@ -77,10 +78,11 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
     });
 }
 
-/// Returns the changes that give workers the slots of the tasks that `steps` start, and take back empty slots.
+/// Returns the changes that give workers the slots of the tasks that `steps` start, and take back
+/// empty slots.
 ///
-/// An unreachable worker keeps its slots, because its tasks may still be running. So does a worker that may be ahead of
-/// its report.
+/// An unreachable worker keeps its slots, because its tasks may still be running. So does a worker
+/// that may be ahead of its report.
 pub(super) fn worker_slot_changes(
     app: &str,
     record: &AppRecord,

@@ -1,10 +1,11 @@
 //! Decides which API routes, streams and files other members may use.
 //!
-//! The lists are allowlists. A new request is therefore closed to workers, and to all members on a machine with
-//! `accept.commands = false`.
+//! The lists are allowlists. A new request is therefore closed to workers, and to all members on a
+//! machine with `accept.commands = false`.
 //!
-//! An agent forwards a request with its own rights. So a request that lets the caller choose another member to act
-//! on, such as `OpenPort`, must not be listed for workers. `access/routes.txt` shows the result for every route.
+//! An agent forwards a request with its own rights. So a request that lets the caller choose
+//! another member to act on, such as `OpenPort`, must not be listed for workers.
+//! `access/routes.txt` shows the result for every route.
 
 use hyper::Method;
 use raptor_api::bans::{CheckBans, CompareBans, PushBans};
@@ -57,8 +58,8 @@ static WORKER_ROUTES: RouteList = routes_of![
     RequestLease,
 ];
 
-/// The routes that full members may always use. They keep the cluster working and run no command of the caller's
-/// choice.
+/// The routes that full members may always use. They keep the cluster working and run no command of
+/// the caller's choice.
 static MEMBER_ROUTES: RouteList = routes_of![
     GetAppReports,
     GetMemberReport,
@@ -93,7 +94,8 @@ static MEMBER_ROUTES: RouteList = routes_of![
     SurveyMember,
 ];
 
-/// The routes that full members may use if `accept.tasks` is set. A task could do all of this anyway.
+/// The routes that full members may use if `accept.tasks` is set. A task could do all of this
+/// anyway.
 static TASK_ROUTES: RouteList = routes_of![
     GetOwnCommand,
     StartRun,
@@ -116,7 +118,8 @@ static TASK_ROUTES: RouteList = routes_of![
     PrefetchImage,
 ];
 
-/// Returns the rights of the peer `node` on a machine that accepts `accept`, or `None` if the peer is not a member.
+/// Returns the rights of the peer `node` on a machine that accepts `accept`, or `None` if the peer
+/// is not a member.
 pub(super) fn caller_of(node: NodeId, role: Option<Role>, accept: AcceptConfig) -> Option<Caller> {
     let caller = match role? {
         Role::Worker => Caller::Worker(node),
@@ -166,7 +169,8 @@ fn check_route(
 pub(super) fn may_open_stream(caller: Caller, request: &PeerRequest) -> bool {
     match request {
         PeerRequest::PushEvents => !matches!(caller, Caller::Worker(_)),
-        // The updates that a worker passes on are signed by their authors. The gateway and the API check each request.
+        // The updates that a worker passes on are signed by their authors. The gateway and the API
+        // check each request.
         PeerRequest::Exchange
         | PeerRequest::Sync { .. }
         | PeerRequest::Push
@@ -177,14 +181,16 @@ pub(super) fn may_open_stream(caller: Caller, request: &PeerRequest) -> bool {
     }
 }
 
-/// Returns whether the caller may download `image`. A worker gets only the images of its own services.
+/// Returns whether the caller may download `image`. A worker gets only the images of its own
+/// services.
 pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     let Caller::Worker(node) = agent.caller() else { return true };
     agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
-/// Returns whether the caller may download a blob. A worker gets only the binaries of an upgrade, and the project
-/// files and images of its services. Knowing a blob's SHA-256 proves nothing, because the document lists many.
+/// Returns whether the caller may download a blob. A worker gets only the binaries of an upgrade,
+/// and the project files and images of its services. Knowing a blob's SHA-256 proves nothing,
+/// because the document lists many.
 pub(super) async fn may_download(agent: &AgentContext, kind: BlobKind, digest: &str) -> bool {
     let Caller::Worker(worker) = agent.caller() else { return true };
     let document = agent.cluster().document();

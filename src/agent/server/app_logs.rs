@@ -27,7 +27,8 @@ const SORTING_INTERVAL: Duration = Duration::from_millis(25);
 /// The maximum number of new lines that are held back for sorting.
 const SORTED_MAX: usize = 100_000;
 
-/// Builds the response to [`GetOwnLogs`]. A `None` item separates the existing lines from the new lines.
+/// Builds the response to [`GetOwnLogs`]. A `None` item separates the existing lines from the new
+/// lines.
 pub(super) fn own_log_stream(
     events: mpsc::Receiver<LogEvent>,
 ) -> impl Stream<Item = Option<LogRecord>> {
@@ -37,7 +38,8 @@ pub(super) fn own_log_stream(
     })
 }
 
-/// Returns the log lines that match `query` on `nodes`. When following, members that get tasks later are added.
+/// Returns the log lines that match `query` on `nodes`. When following, members that get tasks
+/// later are added.
 pub(super) fn merged_log_stream(
     agent: AgentContext,
     query: LogsRequest,
@@ -133,7 +135,8 @@ impl LineSorter {
         self.lines.push((now, line));
     }
 
-    /// Removes and returns the lines that no earlier line is expected to precede any more, ordered by time.
+    /// Removes and returns the lines that no earlier line is expected to precede any more, ordered
+    /// by time.
     fn take(&mut self, now: Instant) -> Vec<LogRecord> {
         let due = self.lines.iter().filter(|(arrived, _)| now - *arrived >= SORTING_TIME);
         let Some(last) = due.map(|(_, line)| line.at).max() else { return Vec::new() };

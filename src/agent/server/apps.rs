@@ -1,6 +1,7 @@
 //! Handles the requests about apps: their status, plans, tasks and logs.
 //!
-//! Only the coordinator knows the state of all tasks, so other members forward these requests to it.
+//! Only the coordinator knows the state of all tasks, so other members forward these requests to
+//! it.
 
 mod one_off;
 
@@ -42,18 +43,22 @@ use crate::server::app_logs;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
-/// How long a request is retried while no coordinator is available, and the delay between the attempts.
+/// How long a request is retried while no coordinator is available, and the delay between the
+/// attempts.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The timeout of one request to the coordinator. Failure detection takes several seconds to notice a dead member.
+/// The timeout of one request to the coordinator. Failure detection takes several seconds to notice
+/// a dead member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout of a request for a forecast. It is long because the coordinator first queries the other members.
+/// The timeout of a request for a forecast. It is long because the coordinator first queries the
+/// other members.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the coordinator delays its response while the reports are unchanged (long polling). The time is short,
-/// so that a watch soon notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
+/// How long the coordinator delays its response while the reports are unchanged (long polling). The
+/// time is short, so that a watch soon notices what the coordinator cannot announce: its own death,
+/// a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// How long a member may take to list its tasks.
@@ -105,7 +110,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
     let records = agent.cluster().apps();
     let reports_request = all_reports(&agent, GetAppReports::default());
-    // Without apps, the reports could only show a removal, which is not worth waiting for a new coordinator.
+    // Without apps, the reports could only show a removal, which is not worth waiting for a new
+    // coordinator.
     let reports = if records.is_empty() && !agent.scheduler().has_had_apps() {
         timeout(RESPONSE_TIMEOUT, reports_request).await.ok().and_then(Result::ok)
     } else {
@@ -129,10 +135,12 @@ async fn poll_member(agent: &AgentContext, member: Member) -> PolledMember {
     PolledMember { name: member.name, tasks }
 }
 
-/// Returns the status of the apps once it differs from the version in `request`, or after [`LONG_POLL_DURATION`].
+/// Returns the status of the apps once it differs from the version in `request`, or after
+/// [`LONG_POLL_DURATION`].
 ///
-/// The status has two sources, this member's document and the coordinator's reports. No change is missed, because
-/// the apps are compared with those that were read last, and the reports are requested by version.
+/// The status has two sources, this member's document and the coordinator's reports. No change is
+/// missed, because the apps are compared with those that were read last, and the reports are
+/// requested by version.
 async fn watch(
     agent: AgentContext,
     request: WatchApps,
@@ -150,7 +158,8 @@ async fn watch(
             after: reports_version.take(),
             omits_known: false,
         };
-        // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
+        // Without reports all tasks would seem to be gone, which is what `drain` and `service rm`
+        // wait for.
         let reports = tokio::select! {
             reports = all_reports(&agent, reports_request) => reports?,
             () = agent.cluster().view().wait_for_apps(has_changed), if is_long_poll => continue,
@@ -177,8 +186,8 @@ fn select<T: Clone>(by_app: &BTreeMap<String, T>, app: Option<&str>) -> BTreeMap
     selected.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Streams the status of all apps, first at once and then after each change. While no coordinator responds, the apps
-/// are reported as unreachable.
+/// Streams the status of all apps, first at once and then after each change. While no coordinator
+/// responds, the apps are reported as unreachable.
 pub(super) fn follow_app_statuses(
     agent: AgentContext,
 ) -> impl Stream<Item = Vec<AppStatus>> + Send {
@@ -190,7 +199,8 @@ pub(super) fn follow_app_statuses(
             }
             let records = agent.cluster().apps();
             let apps = statuses(&agent, &records, reports.as_ref().map(|known| &known.apps));
-            // The first app may have arrived a moment ago, before any report about it was requested.
+            // The first app may have arrived a moment ago, before any report about it was
+            // requested.
             if sent.as_ref() != Some(&apps) && (!is_idle || apps.is_empty()) {
                 return Some((apps.clone(), (agent, reports, Some(apps))));
             }
@@ -203,8 +213,8 @@ pub(super) fn follow_app_statuses(
     })
 }
 
-/// Returns the coordinator's reports once they differ from `known`, or after [`HOLD_TIME`]. Returns `None` if the
-/// coordinator does not respond.
+/// Returns the coordinator's reports once they differ from `known`, or after [`HOLD_TIME`]. Returns
+/// `None` if the coordinator does not respond.
 async fn next_reports(
     agent: &AgentContext,
     known: Option<VersionedApps<AppReports>>,
@@ -222,8 +232,8 @@ async fn next_reports(
 
 /// Returns whether `app` has failed, but the log of the failure has not arrived yet.
 ///
-/// The failure reaches the document one round before the coordinator reports its log. `raptor deploy` exits when it
-/// sees the failure, and would print no log.
+/// The failure reaches the document one round before the coordinator reports its log.
+/// `raptor deploy` exits when it sees the failure, and would print no log.
 fn lacks_failure_log(app: &AppStatus) -> bool {
     app.state == AppState::Failed && app.log.is_empty() && !app.is_settled
 }
@@ -250,7 +260,8 @@ async fn reports(
     }
 }
 
-/// Returns the report of `app` from this member's own coordinator, or all reports if `app` is `None`.
+/// Returns the report of `app` from this member's own coordinator, or all reports if `app` is
+/// `None`.
 fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, AgentError> {
     let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();
@@ -291,7 +302,8 @@ async fn all_reports(
     .await
 }
 
-/// Returns the coordinator's report of `app`, or `None` if there is no such app. Fails if the report is outdated.
+/// Returns the coordinator's report of `app`, or `None` if there is no such app. Fails if the
+/// report is outdated.
 async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppReport>, AgentError> {
     let request = GetAppReports { app: Some(app.to_owned()), ..GetAppReports::default() };
     let mut reports = all_reports(agent, request).await?.apps;
@@ -331,8 +343,8 @@ async fn plan_without(
     .await
 }
 
-/// Repeats a request for up to [`COORDINATOR_TIMEOUT`] while it fails as unavailable, which lets a new coordinator
-/// get ready. Other errors are returned at once, because they would only recur.
+/// Repeats a request for up to [`COORDINATOR_TIMEOUT`] while it fails as unavailable, which lets a
+/// new coordinator get ready. Other errors are returned at once, because they would only recur.
 async fn retry_while_unavailable<T, F>(send_request: impl Fn() -> F) -> Result<T, AgentError>
 where
     F: Future<Output = Result<T, AgentError>>,
@@ -347,8 +359,8 @@ where
     }
 }
 
-/// Builds the status of each app, including apps that are being removed. `reports` is `None` if the coordinator is
-/// unreachable.
+/// Builds the status of each app, including apps that are being removed. `reports` is `None` if the
+/// coordinator is unreachable.
 fn statuses(
     agent: &AgentContext,
     records: &AppRecords,
@@ -378,7 +390,8 @@ fn statuses(
     apps
 }
 
-/// Returns a warning if a volume's replication is late and a backup target has newer data than any member.
+/// Returns a warning if a volume's replication is late and a backup target has newer data than any
+/// member.
 fn newer_backup_problem(status: &VolumeProtectionStatus) -> Option<Problem> {
     let (target, at) = status.newer_backup()?;
     if !status.is_late {
@@ -404,7 +417,8 @@ fn nodes(report: &AppReport) -> Vec<Name> {
     nodes.into_iter().cloned().collect()
 }
 
-/// Builds the status of one app. `known` holds the coordinator's reports, or is `None` if it is unreachable.
+/// Builds the status of one app. `known` holds the coordinator's reports, or is `None` if it is
+/// unreachable.
 fn status(
     app: &str,
     record: &AppRecord,
@@ -468,7 +482,8 @@ fn status(
     }
 }
 
-/// Returns a problem if a deploy that reached this member `age` ago should have reached the coordinator, but has not.
+/// Returns a problem if a deploy that reached this member `age` ago should have reached the
+/// coordinator, but has not.
 fn unattended_deploy_problem(
     app: &str,
     record: &AppRecord,
@@ -510,7 +525,8 @@ fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
     spec.into_iter().flat_map(|spec| spec.services).map(service).collect()
 }
 
-/// Returns the status of an app that is no longer in the document, but still has a `report` among `reports`.
+/// Returns the status of an app that is no longer in the document, but still has a `report` among
+/// `reports`.
 fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
     let mut status = AppStatus {
         app: app.to_owned(),
@@ -557,7 +573,8 @@ async fn own_command(
     agent.tasks().exec_command(&request.app, request)
 }
 
-/// Returns the command line that runs `request` in a task, and the task's member. Local tasks are preferred.
+/// Returns the command line that runs `request` in a task, and the task's member. Local tasks are
+/// preferred.
 async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
     match own_command(&agent, &request).await {
         Err(AgentError::NotFound(_)) => {}
@@ -714,7 +731,8 @@ mod tests {
             &home,
         );
 
-        // The document has no app, as after `service rm`. Only the reports could show its last tasks.
+        // The document has no app, as after `service rm`. Only the reports could show its last
+        // tasks.
         view.update(|view| view.has_document = true);
         drop(commands);
         let response = watch(agent, WatchApps::default()).await;

@@ -1,4 +1,5 @@
-//! The shared state of an agent. Request handlers get all of it, and each feature gets only the parts that it needs.
+//! The shared state of an agent. Request handlers get all of it, and each feature gets only the
+//! parts that it needs.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -50,14 +51,15 @@ use crate::upgrade::UpgradeContext;
 use crate::usage::UsageMeter;
 use crate::volumes::{VolumeContext, VolumeState};
 
-/// The maximum number of connections that one member may have to ports of this machine. These connections are
-/// long-lived, and must leave capacity for that member's other requests.
+/// The maximum number of connections that one member may have to ports of this machine. These
+/// connections are long-lived, and must leave capacity for that member's other requests.
 pub(super) const PORT_CONNECTIONS_PER_PEER_MAX: usize = 96;
 
 /// The longest timeout that a caller may set for a ping.
 const ECHO_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// Gives a request handler access to all parts of the agent, and identifies the caller. Clones are cheap.
+/// Gives a request handler access to all parts of the agent, and identifies the caller. Clones are
+/// cheap.
 #[derive(Clone)]
 pub struct AgentContext {
     parts: Arc<AgentParts>,
@@ -91,7 +93,8 @@ struct AgentParts {
 }
 
 impl AgentContext {
-    /// Creates the agent's features. Also returns the queue of requests that the fleet controller must serve.
+    /// Creates the agent's features. Also returns the queue of requests that the fleet controller
+    /// must serve.
     pub(crate) fn new(
         host: Arc<dyn Host>,
         key: &SecretKey,
@@ -218,7 +221,8 @@ impl AgentContext {
         })
     }
 
-    /// Predicts what would happen to the apps without some members. This works only on the coordinator.
+    /// Predicts what would happen to the apps without some members. This works only on the
+    /// coordinator.
     pub(crate) async fn forecast(
         &self,
         request: &PlanWithout,
@@ -353,7 +357,8 @@ impl AgentContext {
         Ok(families)
     }
 
-    /// Returns the steps that the scheduler would take if the revision of `app` in `request` were deployed now.
+    /// Returns the steps that the scheduler would take if the revision of `app` in `request` were
+    /// deployed now.
     pub(crate) fn dry_run(
         &self,
         app: &str,
@@ -369,7 +374,8 @@ impl AgentContext {
         certificates::statuses(&self.parts.cluster.document(), self.vault())
     }
 
-    /// Returns a transport that calls this agent's API without a socket, with the rights of the machine's owner.
+    /// Returns a transport that calls this agent's API without a socket, with the rights of the
+    /// machine's owner.
     pub fn in_process_transport(&self) -> Arc<dyn Transport> {
         Arc::new(InProcessTransport(Arc::downgrade(&self.parts)))
     }
@@ -387,7 +393,8 @@ impl AgentContext {
         &self.parts.handle
     }
 
-    /// Pings a member and waits for the response. The report is empty if the request's timeout expires first.
+    /// Pings a member and waits for the response. The report is empty if the request's timeout
+    /// expires first.
     pub(crate) async fn ping_member(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
         let ping = self.parts.handle.ask(|reply| Command::Echo(request, reply));
@@ -403,7 +410,8 @@ impl AgentContext {
     }
 }
 
-/// Passes requests to the handlers without a connection. The reference is weak, because the agent owns its transport.
+/// Passes requests to the handlers without a connection. The reference is weak, because the agent
+/// owns its transport.
 struct InProcessTransport(Weak<AgentParts>);
 
 #[async_trait]

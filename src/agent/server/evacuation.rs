@@ -1,7 +1,8 @@
 //! Protects data when members are removed.
 //!
-//! This module asks the members which volumes and snapshots they have, so that the planner can decide what a removal
-//! would lose. An eviction that would lose data is rejected unless it is forced.
+//! This module asks the members which volumes and snapshots they have, so that the planner can
+//! decide what a removal would lose. An eviction that would lose data is rejected unless it is
+//! forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,7 +56,8 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
     let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
     let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
     removal.is_final = true;
-    // A member rejects new data only for `REJECTION_DURATION`, and must still do so when the eviction reaches it.
+    // A member rejects new data only for `REJECTION_DURATION`, and must still do so when the
+    // eviction reaches it.
     let Ok(planned) = timeout(REJECTION_DURATION * 3 / 4, plan(agent.clone(), removal)).await
     else {
         return Err(AgentError::Unavailable(format!(
@@ -161,7 +163,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     }
     departure.volumes.extend(list_volumes(&agent, &others).await);
 
-    // A worker's listing may only add losses. It proves neither that a volume is gone nor that a volume remains.
+    // A worker's listing may only add losses. It proves neither that a volume is gone nor that a
+    // volume remains.
     for worker in &workers {
         let Some(listing) = departure.volumes.get_mut(worker) else { continue };
         listing.is_complete = false;
@@ -186,7 +189,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     departure.with_unknown_data =
         &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
     departure.with_unknown_data.extend(&request.unchecked - &departure.reachable);
-    // The command checks the disks of the machines that it destroys, but cannot look into their guests.
+    // The command checks the disks of the machines that it destroys, but cannot look into their
+    // guests.
     for host in &request.destroyed - &request.vanished {
         for guest in seen.host_groups.nested_in(host) {
             if seen.members.contains_key(&guest)
@@ -252,7 +256,8 @@ async fn confirm_rejections(
     Ok(())
 }
 
-/// Returns the members that leave: those that `request` names, and those inside a machine that is destroyed.
+/// Returns the members that leave: those that `request` names, and those inside a machine that is
+/// destroyed.
 fn leaving_members(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
     let mut leaving = request.leaving.clone();
     let nested: BTreeSet<NodeId> =

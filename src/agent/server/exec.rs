@@ -155,7 +155,8 @@ impl AgentContext {
             timeout(limit, relaying).await.unwrap_or(Err(ExecError::Timeout))
         };
         let member_failed = async {
-            // A running process may survive a short interruption, so only a lost connection ends it.
+            // A running process may survive a short interruption, so only a lost connection ends
+            // it.
             let is_gone = |failed: &BTreeSet<NodeId>| {
                 failed.contains(&member.id) && !is_started.load(Ordering::Relaxed)
             };
@@ -178,7 +179,8 @@ impl AgentContext {
     }
 }
 
-/// Starts the command on the member `name`, and forwards its output to `events`. Returns the final event.
+/// Starts the command on the member `name`, and forwards its output to `events`. Returns the final
+/// event.
 async fn relay_events(
     client: &ApiClient,
     program: &RunCommand,
@@ -221,8 +223,8 @@ const FAILURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that is added to a command's own timeout to allow for network delays.
 const EXEC_SLACK: Duration = Duration::from_secs(10);
 
-/// Keeps `failed` up to date with the members that have failed or left, until it has no receivers. A connection alone
-/// would take half a minute to notice a failure.
+/// Keeps `failed` up to date with the members that have failed or left, until it has no receivers.
+/// A connection alone would take half a minute to notice a failure.
 async fn watch_failures(cluster: Cluster, failed: watch::Sender<BTreeSet<NodeId>>) {
     while !failed.is_closed() {
         tokio::time::sleep(FAILURE_POLL_INTERVAL).await;

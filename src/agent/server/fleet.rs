@@ -1,4 +1,5 @@
-//! Handles the requests that need a member's drivers: visiting pool hosts, and destroying a machine.
+//! Handles the requests that need a member's drivers: visiting pool hosts, and destroying a
+//! machine.
 
 use std::time::Duration;
 
@@ -94,8 +95,8 @@ async fn visit(
     }
     request.is_forwarded = true;
 
-    // If possible, this member changes the keys alone. A check runs on all members, because each publishes its
-    // findings.
+    // If possible, this member changes the keys alone. A check runs on all members, because each
+    // publishes its findings.
     let mut reports = SpareReports::new();
     if request.purpose != VisitPurpose::Check {
         reports = visit_from_here(&agent, &request).await;

@@ -1,4 +1,5 @@
-//! The server side of streams between members: gossip, document sync, the journal, gateway connections and the API.
+//! The server side of streams between members: gossip, document sync, the journal, gateway
+//! connections and the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,8 @@ const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent requests from one member, so that it cannot block the others.
 const REQUESTS_PER_PEER_MAX: usize = 128;
 
-/// The maximum number of concurrent journal pulls by one member. Each pull keeps a list of events in memory.
+/// The maximum number of concurrent journal pulls by one member. Each pull keeps a list of events
+/// in memory.
 const PULLS_PER_PEER_MAX: usize = 2;
 
 /// The timeout for receiving a request's header.
@@ -102,7 +104,8 @@ impl PeerServer {
 
     async fn serve_connection(self, node: NodeId, connection: Connection) {
         while let Ok((send, receive)) = connection.accept_bi().await {
-            // Let earlier requests proceed first, so that a burst of gateway streams does not use up the permits.
+            // Let earlier requests proceed first, so that a burst of gateway streams does not use
+            // up the permits.
             tokio::task::yield_now().await;
             // Without a permit, the stream is dropped, which rejects the request.
             let Some(of_peer) = self.requests_by_peer.try_acquire(node) else { continue };
@@ -161,7 +164,8 @@ impl PeerServer {
                 write_body_frame(&mut send, &[]).await
             }
             PeerRequest::Api => {
-                // A terminal or a forwarded port outlives its HTTP request, and must still be counted.
+                // A terminal or a forwarded port outlives its HTTP request, and must still be
+                // counted.
                 let stream = GuardedStream::new(join(receive, send), permits);
                 let served = routes::serve_peer(self.agent.with_caller(node, caller), stream).await;
                 served.map_err(|error| unavailable(&error))
@@ -174,9 +178,11 @@ impl PeerServer {
         }
     }
 
-    /// Waits up to [`ROLE_TIMEOUT`] until the role of `node` is known, unless `request` is allowed for every role.
+    /// Waits up to [`ROLE_TIMEOUT`] until the role of `node` is known, unless `request` is allowed
+    /// for every role.
     ///
-    /// A member that has just joined treats its peers as workers until it has received the document.
+    /// A member that has just joined treats its peers as workers until it has received the
+    /// document.
     async fn wait_for_role(&self, node: NodeId, request: &PeerRequest) {
         use PeerRequest::{Exchange, Notify, PullEvents, Push, Sync};
         let is_provisional = || {
@@ -192,8 +198,8 @@ impl PeerServer {
         }
     }
 
-    /// Connects a stream to the local gateway, and copies its bytes in the background. Returning early frees the
-    /// request's permits, because the gateway limits its connections itself.
+    /// Connects a stream to the local gateway, and copies its bytes in the background. Returning
+    /// early frees the request's permits, because the gateway limits its connections itself.
     async fn serve_gateway(
         &self,
         worker: Option<NodeId>,
@@ -243,7 +249,8 @@ impl PeerServer {
         with_timeout(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
     }
 
-    /// Syncs the document and then compares the journals. The document comes first, because it lists the authors.
+    /// Syncs the document and then compares the journals. The document comes first, because it
+    /// lists the authors.
     async fn sync(
         &self,
         node: NodeId,
@@ -292,8 +299,8 @@ impl PeerServer {
         write_body_frame(send, if ahead > 0 { &response } else { &[] }).await
     }
 
-    /// Pulls the document from `node`, after earlier pulls have finished. All neighbours announce the same updates,
-    /// so later pulls usually find nothing new.
+    /// Pulls the document from `node`, after earlier pulls have finished. All neighbours announce
+    /// the same updates, so later pulls usually find nothing new.
     async fn pull_document(&self, node: NodeId, caller: Caller) -> Result<(), AgentError> {
         let mut turn = timeout(PULL_TURN_TIMEOUT, self.pull_lock.lock()).await.ok();
 
@@ -307,7 +314,8 @@ impl PeerServer {
         result
     }
 
-    /// Applies updates from `source`. Returns the number of batches dated too far ahead of this machine's clock.
+    /// Applies updates from `source`. Returns the number of batches dated too far ahead of this
+    /// machine's clock.
     async fn apply(&self, source: NodeId, batches: Vec<Batch>) -> Result<usize, AgentError> {
         if batches.is_empty() {
             return Ok(0);

@@ -1,8 +1,9 @@
 //! Tracks which operators have a long-running command open, on any member.
 //!
-//! The running full member with the lowest id, the *keeper*, holds the list in memory. Each member renews an expiring
-//! entry there for each of its operators, and gets the list in response. The cost therefore depends on the number of
-//! operators, not of members, and nothing is sent while nobody is present.
+//! The running full member with the lowest id, the *keeper*, holds the list in memory. Each member
+//! renews an expiring entry there for each of its operators, and gets the list in response. The
+//! cost therefore depends on the number of operators, not of members, and nothing is sent while
+//! nobody is present.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,18 +22,21 @@ use crate::server::context::AgentContext;
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long an operator stays in the list without a renewal, for example after their member has died.
+/// How long an operator stays in the list without a renewal, for example after their member has
+/// died.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(10);
 
 const ENTRIES_MAX: usize = 256;
 
-/// The maximum number of entries from one member, so that a script there cannot crowd out the others.
+/// The maximum number of entries from one member, so that a script there cannot crowd out the
+/// others.
 const ENTRIES_PER_MEMBER_MAX: usize = 32;
 
 /// The maximum size of an entry's id, operator and activity, in bytes.
 const TEXT_SIZE_MAX: usize = 128;
 
-/// The keeper's list of the operators who are present, keyed by the id that the renewing member chose.
+/// The keeper's list of the operators who are present, keyed by the id that the renewing member
+/// chose.
 #[derive(Debug, Default)]
 pub struct PresenceTable(BTreeMap<String, PresenceEntry>);
 
@@ -43,8 +47,8 @@ struct PresenceEntry {
 }
 
 impl PresenceTable {
-    /// Renews the entry that `request` names, or removes it if the request has no presence. Returns all operators
-    /// who are present afterwards.
+    /// Renews the entry that `request` names, or removes it if the request has no presence. Returns
+    /// all operators who are present afterwards.
     pub fn renew(&mut self, request: RenewPresence, now: Instant) -> Vec<Presence> {
         let RenewPresence { entry_id, presence } = request;
         self.0.retain(|id, entry| *id != entry_id && entry.expires_at > now);
@@ -75,8 +79,8 @@ pub(super) struct LocalOperator {
     pub(super) activity: String,
 }
 
-/// Streams the list of present operators, first at once and then after each change. `me` counts as present for as
-/// long as the stream is polled.
+/// Streams the list of present operators, first at once and then after each change. `me` counts as
+/// present for as long as the stream is polled.
 pub(super) fn follow(
     agent: &AgentContext,
     me: Option<LocalOperator>,
@@ -101,7 +105,8 @@ struct Follower {
     me: Option<LocalOperator>,
     /// The member that was last asked for the list.
     keeper: Option<NodeId>,
-    /// The time by which all members will have found a new keeper. Until then, its list may lack present operators.
+    /// The time by which all members will have found a new keeper. Until then, its list may lack
+    /// present operators.
     complete_at: Instant,
     last: Option<Vec<Presence>>,
 }

@@ -1,7 +1,9 @@
-//! Serves the metrics of all members on a loopback port, if the setting `metrics.port` asks for it (decision 71).
+//! Serves the metrics of all members on a loopback port, if the setting `metrics.port` asks for it
+//! (decision 71).
 //!
-//! Prometheus cannot scrape a unix socket, and the API's socket would give it control of the cluster. This port has
-//! only two read-only routes: `/targets` for service discovery, and `/members/NODE/metrics`.
+//! Prometheus cannot scrape a unix socket, and the API's socket would give it control of the
+//! cluster. This port has only two read-only routes: `/targets` for service discovery, and
+//! `/members/NODE/metrics`.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
@@ -33,7 +35,8 @@ use crate::server::context::AgentContext;
 use crate::server::routes::error_response;
 use crate::server::usage::call_in_time;
 
-/// Any local user can connect, so these two limits keep a client from using up the agent's file descriptors.
+/// Any local user can connect, so these two limits keep a client from using up the agent's file
+/// descriptors.
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -69,7 +72,8 @@ impl Controller for MetricsListener {
         self.server.shutdown().await;
         let Some(port) = *port else { return Ok(Requeue::OnChange) };
 
-        // Of several members on one host, only the first gets the port. The others retry, and take over if it exits.
+        // Of several members on one host, only the first gets the port. The others retry, and take
+        // over if it exits.
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .await
             .with_context(|| format!("cannot listen on 127.0.0.1:{port} (metrics.port)"))?;
@@ -96,7 +100,8 @@ async fn serve(listener: TcpListener, router: Router) {
         while connections.try_join_next().is_some() {}
         oldest_first.retain(|connection| !connection.is_finished());
 
-        // If the new connection had to wait, a few idle connections would make every scrape time out.
+        // If the new connection had to wait, a few idle connections would make every scrape time
+        // out.
         if oldest_first.len() >= CONNECTIONS_MAX
             && let Some(oldest) = oldest_first.pop_front()
         {
@@ -154,8 +159,8 @@ async fn member_metrics(
 ///
 /// # Errors
 ///
-/// Fails unless the header names the loopback interface. Otherwise a web page could read the metrics through DNS
-/// rebinding.
+/// Fails unless the header names the loopback interface. Otherwise a web page could read the
+/// metrics through DNS rebinding.
 fn loopback_host(headers: &HeaderMap) -> Result<&str, AgentError> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     host.filter(|host| is_loopback_host(host)).ok_or_else(|| {

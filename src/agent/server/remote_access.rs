@@ -1,7 +1,8 @@
 //! Terminals, TCP connections and views of the mesh, on this member or on another member.
 //!
-//! Each has two requests. The first names a member, and this agent forwards it with its own rights, so only callers
-//! with the owner's rights may send it. The second concerns only the member that receives it, and is never forwarded.
+//! Each has two requests. The first names a member, and this agent forwards it with its own rights,
+//! so only callers with the owner's rights may send it. The second concerns only the member that
+//! receives it, and is never forwarded.
 
 use std::time::Duration;
 
@@ -68,7 +69,8 @@ async fn open_terminal(
 
     match agent.api().client(member.id).upgrade(&OpenOwnTerminal::new(terminal)).await {
         Ok(stream) => Ok(stream),
-        // The user sees the rejection like a command that cannot start: as a message and an exit status.
+        // The user sees the rejection like a command that cannot start: as a message and an exit
+        // status.
         Err(ClientError::Rejected(AgentError::Forbidden(reason))) => {
             let (near, far) = duplex(PIPE_SIZE);
             spawn(async move { timeout(REJECTION_TIMEOUT, terminal::reject(far, &reason)).await });
@@ -109,7 +111,8 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
     })
 }
 
-/// Connects to a port of this machine. Fails with [`AgentError::Refused`] only if nothing listens there.
+/// Connects to a port of this machine. Fails with [`AgentError::Refused`] only if nothing listens
+/// there.
 async fn open_own_port(agent: &AgentContext, port: u16) -> Result<UpgradedStream, AgentError> {
     let mut permit = None;
     if let Some(peer) = agent.peer() {

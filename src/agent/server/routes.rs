@@ -1,6 +1,7 @@
 //! Serves the API on the unix socket, to other members, and to callers in the agent's own process.
 //!
-//! A handler receives a parsed request and returns a typed response. Only this file knows their HTTP encoding.
+//! A handler receives a parsed request and returns a typed response. Only this file knows their
+//! HTTP encoding.
 
 use std::convert::Infallible;
 use std::fs::Permissions;
@@ -59,7 +60,8 @@ use crate::server::{
 /// How long another member may take to send the head of a request.
 const PEER_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a worker may take to send a JSON body. Full members may need longer, for example for the input of `exec`.
+/// How long a worker may take to send a JSON body. Full members may need longer, for example for
+/// the input of `exec`.
 const WORKER_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const LOG_LIMIT: u32 = 100;
@@ -83,12 +85,13 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
 
 /// Creates the API's unix socket, which only the owner of the home directory may use.
 ///
-/// The caller must hold the lock of the home directory. An existing socket then belongs to a dead agent, and is
-/// replaced.
+/// The caller must hold the lock of the home directory. An existing socket then belongs to a dead
+/// agent, and is replaced.
 ///
 /// # Errors
 ///
-/// Fails if the old socket cannot be removed, or if the new socket cannot be bound or given its permissions.
+/// Fails if the old socket cannot be removed, or if the new socket cannot be bound or given its
+/// permissions.
 pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
     let path = home.socket_file();
     match std::fs::remove_file(&path) {
@@ -119,7 +122,8 @@ pub async fn serve(
     axum::serve(listener, ROUTER.clone().layer(Extension(agent))).with_graceful_shutdown(stop).await
 }
 
-/// Serves the API on one connection from another member. `agent` must identify that member as its caller.
+/// Serves the API on one connection from another member. `agent` must identify that member as its
+/// caller.
 pub(super) async fn serve_peer(
     agent: AgentContext,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -234,7 +238,8 @@ async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
     }
 }
 
-/// A handler whose request type is erased. It parses the encoded fields, and fails if they are invalid.
+/// A handler whose request type is erased. It parses the encoded fields, and fails if they are
+/// invalid.
 type Handler = Arc<
     dyn Fn(AgentContext, &[u8], HttpRequest) -> Result<ResponseFuture, AgentError> + Send + Sync,
 >;
@@ -268,8 +273,8 @@ async fn fields_as_json(
     Ok(Value::Object(fields).to_string().into())
 }
 
-/// Parses the output of [`fields_as_query`] or [`fields_as_json`]. The conditions are constants, so each
-/// request type is compiled with only the parser that it needs.
+/// Parses the output of [`fields_as_query`] or [`fields_as_json`]. The conditions are constants, so
+/// each request type is compiled with only the parser that it needs.
 fn parse_fields<R: Request>(fields: &[u8]) -> Result<R, AgentError> {
     if const { size_of::<R>() == 0 } {
         // A request without fields is a unit struct, which serde only reads from `null`.
@@ -283,7 +288,8 @@ fn parse_fields<R: Request>(fields: &[u8]) -> Result<R, AgentError> {
     }
 }
 
-/// Builds a JSON response. Using axum's `Json` instead would compile every serializer again for axum's writer type.
+/// Builds a JSON response. Using axum's `Json` instead would compile every serializer again for
+/// axum's writer type.
 fn response_from_json(json: serde_json::Result<Vec<u8>>) -> Result<Response, AgentError> {
     let json = json.map_err(|error| AgentError::Bug(error.to_string()))?;
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
@@ -321,8 +327,8 @@ fn upgrade(
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-/// Builds a router whose handlers get a context of type `C`. Its requests must carry the [`AgentContext`] as an
-/// extension.
+/// Builds a router whose handlers get a context of type `C`. Its requests must carry the
+/// [`AgentContext`] as an extension.
 pub(crate) struct Routes<C = AgentContext> {
     router: Router,
     context: fn(&AgentContext) -> C,
@@ -403,7 +409,8 @@ impl<C: Send + 'static> Routes<C> {
         })
     }
 
-    /// Adds a route that upgrades the caller's connection, and connects it to the stream that the handler returns.
+    /// Adds a route that upgrades the caller's connection, and connects it to the stream that the
+    /// handler returns.
     pub(crate) fn upgrade<R, F>(
         self,
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
@@ -417,8 +424,8 @@ impl<C: Send + 'static> Routes<C> {
         })
     }
 
-    /// Adds a route whose handler builds the HTTP response itself. The handler also gets the HTTP request, in which
-    /// the body of a `PUT` is still unread.
+    /// Adds a route whose handler builds the HTTP response itself. The handler also gets the HTTP
+    /// request, in which the body of a `PUT` is still unread.
     pub(crate) fn raw<R, F>(
         self,
         handler: impl Fn(C, R, HttpRequest) -> F + Copy + Send + Sync + 'static,
@@ -435,8 +442,8 @@ impl<C: Send + 'static> Routes<C> {
         self.add(R::METHOD, R::PATH, R::USES_QUERY, handler)
     }
 
-    /// Registers a handler with axum. This function is not generic, so that axum's extractors and services
-    /// are compiled once instead of once per route.
+    /// Registers a handler with axum. This function is not generic, so that axum's extractors and
+    /// services are compiled once instead of once per route.
     fn add(self, method: Method, path: &'static str, uses_query: bool, handler: Handler) -> Self {
         // The filter has every standard method.
         let filter = MethodFilter::try_from(method.clone()).unwrap_or(MethodFilter::GET);

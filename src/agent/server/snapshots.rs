@@ -30,8 +30,8 @@ use crate::volumes::{VolumeContext, run_blocking_io};
 /// The size of the chunks in which a file is sent to a worker, in bytes.
 const PIECE_SIZE: usize = 64 * 1024;
 
-/// Adds the routes for snapshots. Requests that change data finish even if the caller disconnects, so that no
-/// restore is left half done.
+/// Adds the routes for snapshots. Requests that change data finish even if the caller disconnects,
+/// so that no restore is left half done.
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(repository_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all_repositories(&agent).await })
@@ -129,8 +129,8 @@ async fn restore_and_record(
     Ok(restored)
 }
 
-/// Adds the routes for failover leases. The handlers are detached, because a change that has reached the disk must
-/// also reach the state in memory.
+/// Adds the routes for failover leases. The handlers are detached, because a change that has
+/// reached the disk must also reach the state in memory.
 fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request| {
@@ -211,7 +211,8 @@ fn repository_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
             let files = repositories.admit_file(&agent, &session, content.len() as u64).await?;
 
-            // The blocking thread continues even if the caller disconnects, so it must hold the turn itself.
+            // The blocking thread continues even if the caller disconnects, so it must hold the
+            // turn itself.
             let write = move || {
                 let _turn = turn;
                 files.write(kind, &id, content)

@@ -1,4 +1,5 @@
-//! Handles the requests of `raptor top`. Each member measures only itself, so these handlers collect the responses.
+//! Handles the requests of `raptor top`. Each member measures only itself, so these handlers
+//! collect the responses.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use tokio::time::timeout;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
-/// How long a member may take to respond. This is below the default timeout of a Prometheus scrape, which is 10 s.
+/// How long a member may take to respond. This is below the default timeout of a Prometheus scrape,
+/// which is 10 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -89,7 +91,8 @@ async fn history(
 ///
 /// # Errors
 ///
-/// Fails if the member is unreachable, rejects the request, or takes longer than [`RESPONSE_TIMEOUT`].
+/// Fails if the member is unreachable, rejects the request, or takes longer than
+/// [`RESPONSE_TIMEOUT`].
 pub(super) async fn call_in_time<R: Request<Response: DeserializeOwned>>(
     agent: &AgentContext,
     member: &Member,

@@ -21,7 +21,8 @@ use crate::server::routes::Routes;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::{VolumeContext, survey};
 
-/// How long another member may take to list its volumes. The caller of [`ListVolumes`] must wait longer.
+/// How long another member may take to list its volumes. The caller of [`ListVolumes`] must wait
+/// longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
@@ -43,7 +44,8 @@ async fn list_own(
     Ok(OwnVolumes::of(&agent).list(cluster).await)
 }
 
-/// Lists the volumes of all members. The volumes of an unreachable member are taken from the apps' records.
+/// Lists the volumes of all members. The volumes of an unreachable member are taken from the apps'
+/// records.
 async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
     let members = agent.cluster.members().await?;
     let is_alive = |member: &&Member| matches!(member.status, Status::Alive | Status::Suspect);
@@ -74,7 +76,8 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     }
     for volume in app_volumes(&apps) {
         let Some(node) = volume.node.filter(|node| !found.contains_key(node)) else { continue };
-        // The volume of a global service is omitted once its member is gone, because nothing waits for it.
+        // The volume of a global service is omitted once its member is gone, because nothing waits
+        // for it.
         if name(node).is_some() || !volume.ownership_keys.is_empty() {
             let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
             all.push(unreachable_report(node, VolumeReport { apps: vec![volume.app], ..named }));
@@ -85,7 +88,8 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     let placed = app_volumes(&apps);
     for (node, mut reports) in found {
         if grants.contains_key(&node) {
-            // `volume rm` goes to the member that is listed, so a worker must not claim another member's volume.
+            // `volume rm` goes to the member that is listed, so a worker must not claim another
+            // member's volume.
             reports.retain(|report| {
                 let mut users =
                     placed.iter().filter(|volume| volume.name == report.name).peekable();
@@ -103,8 +107,8 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     Ok(sort_and_deduplicate(all, is_owner))
 }
 
-/// Sorts the volumes, and lists a volume of a shared Docker engine only once. The entry that is kept belongs to a
-/// member whose apps use the volume, or else to the member that owned it last.
+/// Sorts the volumes, and lists a volume of a shared Docker engine only once. The entry that is
+/// kept belongs to a member whose apps use the volume, or else to the member that owned it last.
 fn sort_and_deduplicate(
     mut all: Vec<VolumeReport>,
     is_owner: impl Fn(&VolumeReport) -> bool,
@@ -143,7 +147,8 @@ async fn remove(agent: VolumeContext, request: RemoveVolume) -> Result<(), Agent
     removal.await.map_err(|error| AgentError::Bug(error.to_string()))?
 }
 
-/// Fails if an app uses the Docker volume `name` on another member that shares the engine of `node`.
+/// Fails if an app uses the Docker volume `name` on another member that shares the engine of
+/// `node`.
 async fn check_unused_on_engine(
     agent: &VolumeContext,
     name: &str,

@@ -1,7 +1,7 @@
 //! The stream with which a client follows the cluster.
 //!
-//! Each topic is a stream that reads its value only when the client takes the next line. So a slow client
-//! gets the latest value, and nothing runs without a client.
+//! Each topic is a stream that reads its value only when the client takes the next line. So a slow
+//! client gets the latest value, and nothing runs without a client.
 
 use std::time::Duration;
 
@@ -17,14 +17,15 @@ use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 use crate::server::{apps, presence};
 
-/// How often a topic is read even without a signal. Some changes send no signal, such as a drifting clock, or a link
-/// between two other members that none of this member's routes uses.
+/// How often a topic is read even without a signal. Some changes send no signal, such as a drifting
+/// clock, or a link between two other members that none of this member's routes uses.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The delay after each read of a topic, so that a burst of changes causes few reads.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// The rate limits for sending a topic in which only measurements, such as round-trip times, have changed.
+/// The rate limits for sending a topic in which only measurements, such as round-trip times, have
+/// changed.
 const MEASUREMENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const MEASUREMENT_BYTES_PER_SECOND: u64 = 200;
 
@@ -60,8 +61,8 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, W
     with_heartbeats(select_all(topics)).take_until(async move { handle.stopped().await }).boxed()
 }
 
-/// Inserts a heartbeat whenever `updates` is idle. The result never ends, because a client may subscribe to no topic
-/// and connect only to be listed as present.
+/// Inserts a heartbeat whenever `updates` is idle. The result never ends, because a client may
+/// subscribe to no topic and connect only to be listed as present.
 fn with_heartbeats(
     updates: impl Stream<Item = WatchUpdate> + Unpin,
 ) -> impl Stream<Item = WatchUpdate> {
@@ -114,7 +115,8 @@ fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, WatchU
 /// Decides which values of a topic are sent: every change at once, but new measurements rarely.
 #[derive(Debug, Default)]
 struct Throttle {
-    /// The last value that was sent, and the earliest time to send a value that differs only in measurements.
+    /// The last value that was sent, and the earliest time to send a value that differs only in
+    /// measurements.
     sent: Option<(WatchUpdate, Instant)>,
 }
 

@@ -1,10 +1,11 @@
-//! Prevents Docker from starting a container after a reboot before its dependencies run, or before this member
-//! knows that it still owns the container's volumes.
+//! Prevents Docker from starting a container after a reboot before its dependencies run, or before
+//! this member knows that it still owns the container's volumes.
 //!
-//! Docker has no restart policy for "restart on exit, but not at boot". Such a container therefore mounts the boot
-//! marker, an empty file on a tmpfs. After a reboot the file is gone, so Docker fails to start the container until
-//! raptor has recreated the file and resumes the container. While the machine is up, Docker restarts the container
-//! as usual, even if the agent is not running.
+//! Docker has no restart policy for "restart on exit, but not at boot". Such a container therefore
+//! mounts the boot marker, an empty file on a tmpfs. After a reboot the file is gone, so Docker
+//! fails to start the container until raptor has recreated the file and resumes the container.
+//! While the machine is up, Docker restarts the container as usual, even if the agent is not
+//! running.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::MetadataExt;
@@ -21,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use crate::process::file_job::FileJob;
 use crate::process::program::is_systemd_unit;
 
-/// Returns the `docker create` option that mounts the boot marker. Returns `None` if the container may start at
-/// boot, or if the marker cannot be created.
+/// Returns the `docker create` option that mounts the boot marker. Returns `None` if the container
+/// may start at boot, or if the marker cannot be created.
 pub(super) async fn mount_option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
     // With an SELinux label, the engine would replace a missing pin with an empty directory.
@@ -39,7 +40,8 @@ pub(super) async fn mount_option(spec: &TaskSpec, is_job: bool) -> Option<String
     Some(format!("--mount=type=bind,source={},target={BOOT_MARKER},readonly", source.display()))
 }
 
-/// Creates the boot marker if it is missing, and returns its path. Returns `None` if it cannot be created.
+/// Creates the boot marker if it is missing, and returns its path. Returns `None` if it cannot be
+/// created.
 pub(super) async fn ensure() -> Option<PathBuf> {
     // The agent's systemd sandbox can read `/run`, but cannot write there.
     if !is_systemd_unit() || marker_path(Path::new("/run")).exists() {
@@ -57,7 +59,8 @@ fn marker_path(directory: &Path) -> PathBuf {
 
 /// Creates the boot marker on the first tmpfs that allows it, and returns its path.
 ///
-/// All members that run as the same user share the file. `/run` is preferred, because other users cannot write there.
+/// All members that run as the same user share the file. `/run` is preferred, because other users
+/// cannot write there.
 fn create() -> Option<PathBuf> {
     let user = geteuid().as_raw();
     let in_memory =

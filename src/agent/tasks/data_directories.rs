@@ -1,4 +1,5 @@
-//! Removes and replaces directories of data, without touching file systems that are mounted inside them.
+//! Removes and replaces directories of data, without touching file systems that are mounted inside
+//! them.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -23,8 +24,8 @@ fn remove_directory(directory: &Path) -> Result<bool, FileError> {
     }
 }
 
-/// Flushes `new` to disk, and then swaps the two directories atomically. Returns `false` if the agent cannot
-/// access them, or if their file system does not support the swap.
+/// Flushes `new` to disk, and then swaps the two directories atomically. Returns `false` if the
+/// agent cannot access them, or if their file system does not support the swap.
 fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     refuse_mounts_in(old)?;
     let Ok(directory) = File::open(new) else { return Ok(false) };
@@ -36,8 +37,8 @@ fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
-/// Fails if a file system is mounted below `directory`. That file system would move with the directory, and would
-/// then be emptied together with the old data.
+/// Fails if a file system is mounted below `directory`. That file system would move with the
+/// directory, and would then be emptied together with the old data.
 pub(super) fn refuse_mounts_in(directory: &Path) -> Result<(), FileError> {
     let Ok(directory) = directory.canonicalize() else { return Ok(()) };
     let inside = MountTable::read()
@@ -58,12 +59,14 @@ pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
     MountTable::read().mount_points().find(|point| mount_prevents_swap(point, &old, &new))
 }
 
-/// Returns whether a mount prevents swapping two directories, because it is inside `old` or contains only `old`.
+/// Returns whether a mount prevents swapping two directories, because it is inside `old` or
+/// contains only `old`.
 pub(crate) fn mount_prevents_swap(mount_point: &Path, old: &Path, new: &Path) -> bool {
     mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
 }
 
-/// Swaps two directories with three renames, for file systems that cannot swap atomically. `old` may be missing.
+/// Swaps two directories with three renames, for file systems that cannot swap atomically. `old`
+/// may be missing.
 pub(super) fn swap_with_renames(old: &Path, new: &Path) -> Result<(), FileError> {
     refuse_mounts_in(old)?;
     let aside = new.with_added_extension("old");
@@ -128,7 +131,8 @@ impl FileJob for ExchangeDirectories {
     }
 }
 
-/// Exchanges two directories with several renames. This is the non-atomic fallback for [`ExchangeDirectories`].
+/// Exchanges two directories with several renames. This is the non-atomic fallback for
+/// [`ExchangeDirectories`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReplaceDirectory {
     pub(crate) old: PathBuf,

@@ -1,9 +1,10 @@
 //! Keeps a task from starting on empty data where it had data before.
 //!
-//! The member writes a *note* for each volume and writable host path that an app has used. A note is a file called
-//! `HASH.APP.CREATED`, so it does not apply to a later app of the same name. The note contains the volume's
-//! *identity*, which changes if the volume is deleted and recreated. The identity of a Docker volume is a hash of its
-//! labels, and that of a directory is its inode and creation time.
+//! The member writes a *note* for each volume and writable host path that an app has used. A note
+//! is a file called `HASH.APP.CREATED`, so it does not apply to a later app of the same name. The
+//! note contains the volume's *identity*, which changes if the volume is deleted and recreated. The
+//! identity of a Docker volume is a hash of its labels, and that of a directory is its inode and
+//! creation time.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -73,7 +74,8 @@ pub(crate) enum DataError {
     Interrupted(#[from] JoinError),
 }
 
-/// Records which volumes and host paths each app has used on this member, and detects when they are lost.
+/// Records which volumes and host paths each app has used on this member, and detects when they are
+/// lost.
 #[derive(Debug, Clone)]
 pub(crate) struct DataGuard {
     home: PathBuf,
@@ -92,9 +94,11 @@ impl DataGuard {
         }
     }
 
-    /// Checks that the volumes and host paths of a task still hold its data, and creates new host paths.
+    /// Checks that the volumes and host paths of a task still hold its data, and creates new host
+    /// paths.
     ///
-    /// This also names the unnamed volumes in `spec`, so the task's image must already be on this member.
+    /// This also names the unnamed volumes in `spec`, so the task's image must already be on this
+    /// member.
     pub(crate) async fn verify_task_data(
         &self,
         runtime: &dyn TaskRuntime,
@@ -111,15 +115,15 @@ impl DataGuard {
             }
             self.check_driver(driver, &name, spec.id.app(), record).await?;
 
-            // A volume with a `device` only points to its data, for example on an NFS server. A recreated volume
-            // points to the same data.
+            // A volume with a `device` only points to its data, for example on an NFS server. A
+            // recreated volume points to the same data.
             let has_device = |volume: &VolumeSpec| volume.driver_options.contains_key("device");
             if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(has_device) {
                 continue;
             }
 
-            // The document learns of an unnamed volume only when it exists. The notes do not cover a
-            // volume that an earlier app of this name has left.
+            // The document learns of an unnamed volume only when it exists. The notes do not cover
+            // a volume that an earlier app of this name has left.
             let is_inherited = record.ownership.data.predates_app_removal(&name)
                 && spec.service.replicas != Replicas::Global;
             let is_recorded = is_inherited
@@ -165,8 +169,8 @@ impl DataGuard {
         Ok(())
     }
 
-    /// Creates the missing source `path` of a bind mount. Fails if the app has had data there, or if the mount
-    /// forbids creating the path.
+    /// Creates the missing source `path` of a bind mount. Fails if the app has had data there, or
+    /// if the mount forbids creating the path.
     async fn create_path(
         &self,
         record: &AppRecord,
@@ -213,7 +217,8 @@ impl DataGuard {
         Ok(())
     }
 
-    /// Returns the key under which a volume is recorded: the name of a Docker volume, or the path of a directory.
+    /// Returns the key under which a volume is recorded: the name of a Docker volume, or the path
+    /// of a directory.
     pub(crate) fn volume_key(&self, driver: VolumeDriver, name: &str) -> String {
         match driver {
             VolumeDriver::Docker => name.to_owned(),
@@ -221,8 +226,8 @@ impl DataGuard {
         }
     }
 
-    /// Records that `app` has data in the volume or host path `key`. An empty `identity` matches any volume, until
-    /// the next task records the real identity.
+    /// Records that `app` has data in the volume or host path `key`. An empty `identity` matches
+    /// any volume, until the next task records the real identity.
     pub(crate) async fn record_data(
         &self,
         key: &str,
@@ -242,8 +247,9 @@ impl DataGuard {
         .await
     }
 
-    /// Returns whether `app` has used the volume `key` on this member, and the volume is now missing or replaced.
-    /// `found` is the volume's current identity, or `None` if the volume does not exist.
+    /// Returns whether `app` has used the volume `key` on this member, and the volume is now
+    /// missing or replaced. `found` is the volume's current identity, or `None` if the volume does
+    /// not exist.
     pub(crate) async fn is_lost(
         &self,
         key: &str,
@@ -257,8 +263,9 @@ impl DataGuard {
         }
     }
 
-    /// Returns whether apps have used a volume called `name` on this member, and the volume with the identity
-    /// `found` is a different volume. Unlike [`Self::is_lost`], this also covers removed apps.
+    /// Returns whether apps have used a volume called `name` on this member, and the volume with
+    /// the identity `found` is a different volume. Unlike [`Self::is_lost`], this also covers
+    /// removed apps.
     pub(crate) fn is_replaced(&self, driver: VolumeDriver, name: &str, found: &str) -> bool {
         let key = self.volume_key(driver, name);
         let notes = self.note_files(&key);
@@ -270,10 +277,11 @@ impl DataGuard {
         })
     }
 
-    /// Returns whether the volume with the identity `found` is not the volume that was recorded as `noted`.
+    /// Returns whether the volume with the identity `found` is not the volume that was recorded as
+    /// `noted`.
     ///
-    /// A new directory that contains files counts as the same volume, because an operator may have copied the home
-    /// directory to another disk.
+    /// A new directory that contains files counts as the same volume, because an operator may have
+    /// copied the home directory to another disk.
     fn differs(&self, key: &str, noted: &str, found: &str) -> bool {
         if noted.is_empty() || noted == found {
             return false;
@@ -314,7 +322,8 @@ impl DataGuard {
         self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
     }
 
-    /// Returns a value that changes when the volume `name` is recreated, or `None` if the volume does not exist.
+    /// Returns a value that changes when the volume `name` is recreated, or `None` if the volume
+    /// does not exist.
     async fn identity(
         &self,
         runtime: &dyn TaskRuntime,
@@ -360,8 +369,8 @@ pub(crate) fn docker_volume_identity(labels: &Labels) -> String {
     digest_of(&serde_json::to_vec(labels).unwrap_or_default())
 }
 
-/// Returns the driver, the key in the Compose file, and the name of each volume that a task mounts. The key of the
-/// volume that holds the project directory is empty.
+/// Returns the driver, the key in the Compose file, and the name of each volume that a task mounts.
+/// The key of the volume that holds the project directory is empty.
 pub(crate) fn mounted_volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     let is_process = spec.service.runtime == Runtime::Process;
     let driver = if is_process { VolumeDriver::Directory } else { VolumeDriver::Docker };
@@ -383,8 +392,8 @@ pub(crate) fn mounted_volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, Str
     volumes
 }
 
-/// Returns the host paths that a task mounts and that do not exist. A path that the agent cannot see is checked
-/// again outside the agent's sandbox, which may hide it.
+/// Returns the host paths that a task mounts and that do not exist. A path that the agent cannot
+/// see is checked again outside the agent's sandbox, which may hide it.
 async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
     let mut unseen = BTreeSet::new();
     for mount in &spec.service.mounts {
@@ -397,8 +406,8 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
     if unseen.is_empty() { Ok(unseen) } else { Ok(FindMissingPaths(unseen).run().await?) }
 }
 
-/// Returns those of `paths` that do not exist. A path that this user cannot access counts as existing, because
-/// Docker may have more privileges.
+/// Returns those of `paths` that do not exist. A path that this user cannot access counts as
+/// existing, because Docker may have more privileges.
 fn filter_missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
     paths.retain(|path| {
         fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)

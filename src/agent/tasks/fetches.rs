@@ -1,7 +1,8 @@
 //! Downloads the image and the files for a task while its predecessor still runs (decision 49).
 //!
-//! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further. It is reported
-//! apart from the tasks, and is not persisted: after a restart of the agent, the order is simply repeated.
+//! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further.
+//! It is reported apart from the tasks, and is not persisted: after a restart of the agent, the
+//! order is simply repeated.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -35,7 +36,8 @@ struct Fetch {
 }
 
 impl Fetches {
-    /// Starts a fetch, unless its slot already has a fetch. A cancelled fetch keeps its slot until it has cleaned up.
+    /// Starts a fetch, unless its slot already has a fetch. A cancelled fetch keeps its slot until
+    /// it has cleaned up.
     pub(crate) fn begin(&mut self, order: FetchOrder, app: Arc<AppSpec>, runner: TaskRunner) {
         self.by_id.entry(runner.id.clone()).or_insert_with(|| {
             let task = runner.task.clone();
@@ -50,7 +52,8 @@ impl Fetches {
         }
     }
 
-    /// Waits until the runner of any fetch has exited, and removes that fetch. This method is cancel safe.
+    /// Waits until the runner of any fetch has exited, and removes that fetch. This method is
+    /// cancel safe.
     pub(crate) async fn remove_next_finished(&mut self) {
         let runner = match self.runners.join_next_with_id().await {
             Some(Ok((runner, ()))) => runner,
@@ -69,7 +72,8 @@ impl Fetches {
 }
 
 impl Fetch {
-    /// Returns the progress of this fetch for the coordinator, or `None` if the fetch has been cancelled.
+    /// Returns the progress of this fetch for the coordinator, or `None` if the fetch has been
+    /// cancelled.
     fn report(&self) -> Option<FetchReport> {
         let task = self.task.borrow();
         if task.is_stopping {

@@ -21,7 +21,8 @@ pub(crate) struct ForeignContainer {
     pub(crate) directory: String,
     /// The project's first Compose file.
     pub(crate) file: String,
-    /// Whether the container runs a service of its Compose project. This is `false` for `docker compose run`.
+    /// Whether the container runs a service of its Compose project. This is `false` for
+    /// `docker compose run`.
     pub(crate) is_service: bool,
 }
 
@@ -61,13 +62,15 @@ pub(crate) async fn list(
         .collect())
 }
 
-/// Returns the `docker inspect` output for the container `id`, or JSON null if the container does not exist.
+/// Returns the `docker inspect` output for the container `id`, or JSON null if the container does
+/// not exist.
 pub(crate) async fn inspect(engine: &Engine, id: &str) -> Result<Value, DockerError> {
     Ok(engine.get::<Value>(&format!("/containers/{id}/json")).await?.unwrap_or_default())
 }
 
 impl ForeignContainer {
-    /// Converts an entry of Docker's container list. Returns `None` if the container is a task of `cluster`.
+    /// Converts an entry of Docker's container list. Returns `None` if the container is a task of
+    /// `cluster`.
     fn from_listed(listed: ListedContainer, cluster: &str) -> Option<Self> {
         let labels = listed.labels.unwrap_or_default();
         let owner = labels.get("raptor.cluster");
@@ -112,7 +115,8 @@ impl ForeignContainer {
         Some(Self { container, project, directory, file: file.display().to_string(), is_service })
     }
 
-    /// Returns whether this container runs a service of the Compose project that `takeover` replaces.
+    /// Returns whether this container runs a service of the Compose project that `takeover`
+    /// replaces.
     pub(crate) fn is_replaced_by(&self, takeover: &Takeover) -> bool {
         self.is_service && self.project == takeover.project && self.directory == takeover.directory
     }

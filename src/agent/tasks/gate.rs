@@ -1,5 +1,5 @@
-//! Delays the start of tasks and commands while an app's volumes are paused or restored, and keeps new data off
-//! a member that is being removed.
+//! Delays the start of tasks and commands while an app's volumes are paused or restored, and keeps
+//! new data off a member that is being removed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -63,10 +63,11 @@ impl StartGates {
     }
 }
 
-/// Returns the path of the file that holds the lease on the volumes of `app`. `services` is the directory of that
-/// name in raptor's home directory.
+/// Returns the path of the file that holds the lease on the volumes of `app`. `services` is the
+/// directory of that name in raptor's home directory.
 ///
-/// The fence finds containers by the name of this file, so the name differs for each member on a host.
+/// The fence finds containers by the name of this file, so the name differs for each member on a
+/// host.
 pub(crate) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
     services.join("memory").join(format!("lease.{me}.{app}"))
 }

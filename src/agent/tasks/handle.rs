@@ -1,4 +1,5 @@
-//! The handle through which the rest of the agent reads the state of this member's tasks, and sends them orders.
+//! The handle through which the rest of the agent reads the state of this member's tasks, and sends
+//! them orders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -31,7 +32,8 @@ use crate::tasks::one_off::{OneOffOrder, exec_with_options};
 /// How long a request for this member's report waits for the report to change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The number of log lines that are shown for a task that made a deploy fail, and the timeout for reading them.
+/// The number of log lines that are shown for a task that made a deploy fail, and the timeout for
+/// reading them.
 const LAST_LINES_MAX: usize = 20;
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -50,8 +52,8 @@ pub struct TasksHandle {
     pub(crate) own: Arc<watch::Sender<OwnTasks>>,
     /// When a coordinator last requested this member's report.
     pub(crate) asked_at: Arc<watch::Sender<Moment>>,
-    /// The runtimes and the task manager's queue. This is unset until the cluster has its first app, so that
-    /// clusters without apps never open a runtime.
+    /// The runtimes and the task manager's queue. This is unset until the cluster has its first
+    /// app, so that clusters without apps never open a runtime.
     pub(crate) local: Arc<OnceLock<LocalTasks>>,
     pub(crate) clock: Clock,
 }
@@ -69,8 +71,8 @@ pub(crate) struct LocalTasks {
 /// A batch of orders for the task manager.
 pub(crate) struct Orders {
     pub(crate) actions: Vec<TaskAction>,
-    /// The document stamps for which the actions are valid; see [`PerformActions::stamps`]. This is `None` for
-    /// orders that this member gives itself.
+    /// The document stamps for which the actions are valid; see [`PerformActions::stamps`]. This is
+    /// `None` for orders that this member gives itself.
     pub(crate) stamps: Option<BTreeSet<SchedulingStamp>>,
     pub(crate) one_off: Option<OneOffOrder>,
     /// Signalled when this member's report shows the effect of the orders.
@@ -98,8 +100,8 @@ impl TasksHandle {
         view.has_document.then(|| Arc::clone(&view.document.apps))
     }
 
-    /// Returns the report of this member's tasks, once its version differs from `after` or the long poll times out.
-    /// A report with version 0 means that the tasks are not known yet.
+    /// Returns the report of this member's tasks, once its version differs from `after` or the long
+    /// poll times out. A report with version 0 means that the tasks are not known yet.
     pub async fn own_report(&self, after: u64) -> MemberReport {
         self.asked_at.send_replace(self.clock.now());
         let mut own = self.own.subscribe();
@@ -109,8 +111,8 @@ impl TasksHandle {
         own.borrow_and_update().report(self.clock.now())
     }
 
-    /// Returns whether each task that should receive requests is ready, keyed by task id. Returns `None` until this
-    /// member has listed its tasks.
+    /// Returns whether each task that should receive requests is ready, keyed by task id. Returns
+    /// `None` until this member has listed its tasks.
     pub(crate) fn task_readiness(&self) -> Option<BTreeMap<String, bool>> {
         let report = self.own.borrow().report(self.clock.now());
         if report.version == 0 {
@@ -129,7 +131,8 @@ impl TasksHandle {
         Some(readiness)
     }
 
-    /// Passes the coordinator's orders to the task manager, and returns the first report that shows their effect.
+    /// Passes the coordinator's orders to the task manager, and returns the first report that shows
+    /// their effect.
     ///
     /// # Errors
     ///
@@ -141,7 +144,8 @@ impl TasksHandle {
         self.perform(order.actions, Some(order.stamps)).await
     }
 
-    /// Performs actions that this member has decided on itself, and returns the first report that shows their effect.
+    /// Performs actions that this member has decided on itself, and returns the first report that
+    /// shows their effect.
     ///
     /// # Errors
     ///
@@ -171,7 +175,8 @@ impl TasksHandle {
         Ok(self.own.borrow().report(self.clock.now()))
     }
 
-    /// Returns the last log lines of the task with the id `task`. The list is empty if this member has no such task.
+    /// Returns the last log lines of the task with the id `task`. The list is empty if this member
+    /// has no such task.
     pub async fn last_log_lines(&self, task: &str) -> Vec<String> {
         let (Ok(id), Some(local)) = (task.parse(), self.local.get()) else { return Vec::new() };
         let Some(kind) = self.own.borrow().tasks.get(&id).map(|task| task.runtime) else {
@@ -191,12 +196,13 @@ impl TasksHandle {
         found
     }
 
-    /// Returns the command line that executes `request` in a running task of `app` on this member. If several tasks
-    /// match, a ready task is preferred.
+    /// Returns the command line that executes `request` in a running task of `app` on this member.
+    /// If several tasks match, a ready task is preferred.
     ///
     /// # Errors
     ///
-    /// Fails if no matching task is running, or if the request has container options and the task is a process.
+    /// Fails if no matching task is running, or if the request has container options and the task
+    /// is a process.
     pub fn exec_command(
         &self,
         app: &str,
@@ -209,7 +215,8 @@ impl TasksHandle {
             .values()
             .filter(|task| task.id.app() == app && task.phase() == Some(&TaskPhase::Running))
             .filter(|task| {
-                // A deploy finishes while its old tasks are still draining. Skip them, because they are about to stop.
+                // A deploy finishes while its old tasks are still draining. Skip them, because they
+                // are about to stop.
                 let is_current = task.traffic == DrainState::Open && !task.is_stopping;
                 (is_current && task.id.service() == request.target)
                     || task.id.to_string() == request.target
@@ -230,8 +237,9 @@ impl TasksHandle {
         })
     }
 
-    /// Returns the metrics of this member's tasks, and of this cluster's routes in the host's gateway.
-    /// `is_on_other_host` returns whether a standby is on another host, so that its copy protects the data.
+    /// Returns the metrics of this member's tasks, and of this cluster's routes in the host's
+    /// gateway. `is_on_other_host` returns whether a standby is on another host, so that its copy
+    /// protects the data.
     pub async fn metrics(&self, is_on_other_host: impl Fn(NodeId) -> bool) -> Vec<MetricFamily> {
         let own = self.own.borrow().report(self.clock.now());
         if own.tasks.is_empty() && own.listeners.is_empty() {

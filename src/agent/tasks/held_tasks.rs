@@ -1,7 +1,7 @@
 //! Decides, without I/O, which stopped containers a member resumes by itself after a reboot.
 //!
-//! Usually the coordinator resumes them, in the order of their dependencies (decision 26). A worker may have no
-//! coordinator.
+//! Usually the coordinator resumes them, in the order of their dependencies (decision 26). A worker
+//! may have no coordinator.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ pub(super) fn is_held(task: &KnownTask, now: Moment) -> bool {
         && matches!(task.phase(), Some(TaskPhase::Exited { exit }) if exit.code.is_none())
 }
 
-/// Returns the held tasks that this member may resume by itself. `asked_at` is when a coordinator last requested
-/// this member's report. Without a coordinator, only dependencies on this member are considered.
+/// Returns the held tasks that this member may resume by itself. `asked_at` is when a coordinator
+/// last requested this member's report. Without a coordinator, only dependencies on this member are
+/// considered.
 pub(super) fn resumable_tasks(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
     let has_coordinator = now.since(asked_at) < COORDINATOR_TIMEOUT;
 

@@ -1,6 +1,8 @@
-//! Hides raptor's home directory from a container that mounts a parent directory, as monitoring tools do with `/`.
+//! Hides raptor's home directory from a container that mounts a parent directory, as monitoring
+//! tools do with `/`.
 //!
-//! The home directory contains the member's key and the agent's socket, which give control over all members.
+//! The home directory contains the member's key and the agent's socket, which give control over all
+//! members.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -10,8 +12,8 @@ use raptor_model::AppSpec;
 use raptor_model::service::{Mount, MountSource, Runtime, ServiceSpec};
 use raptor_sys::files::outermost_home;
 
-/// Adds mounts to `service` that hide the home directory, and the snapshot repositories if a symbolic link puts
-/// them on another disk. This function blocks.
+/// Adds mounts to `service` that hide the home directory, and the snapshot repositories if a
+/// symbolic link puts them on another disk. This function blocks.
 pub(super) fn hide_with_repositories(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     let outermost = outermost_home(own_home);
     hide(outermost, app, service);
@@ -25,7 +27,8 @@ pub(super) fn hide_with_repositories(own_home: &Path, app: &AppSpec, service: &m
     }
 }
 
-/// Mounts an empty tmpfs wherever the container would see the directory `home`. This function blocks.
+/// Mounts an empty tmpfs wherever the container would see the directory `home`. This function
+/// blocks.
 fn hide(home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     if service.runtime == Runtime::Process {
         return;
@@ -44,7 +47,8 @@ fn hide(home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
             other.target.len() > mount.target.len() && target.starts_with(&other.target)
         });
 
-        // The tmpfs would propagate through a shared mount to the host, and hide the real home directory.
+        // The tmpfs would propagate through a shared mount to the host, and hide the real home
+        // directory.
         let is_shared =
             mount.options.iter().any(|option| option == "shared" || option == "rshared");
         let is_visible = is_recursive || device(&source) == device(&home);

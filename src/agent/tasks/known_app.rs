@@ -19,7 +19,8 @@ type Targets = BTreeMap<Revision, BTreeMap<String, ServiceTarget>>;
 pub(crate) struct KnownApp {
     pub(crate) record: Arc<AppRecord>,
     pub(crate) specs: BTreeMap<Revision, Arc<AppSpec>>,
-    /// The desired state of each service. It is computed on first use, because only the coordinator needs it.
+    /// The desired state of each service. It is computed on first use, because only the coordinator
+    /// needs it.
     targets: OnceLock<Targets>,
     /// The version of each secret that is part of a fingerprint, keyed by secret name.
     secret_versions: BTreeMap<String, String>,
@@ -47,7 +48,8 @@ impl KnownApp {
                 .all(|(secret, version)| vault.version(secret).unwrap_or_default() == *version)
     }
 
-    /// Parses the desired and the last good revision of an app. Revisions that `earlier` has parsed are reused.
+    /// Parses the desired and the last good revision of an app. Revisions that `earlier` has parsed
+    /// are reused.
     pub(crate) fn read(record: &Arc<AppRecord>, vault: &Vault, earlier: Option<&Self>) -> Self {
         let mut specs = BTreeMap::new();
         let mut secret_versions = BTreeMap::new();
@@ -106,7 +108,8 @@ impl KnownApp {
         self.record.observed.last_good.as_ref().unwrap_or(self.record.intent.desired.revision())
     }
 
-    /// Returns the fingerprint of `service` in `revision`, or an empty fingerprint if either is unknown.
+    /// Returns the fingerprint of `service` in `revision`, or an empty fingerprint if either is
+    /// unknown.
     pub(crate) fn fingerprint(&self, revision: &Revision, service: &str) -> Fingerprint {
         match self.specs.get(revision) {
             Some(spec) if spec.services.contains_key(service) => {
@@ -140,21 +143,24 @@ impl KnownApp {
             .is_some_and(|spec| desired::job_kind(&self.record, spec, service).is_some())
     }
 
-    /// Returns the last good revision while a deploy replaces it. Its published ports must keep working meanwhile.
+    /// Returns the last good revision while a deploy replaces it. Its published ports must keep
+    /// working meanwhile.
     pub(crate) fn replaced_spec(&self) -> Option<&Arc<AppSpec>> {
         let good = self.specs.get(self.record.observed.last_good.as_ref()?)?;
         let target = self.target_spec()?;
         if Arc::ptr_eq(target, good) { None } else { Some(good) }
     }
 
-    /// Returns the revision that should run, and whose ports are published. Returns `None` if this version of raptor
-    /// cannot parse that revision, or if a failed takeover gives the ports back to Docker Compose.
+    /// Returns the revision that should run, and whose ports are published. Returns `None` if this
+    /// version of raptor cannot parse that revision, or if a failed takeover gives the ports back
+    /// to Docker Compose.
     pub(crate) fn target_spec(&self) -> Option<&Arc<AppSpec>> {
         self.specs.get(self.target_revision()?)
     }
 
-    /// Returns the id of the revision that should run: the desired revision, or the last good revision if the deploy
-    /// has failed. Returns `None` if a failed takeover gives the ports back to Docker Compose.
+    /// Returns the id of the revision that should run: the desired revision, or the last good
+    /// revision if the deploy has failed. Returns `None` if a failed takeover gives the ports back
+    /// to Docker Compose.
     pub(crate) fn target_revision(&self) -> Option<&Revision> {
         if self.record.is_takeover_failed() {
             return None;

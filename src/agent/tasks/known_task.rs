@@ -1,5 +1,5 @@
-//! Tracks the state of each task on this member, from its orders, its runner's progress and its runtime's status.
-//! The member's report for the coordinator is derived from that state.
+//! Tracks the state of each task on this member, from its orders, its runner's progress and its
+//! runtime's status. The member's report for the coordinator is derived from that state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,14 +30,15 @@ use crate::tasks::restarts::Restarts;
 /// How long a task must stay ready to count as recovered from its restarts.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
-/// A task counts as failing after this many restarts, either since it last recovered or within a few minutes.
+/// A task counts as failing after this many restarts, either since it last recovered or within a
+/// few minutes.
 const FAILING_RESTARTS: u32 = 5;
 
 /// The number of failed attempts to stop a task after which the task is reported as a problem.
 const FAILING_STOPS: u32 = 3;
 
-/// How long an unready task is reported as starting before its health check is blamed. Even a task without a
-/// health check or a port may be unready for this long.
+/// How long an unready task is reported as starting before its health check is blamed. Even a task
+/// without a health check or a port may be unready for this long.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
 /// How long a task is polled after it became ready, because it may still open more ports.
@@ -49,7 +50,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// `update_config.monitor` can last for hours.
 const LONG_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Everything that this member knows about one task. The task manager and the task's runner share this state.
+/// Everything that this member knows about one task. The task manager and the task's runner share
+/// this state.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub(crate) struct KnownTask {
@@ -58,35 +60,39 @@ pub(crate) struct KnownTask {
     /// The revision with which the task was started.
     pub(crate) revision: Revision,
     pub(crate) fingerprint: Fingerprint,
-    /// The definition of the task's app. The task needs it until it has stopped, even if the document has changed or
-    /// removed the app by then.
+    /// The definition of the task's app. The task needs it until it has stopped, even if the
+    /// document has changed or removed the app by then.
     app: Option<Arc<AppSpec>>,
     /// The ports that are probed for readiness if the service defines no health check.
     readiness_ports: Vec<u16>,
-    /// The condition under which the runtime restarts the task without a limit. This is `Never` for a job, and for a
-    /// service with `max_attempts`.
+    /// The condition under which the runtime restarts the task without a limit. This is `Never` for
+    /// a job, and for a service with `max_attempts`.
     unlimited_restart: RestartCondition,
     pub(crate) is_job: bool,
     created: Moment,
 
     // Orders for the runner.
-    /// The host names that resolve to the gateway. The runner does not create the task while this is `None`.
+    /// The host names that resolve to the gateway. The runner does not create the task while this
+    /// is `None`.
     pub(crate) hosts: Option<BTreeMap<String, IpAddr>>,
     /// The number of the first gateway routing table that marks the task as draining.
     pub(crate) drain_table: Option<u64>,
     pub(crate) is_stopping: bool,
     pub(crate) must_resume: bool,
-    /// Whether the task has stayed ready since it was last started. If not, it is replaced instead of resumed.
+    /// Whether the task has stayed ready since it was last started. If not, it is replaced instead
+    /// of resumed.
     pub(crate) may_resume: bool,
 
     // The runner's progress.
     pub(crate) is_starting: bool,
-    /// The state of the task's process until the runtime confirms its start. The state leaves `NotBegun` only once,
-    /// so either the start or a cancellation wins.
+    /// The state of the task's process until the runtime confirms its start. The state leaves
+    /// `NotBegun` only once, so either the start or a cancellation wins.
     unconfirmed_program: ProgramState,
-    /// Whether the task may run only under a volume lease. This is known only if this agent has started the task.
+    /// Whether the task may run only under a volume lease. This is known only if this agent has
+    /// started the task.
     pub(crate) needs_lease: bool,
-    /// Whether the task would have unnamed volumes; see [`FetchReport::has_unnamed_volumes`]. Only a fetch sets this.
+    /// Whether the task would have unnamed volumes; see [`FetchReport::has_unnamed_volumes`]. Only
+    /// a fetch sets this.
     pub(crate) has_unnamed_volumes: bool,
     /// A description of the current step of the task's start, such as pulling the image.
     pub(crate) stage: String,
@@ -101,7 +107,8 @@ pub(crate) struct KnownTask {
     // The status from the runtime.
     pub(crate) status: Option<TaskStatus>,
     is_ready: bool,
-    /// How long the runtime has confirmed that the task is ready, in whole seconds; see [`MemberTask::confirmed_for`].
+    /// How long the runtime has confirmed that the task is ready, in whole seconds; see
+    /// [`MemberTask::confirmed_for`].
     confirmed_for: Option<Duration>,
     was_ready: bool,
     last_exit: Option<TaskExit>,
@@ -111,8 +118,8 @@ pub(crate) struct KnownTask {
     is_failure_notified: bool,
     /// When the task last started, or changed between ready and unready.
     since: Moment,
-    /// How long the task has been observed to be unready. This is rounded down to whole seconds, so that not every
-    /// listing causes a new report.
+    /// How long the task has been observed to be unready. This is rounded down to whole seconds, so
+    /// that not every listing causes a new report.
     unready_for: Duration,
 }
 
@@ -198,7 +205,8 @@ impl KnownTask {
         self.app.as_deref()
     }
 
-    /// Returns a shared pointer to the definition of the task's app, which a caller can keep across an `await`.
+    /// Returns a shared pointer to the definition of the task's app, which a caller can keep across
+    /// an `await`.
     pub(crate) fn shared_app(&self) -> Option<Arc<AppSpec>> {
         self.app.clone()
     }
@@ -207,14 +215,15 @@ impl KnownTask {
         self.app()?.services.get(self.id.service())
     }
 
-    /// Returns whether the task's process has exited, and neither the runtime nor the coordinator will restart it.
+    /// Returns whether the task's process has exited, and neither the runtime nor the coordinator
+    /// will restart it.
     pub(crate) fn is_finished(&self) -> bool {
         let (Some(TaskPhase::Exited { exit }), Some(service)) = (self.phase(), self.service())
         else {
             return false;
         };
-        // A restart of Docker gives a failed job more attempts. It also resumes any other service, whose exit may
-        // have been part of a shutdown.
+        // A restart of Docker gives a failed job more attempts. It also resumes any other service,
+        // whose exit may have been part of a shutdown.
         match service.restart.condition {
             RestartCondition::Never => true,
             RestartCondition::OnFailure => self.is_job && exit.code == Some(0),
@@ -283,7 +292,8 @@ impl KnownTask {
         let has_begun =
             self.phase() == Some(&TaskPhase::Starting) && status.phase != TaskPhase::Starting;
 
-        // A changed restart count means that the task has exited and restarted between two listings.
+        // A changed restart count means that the task has exited and restarted between two
+        // listings.
         if is_ready != self.is_ready || restarts != Some(status.restarts) || has_begun {
             self.since = now;
         }
@@ -316,8 +326,9 @@ impl KnownTask {
         self.update_unready_time(observed_at);
     }
 
-    /// Updates how long the task has been unready. Call this only when the runtime has responded or failed, because
-    /// a busy Docker engine can take seconds to respond, and the task may have become ready meanwhile.
+    /// Updates how long the task has been unready. Call this only when the runtime has responded or
+    /// failed, because a busy Docker engine can take seconds to respond, and the task may have
+    /// become ready meanwhile.
     pub(crate) fn update_unready_time(&mut self, now: Moment) {
         if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
             let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
@@ -325,9 +336,11 @@ impl KnownTask {
         }
     }
 
-    /// Returns how often the runtime must be polled for this task, or `None` if the runtime's events are enough.
+    /// Returns how often the runtime must be polled for this task, or `None` if the runtime's
+    /// events are enough.
     ///
-    /// No event says that a task is still unready, that it is still ready, or that it has opened a port.
+    /// No event says that a task is still unready, that it is still ready, or that it has opened a
+    /// port.
     pub(crate) fn poll_interval(&self, now: Moment) -> Option<Duration> {
         match self.state(now) {
             TaskState::Unready { .. } => Some(POLL_INTERVAL),
@@ -345,7 +358,8 @@ impl KnownTask {
         restarts.saturating_sub(self.restarts_when_ready)
     }
 
-    /// Returns `true` once each time that the task starts to crash repeatedly, even if it is ready between crashes.
+    /// Returns `true` once each time that the task starts to crash repeatedly, even if it is ready
+    /// between crashes.
     pub(crate) fn detect_new_crash_loop(&mut self) -> bool {
         let is_failing = self.restarts_since_stable() >= FAILING_RESTARTS
             || self.recent_restarts.count_in_last_burst() >= FAILING_RESTARTS as usize;
@@ -370,7 +384,8 @@ impl KnownTask {
         self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), describe_exit)
     }
 
-    /// Returns whether the task was recently killed for lack of memory; see [`TaskReport::is_out_of_memory`].
+    /// Returns whether the task was recently killed for lack of memory; see
+    /// [`TaskReport::is_out_of_memory`].
     fn is_out_of_memory(&self, now: Moment) -> bool {
         // A kill of last week does not explain why the task is unhealthy today.
         let is_old = self.phase() == Some(&TaskPhase::Running)
@@ -378,7 +393,8 @@ impl KnownTask {
         !is_old && self.last_exit.as_ref().is_some_and(|exit| exit.is_out_of_memory)
     }
 
-    /// Returns a remark about failed stops or recent restarts, with its severity; see [`TaskReport::note`].
+    /// Returns a remark about failed stops or recent restarts, with its severity; see
+    /// [`TaskReport::note`].
     fn note(&self, now: Moment) -> (Option<Severity>, String) {
         if self.failed_stops >= FAILING_STOPS {
             return (
@@ -412,7 +428,8 @@ impl KnownTask {
                 let code = if exit.is_stopped { None } else { exit.code };
                 TaskState::Ended { exit_code: code.unwrap_or(EXIT_UNKNOWN) }
             } else if self.runtime == RuntimeKind::Docker && self.may_resume {
-                // Resuming the same container keeps the files that it has written outside its volumes.
+                // Resuming the same container keeps the files that it has written outside its
+                // volumes.
                 TaskState::Held
             } else {
                 TaskState::Unready { lasted, was_ready: true, has_failed: true }
@@ -524,7 +541,8 @@ impl KnownTask {
         }
     }
 
-    /// Returns a message that names the health check or port that a running task has not passed yet.
+    /// Returns a message that names the health check or port that a running task has not passed
+    /// yet.
     fn describe_pending_check(&self) -> String {
         let ports: Vec<String> = self.readiness_ports.iter().map(u16::to_string).collect();
         let ports = ports.join(" or ");
@@ -550,7 +568,8 @@ impl KnownTask {
 
     /// Returns the advice that follows a message about a failing health check, or an empty string.
     ///
-    /// The output of a check is in no log. The advice does not quote the command, which may contain a password.
+    /// The output of a check is in no log. The advice does not quote the command, which may contain
+    /// a password.
     fn health_check_advice(&self) -> &'static str {
         match self.service().map(|service| &service.healthcheck.test) {
             Some(HealthTest::Command(_) | HealthTest::Shell(_)) => {
@@ -569,7 +588,8 @@ fn describe_exit(exit: &TaskExit) -> String {
     }
 }
 
-/// The state of this member's tasks, runtimes and gateway, from which its [`MemberReport`] is built.
+/// The state of this member's tasks, runtimes and gateway, from which its [`MemberReport`] is
+/// built.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct OwnTasks {
@@ -595,12 +615,14 @@ pub(crate) struct OwnTasks {
 }
 
 impl OwnTasks {
-    /// Replaces the state with `next`, and increases the version. Returns `false` if nothing has changed.
+    /// Replaces the state with `next`, and increases the version. Returns `false` if nothing has
+    /// changed.
     pub(crate) fn replace(&mut self, next: Self) -> bool {
         let next = Self { version: self.version, ..next };
         let is_new = self.version == 0 || *self != next;
         if is_new {
-            // Each agent starts at a different version, because a caller may still wait with the previous agent's.
+            // Each agent starts at a different version, because a caller may still wait with the
+            // previous agent's.
             let version = self.version.max(next.instance.into()) + 1;
             *self = Self { version, ..next };
         }
@@ -649,7 +671,8 @@ pub(crate) fn architecture() -> &'static str {
     }
 }
 
-/// Returns the machine's total memory in bytes, or 0 if it cannot be read. The first successful read is cached.
+/// Returns the machine's total memory in bytes, or 0 if it cannot be read. The first successful
+/// read is cached.
 fn memory_bytes() -> u64 {
     static KNOWN: OnceLock<u64> = OnceLock::new();
     if let Some(bytes) = KNOWN.get() {
@@ -658,7 +681,8 @@ fn memory_bytes() -> u64 {
     total_memory().map_or(0, |bytes| *KNOWN.get_or_init(|| bytes))
 }
 
-/// The highest serial number used in each slot, keyed by app, service and slot, so that no task id is used twice.
+/// The highest serial number used in each slot, keyed by app, service and slot, so that no task id
+/// is used twice.
 #[derive(Debug, Default)]
 pub(crate) struct Serials(BTreeMap<(String, String, u32), u64>);
 
@@ -677,8 +701,8 @@ impl Serials {
         self.0.retain(|(app, ..), _| is_kept(app));
     }
 
-    /// Allocates the id for a new task in a slot. `last_serial` is the slot's highest serial number on any member.
-    /// Returns `None` if the names do not form a valid id.
+    /// Allocates the id for a new task in a slot. `last_serial` is the slot's highest serial number
+    /// on any member. Returns `None` if the names do not form a valid id.
     pub(crate) fn next_id(
         &mut self,
         app: &str,

@@ -1,5 +1,5 @@
-//! Reads the logs of an app on this member, merged by timestamp. Also keeps the last lines of replaced, moved and
-//! removed tasks for a day.
+//! Reads the logs of an app on this member, merged by timestamp. Also keeps the last lines of
+//! replaced, moved and removed tasks for a day.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ const QUEUE_CAPACITY: usize = 256;
 pub enum LogEvent {
     /// One line of a task's output.
     Line(LogRecord),
-    /// Marks the end of the lines that existed when the logs were requested. Those lines are sorted by time.
+    /// Marks the end of the lines that existed when the logs were requested. Those lines are sorted
+    /// by time.
     EndOfBacklog,
 }
 
@@ -67,7 +68,8 @@ impl<'a> MergedLogs<'a> {
         Self { logs }
     }
 
-    /// Returns the oldest line that has not been returned yet, or `None` when all logs are exhausted.
+    /// Returns the oldest line that has not been returned yet, or `None` when all logs are
+    /// exhausted.
     pub async fn next(&mut self) -> Option<LogRecord> {
         let logs = self.logs.iter().enumerate();
         let (index, _) = logs.min_by_key(|(_, (line, _))| line.at)?;
@@ -80,9 +82,11 @@ impl<'a> MergedLogs<'a> {
 }
 
 impl TasksHandle {
-    /// Streams the existing log lines of an app's tasks on this member, followed by [`LogEvent::EndOfBacklog`].
+    /// Streams the existing log lines of an app's tasks on this member, followed by
+    /// [`LogEvent::EndOfBacklog`].
     ///
-    /// With `follow`, the stream continues with new lines, including those of new tasks, until the receiver is dropped.
+    /// With `follow`, the stream continues with new lines, including those of new tasks, until the
+    /// receiver is dropped.
     pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let handle = self.clone();
@@ -98,8 +102,8 @@ impl TasksHandle {
         receiver
     }
 
-    /// Returns the logs that match `request`, keyed by task id. A task that its runtime does not know yet has no log.
-    /// The access log of a service gets an id with slot and serial 0.
+    /// Returns the logs that match `request`, keyed by task id. A task that its runtime does not
+    /// know yet has no log. The access log of a service gets an id with slot and serial 0.
     fn sources<'a>(
         &self,
         local: &'a LocalTasks,
@@ -192,7 +196,8 @@ impl TasksHandle {
         }
     }
 
-    /// Returns the saved logs of the removed tasks that match `request`, as one stream for each task.
+    /// Returns the saved logs of the removed tasks that match `request`, as one stream for each
+    /// task.
     async fn previous_lines(
         &self,
         app: &str,
@@ -220,7 +225,8 @@ fn is_selected(id: &TaskId, app: &str, service: Option<&String>) -> bool {
     id.app() == app && service.is_none_or(|service| id.service() == service.as_str())
 }
 
-/// Returns the last `tail` lines of a log, and a cursor for the skipped lines that directly precede them.
+/// Returns the last `tail` lines of a log, and a cursor for the skipped lines that directly precede
+/// them.
 async fn last_lines(
     source: LogSource<'_>,
     id: &TaskId,
@@ -230,7 +236,8 @@ async fn last_lines(
     let query = LogQuery { since, tail: Some(tail.max(1)), follow: false };
     let mut lines: Vec<LogRecord> = read(source, id, query).collect().await;
     if let Some(at) = lines.last().map(|line| line.at) {
-        // The cursor must count all lines with the last timestamp, and the tail may have cut some of them off.
+        // The cursor must count all lines with the last timestamp, and the tail may have cut some
+        // of them off.
         let query = LogQuery { since: Some(at), ..LogQuery::default() };
         lines.retain(|line| line.at < at);
         lines.extend(read(source, id, query).collect::<Vec<_>>().await);
@@ -293,13 +300,15 @@ const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 const LINES_MAX: usize = 10_000;
 const SIZE_MAX: usize = 1024 * 1024;
 
-/// The most removed tasks whose logs are kept. A task that fails immediately is replaced again and again.
+/// The most removed tasks whose logs are kept. A task that fails immediately is replaced again and
+/// again.
 const TASKS_MAX: usize = 100;
 
 /// The longest time for which saving a task's log may delay the task's removal.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The saved logs of removed tasks. Each task has a file called `MILLISECONDS-ID`, with one JSON record per line.
+/// The saved logs of removed tasks. Each task has a file called `MILLISECONDS-ID`, with one JSON
+/// record per line.
 #[derive(Debug, Clone)]
 pub(crate) struct PreviousLogs {
     directory: PathBuf,
@@ -374,7 +383,8 @@ impl PreviousLogs {
         files
     }
 
-    /// Returns the saved lines of each task that `is_selected` accepts. Each task's lines are sorted by time.
+    /// Returns the saved lines of each task that `is_selected` accepts. Each task's lines are
+    /// sorted by time.
     pub(crate) fn read(&self, is_selected: impl Fn(&TaskId) -> bool) -> Vec<Vec<LogRecord>> {
         let now = wall_clock();
         self.files()

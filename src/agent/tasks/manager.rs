@@ -1,8 +1,10 @@
-//! Manages the tasks of this member. The manager starts a runner for each task, passes on the coordinator's orders,
-//! and builds the gateway's routing table and the member's report from the state of the tasks.
+//! Manages the tasks of this member. The manager starts a runner for each task, passes on the
+//! coordinator's orders, and builds the gateway's routing table and the member's report from the
+//! state of the tasks.
 //!
-//! The manager's loop only waits for events. Every call to a runtime or the gateway runs in a separate future in one
-//! of the manager's `JoinSet`s, and is cancelled when the manager is dropped.
+//! The manager's loop only waits for events. Every call to a runtime or the gateway runs in a
+//! separate future in one of the manager's `JoinSet`s, and is cancelled when the manager is
+//! dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -64,8 +66,8 @@ use crate::tasks::task_spec::TaskPreparer;
 /// How often an unavailable runtime is polled if an app needs it.
 const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a new agent waits for the networks of its tasks and for the gateway. Its first routing table and its
-/// first report replace those of the previous agent, so they should be complete.
+/// How long a new agent waits for the networks of its tasks and for the gateway. Its first routing
+/// table and its first report replace those of the previous agent, so they should be complete.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to check whether a container that a boot has left stopped may start.
@@ -97,7 +99,8 @@ pub(crate) struct ManagerInput {
     machine: GatewayNetwork,
 }
 
-/// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next agent.
+/// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next
+/// agent.
 pub(crate) struct TaskManager {
     me: NodeId,
     socket: PathBuf,
@@ -112,9 +115,11 @@ pub(crate) struct TaskManager {
     input: ManagerInput,
     orders: mpsc::Receiver<Orders>,
     copies: watch::Receiver<MemberReplicationReport>,
-    /// The futures that watch the runtimes, the gateway and the firewall. The first reconciliation starts them.
+    /// The futures that watch the runtimes, the gateway and the firewall. The first reconciliation
+    /// starts them.
     watchers: JoinSet<()>,
-    /// A random number that identifies this run of the agent; see [`raptor_api::MemberReport::instance`].
+    /// A random number that identifies this run of the agent; see
+    /// [`raptor_api::MemberReport::instance`].
     instance: u32,
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,
@@ -145,16 +150,18 @@ struct ManagedTask {
     /// The state of the task, shared with its runner.
     known: watch::Sender<KnownTask>,
     runner: task::Id,
-    /// The number of the first routing table in which the task is ready, or `None` while it is not ready.
+    /// The number of the first routing table in which the task is ready, or `None` while it is not
+    /// ready.
     ready_table: Option<u64>,
-    /// Whether the task was ordered before its runtime's first listing; see [`TaskRunner::run_placeholder`].
+    /// Whether the task was ordered before its runtime's first listing; see
+    /// [`TaskRunner::run_placeholder`].
     is_premature: bool,
     hosts: Option<AssignedHosts>,
 }
 
 impl ManagedTask {
-    /// Returns the service names that this container resolves to the gateway. Returns `None` if the task is not a
-    /// running container, or has no such names.
+    /// Returns the service names that this container resolves to the gateway. Returns `None` if the
+    /// task is not a running container, or has no such names.
     fn names(&self) -> Option<ResolvableServiceNames> {
         let known = self.known.borrow();
         let status = known.status.as_ref().filter(|status| status.phase == TaskPhase::Running)?;
@@ -171,7 +178,8 @@ impl ManagedTask {
     }
 }
 
-/// The host names that a container has been given, with the routing table and the container start that they are for.
+/// The host names that a container has been given, with the routing table and the container start
+/// that they are for.
 struct AssignedHosts {
     table: u64,
     started_at: Option<Timestamp>,
@@ -275,7 +283,8 @@ impl TaskManager {
             input: ManagerInput::default(),
             orders,
             watchers: JoinSet::new(),
-            // This cannot fail in practice, because the agent does not start without a source of randomness.
+            // This cannot fail in practice, because the agent does not start without a source of
+            // randomness.
             instance: random_bytes().map_or(0, u32::from_le_bytes),
             tasks: BTreeMap::new(),
             serials: Serials::default(),
@@ -306,7 +315,8 @@ impl TaskManager {
         watchers.spawn(gateway.clone().ping_periodically(Arc::clone(wake)).boxed());
         watchers.spawn(self.firewall.clone().watch_rules_file(Arc::clone(wake)).boxed());
 
-        // The first report must list the plug-ins, or the planner would move their tasks away after each restart.
+        // The first report must list the plug-ins, or the planner would move their tasks away after
+        // each restart.
         let home = preparer.home.root().to_owned();
         self.plugins.send_replace(enabled_plugins(&home));
         watchers.spawn(watch_plugins(home, self.plugins.clone(), Arc::clone(wake)).boxed());
@@ -318,7 +328,8 @@ impl TaskManager {
             && self.startup_deadline.is_none_or(|deadline| Instant::now() < deadline)
     }
 
-    /// Applies the latest listings of the runtimes, and then updates the gateway's routing table and the report.
+    /// Applies the latest listings of the runtimes, and then updates the gateway's routing table
+    /// and the report.
     fn update_tasks(&mut self) {
         for kind in RuntimeKind::ALL {
             self.observe(kind);
@@ -394,8 +405,9 @@ impl TaskManager {
             || self.tasks.values().any(|task| task.known.borrow().runtime == kind)
     }
 
-    /// Updates the tasks from the latest listing of a runtime, and adopts unknown tasks. A task that is missing from
-    /// the listing is left to its runner, which knows whether the listing is recent enough.
+    /// Updates the tasks from the latest listing of a runtime, and adopts unknown tasks. A task
+    /// that is missing from the listing is left to its runner, which knows whether the listing is
+    /// recent enough.
     fn observe(&mut self, kind: RuntimeKind) {
         let Some(runtime) = self.runtimes.get_mut(&kind) else { return };
         let listing = runtime.watch.listing();
@@ -413,7 +425,8 @@ impl TaskManager {
                 if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
                     tracing::warn!(error = %reason, "a runtime is not responding");
                 }
-                // Otherwise a rolling update would wait forever for a member whose Docker engine has died.
+                // Otherwise a rolling update would wait forever for a member whose Docker engine
+                // has died.
                 for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {
                     task.known.send_modify(|task| task.update_unready_time(now));
                 }
@@ -423,7 +436,8 @@ impl TaskManager {
         };
 
         for status in statuses {
-            // A premature task got its id before the runtime's ids were known. The real task takes it back.
+            // A premature task got its id before the runtime's ids were known. The real task takes
+            // it back.
             let Some(task) = self.tasks.get(&status.id).filter(|task| !task.is_premature) else {
                 self.adopt(kind, status);
                 continue;
@@ -443,7 +457,8 @@ impl TaskManager {
         self.names.request_idle_recheck();
 
         if is_first_listing {
-            // An earlier agent may have died before it created a task, or missed the task's removal.
+            // An earlier agent may have died before it created a task, or missed the task's
+            // removal.
             let exists = |id: &TaskId| self.tasks.get(id).is_some_and(|task| !task.is_premature);
             MountClaims::of(&self.context.preparer.home).retain(kind, exists);
         }
@@ -566,7 +581,8 @@ impl TaskManager {
         self.fetches.begin(order, app, runner);
     }
 
-    /// Returns whether a fetch is still needed. A later deploy, a rollback or a removal can make it obsolete.
+    /// Returns whether a fetch is still needed. A later deploy, a rollback or a removal can make it
+    /// obsolete.
     fn is_wanted(&self, order: &FetchOrder) -> bool {
         let Some(app) = self.known.get(&order.app) else { return false };
         app.target_revision()
@@ -575,7 +591,8 @@ impl TaskManager {
 
     fn start_one_off(&mut self, mut order: OneOffOrder) {
         order.app = self.context.preparer.vault.decrypt_service(&order.app, &order.service);
-        // No coordinator numbers one-off tasks. Using the time keeps their ids unique across restarts of the agent.
+        // No coordinator numbers one-off tasks. Using the time keeps their ids unique across
+        // restarts of the agent.
         let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
         let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
         let (Some(id), Some(kind)) = (id, kind) else { return };
@@ -596,8 +613,9 @@ impl TaskManager {
         }
     }
 
-    /// Returns the app definition from which to start an ordered task. Returns `None` if the task already exists, or
-    /// if the revision or a secret has not reached this member yet. The coordinator then repeats the order.
+    /// Returns the app definition from which to start an ordered task. Returns `None` if the task
+    /// already exists, or if the revision or a secret has not reached this member yet. The
+    /// coordinator then repeats the order.
     fn revision_to_start(
         &self,
         app: &str,
@@ -619,8 +637,8 @@ impl TaskManager {
         self.open_revision(app, service, revision, fingerprint)
     }
 
-    /// Returns a revision of `app` with the sealed values of `service` decrypted. Returns `None` until this member
-    /// has the revision and its secrets, or if this member does not accept tasks.
+    /// Returns a revision of `app` with the sealed values of `service` decrypted. Returns `None`
+    /// until this member has the revision and its secrets, or if this member does not accept tasks.
     fn open_revision(
         &self,
         app: &str,
@@ -679,8 +697,8 @@ impl TaskManager {
         }
     }
 
-    /// Drains and stops the tasks of removed apps, and then removes their networks. Each member does this by itself,
-    /// because the coordinator has no plan for a removed app.
+    /// Drains and stops the tasks of removed apps, and then removes their networks. Each member
+    /// does this by itself, because the coordinator has no plan for a removed app.
     fn stop_removed_apps(&mut self) {
         let now = self.apps.clock.now();
         for (id, task) in self.tasks.iter().filter(|(id, _)| !self.known.contains_key(id.app())) {
@@ -726,7 +744,8 @@ impl TaskManager {
 
         let mut table = Vec::new();
         let network = &self.input.network;
-        // If two apps want one port, every gateway must give it to the same one: the first in the table.
+        // If two apps want one port, every gateway must give it to the same one: the first in the
+        // table.
         let mut by_age: Vec<_> = self.known.iter().collect();
         by_age.sort_by_key(|(_, known)| known.record.intent.created_at);
         for (name, known) in by_age {
@@ -800,7 +819,8 @@ impl TaskManager {
                     task.drain_table = Some(table);
                     return true;
                 }
-                // The gateway must already listen on the addresses of the names that a container gets.
+                // The gateway must already listen on the addresses of the names that a container
+                // gets.
                 let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
                 if task.is_starting && task.hosts.is_none() && are_names_open {
                     task.hosts = task.app().map(|app| {
@@ -849,8 +869,8 @@ impl TaskManager {
         }
     }
 
-    /// Returns whether a container of a removed app must stay in the report until the app's networks are gone.
-    /// `service rm` finishes as soon as no task of the app is reported.
+    /// Returns whether a container of a removed app must stay in the report until the app's
+    /// networks are gone. `service rm` finishes as soon as no task of the app is reported.
     fn awaits_network_removal(&self, task: &KnownTask) -> bool {
         let app = task.id.app();
         task.runtime == RuntimeKind::Docker
@@ -858,8 +878,8 @@ impl TaskManager {
             && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
     }
 
-    /// Returns `task` as this agent last reported it. Before the first report, a task of an unfinished deploy counts
-    /// as not ready.
+    /// Returns `task` as this agent last reported it. Before the first report, a task of an
+    /// unfinished deploy counts as not ready.
     fn previously_reported(&self, own: &OwnTasks, task: &KnownTask) -> KnownTask {
         if let Some(reported) = own.tasks.get(&task.id) {
             return reported.clone();
@@ -878,8 +898,8 @@ impl TaskManager {
         let now = self.apps.clock.now();
         let published = self.context.gateway.last_publish_outcome();
         self.apps.own.send_if_modified(|own| {
-            // Keep reporting a removed task that may still hold a host port. A deploy waits for such a task to
-            // disappear, and then asks for that port.
+            // Keep reporting a removed task that may still hold a host port. A deploy waits for
+            // such a task to disappear, and then asks for that port.
             let awaited = own.tasks.iter().filter(|(id, task)| {
                 published.port_owners.contains(id) || self.awaits_network_removal(task)
             });
@@ -887,11 +907,13 @@ impl TaskManager {
                 awaited.map(|(id, task)| (id.clone(), task.clone())).collect();
             for (id, task) in &self.tasks {
                 if id.is_one_off() && self.known.contains_key(id.app()) {
-                    // A one-off task is reported only once its app is removed, so that `service rm` waits for it.
+                    // A one-off task is reported only once its app is removed, so that `service rm`
+                    // waits for it.
                     continue;
                 }
 
-                // A task counts as ready only when the gateway has its route, because its predecessor is drained then.
+                // A task counts as ready only when the gateway has its route, because its
+                // predecessor is drained then.
                 let mut known = task.known.borrow().clone();
                 if task.ready_table.is_some_and(|table| table > published.table) {
                     let previous = self.previously_reported(own, &known);
@@ -900,7 +922,8 @@ impl TaskManager {
                     }
                 }
 
-                // A deploy finishes once its old tasks are draining, so the gateway must have stopped routing to them.
+                // A deploy finishes once its old tasks are draining, so the gateway must have
+                // stopped routing to them.
                 if known.traffic == DrainState::Draining
                     && known.drain_table.is_none_or(|table| table > published.table)
                 {

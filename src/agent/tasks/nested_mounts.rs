@@ -1,8 +1,10 @@
-//! Keeps Docker from following a symbolic link that a task has planted at the source of a mount (decision 52).
+//! Keeps Docker from following a symbolic link that a task has planted at the source of a mount
+//! (decision 52).
 //!
-//! Before a task is created, it claims the directories that it writes, and the directories through which the engine
-//! finds its mounts. No directory may be claimed in both ways. A mount that [`raptor_sys::pinned_mounts`] has pinned
-//! needs no claim, because the engine does not resolve its path.
+//! Before a task is created, it claims the directories that it writes, and the directories through
+//! which the engine finds its mounts. No directory may be claimed in both ways. A mount that
+//! [`raptor_sys::pinned_mounts`] has pinned needs no claim, because the engine does not resolve its
+//! path.
 
 pub(crate) mod claims;
 pub(crate) mod request;

@@ -1,4 +1,5 @@
-//! Handles `service run`, which starts a one-off task, and `service exec`, which runs a command in an existing task.
+//! Handles `service run`, which starts a one-off task, and `service exec`, which runs a command in
+//! an existing task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,17 +25,19 @@ pub(crate) struct OneOffOrder {
     pub(crate) app: Arc<AppSpec>,
     pub(crate) service: String,
     pub(crate) revision: Revision,
-    /// Sends the task's progress to the client. The task is stopped when the last receiver is dropped.
+    /// Sends the task's progress to the client. The task is stopped when the last receiver is
+    /// dropped.
     pub(crate) updates: watch::Sender<RunProgress>,
 }
 
 impl TasksHandle {
-    /// Starts a one-off task, and returns a receiver of its progress. Dropping the receiver removes the task.
+    /// Starts a one-off task, and returns a receiver of its progress. Dropping the receiver removes
+    /// the task.
     ///
     /// # Errors
     ///
-    /// Fails if this member does not accept tasks or does not receive the revision in time, if the service does not
-    /// exist or does not support the options, or if the agent is stopping.
+    /// Fails if this member does not accept tasks or does not receive the revision in time, if the
+    /// service does not exist or does not support the options, or if the agent is stopping.
     pub async fn start_one_off(
         &self,
         StartRun { run, place }: StartRun,
@@ -108,8 +111,8 @@ fn make_one_off(service: &mut ServiceSpec, run: &RunRequest) -> Result<(), Agent
     Ok(())
 }
 
-/// Returns the `--user` and `--workdir` flags for `docker create` or `docker exec`. Fails if they are set for a
-/// process.
+/// Returns the `--user` and `--workdir` flags for `docker create` or `docker exec`. Fails if they
+/// are set for a process.
 fn engine_options(
     kind: RuntimeKind,
     CommandOptions { user, workdir, .. }: &CommandOptions,
@@ -129,7 +132,8 @@ fn engine_options(
     Ok(flags)
 }
 
-/// Returns the command line for `service exec`, including its options. `exec` builds the runtime's plain command line.
+/// Returns the command line for `service exec`, including its options. `exec` builds the runtime's
+/// plain command line.
 pub(super) fn exec_with_options(
     kind: RuntimeKind,
     CommandRequest { argv, options, .. }: &CommandRequest,

@@ -1,7 +1,8 @@
 //! Provides the files that tasks mount from their Compose project directory.
 //!
-//! A path that no service writes is an immutable copy, so an old task keeps its files during an update. The paths
-//! that services write are in the volume `APP.project`. Each start of a task merges the deployed files into it.
+//! A path that no service writes is an immutable copy, so an old task keeps its files during an
+//! update. The paths that services write are in the volume `APP.project`. Each start of a task
+//! merges the deployed files into it.
 
 pub(crate) mod parts;
 
@@ -47,7 +48,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most conflicting files that a task's notices list for one mount.
 const NOTICES_MAX: usize = 10;
 
-/// The file that stores [`MergeBase`]. It is next to the directory `files`, where no mount can reach it.
+/// The file that stores [`MergeBase`]. It is next to the directory `files`, where no mount can
+/// reach it.
 const STATE_FILE: &str = "applied.json";
 
 /// The reason why the project files of a task are not available on this member.
@@ -93,15 +95,19 @@ pub(crate) struct TaskFiles {
     pub(crate) notices: Vec<String>,
 }
 
-/// The files that deploys have merged into the written paths of an app. This is the base of the next three-way merge.
+/// The files that deploys have merged into the written paths of an app. This is the base of the
+/// next three-way merge.
 #[derive(Default, Serialize, Deserialize)]
 struct MergeBase {
     entries: Tree,
-    /// The digest with which each path was last mounted, keyed by the path's location in the volume.
+    /// The digest with which each path was last mounted, keyed by the path's location in the
+    /// volume.
     digests: BTreeMap<String, String>,
-    /// The changes of a merge that is in progress. After a crash, the files on disk show which of them were applied.
+    /// The changes of a merge that is in progress. After a crash, the files on disk show which of
+    /// them were applied.
     pending: Changes,
-    /// The paths that a task has mounted without `:ro`. This list outlives the app's record in the document.
+    /// The paths that a task has mounted without `:ro`. This list outlives the app's record in the
+    /// document.
     #[serde(default)]
     written: BTreeSet<String>,
 }
@@ -117,8 +123,8 @@ impl ProjectDirectories {
         }
     }
 
-    /// Waits until this member has all project files that `service` mounts, and returns the app's manifest.
-    /// `stage` receives progress messages.
+    /// Waits until this member has all project files that `service` mounts, and returns the app's
+    /// manifest. `stage` receives progress messages.
     pub(crate) async fn wait_for_files(
         &self,
         app: &AppSpec,
@@ -156,7 +162,8 @@ impl ProjectDirectories {
         Ok(manifest)
     }
 
-    /// Waits until the blob `digest` is on this member, and returns its path. Shows `text` as the stage meanwhile.
+    /// Waits until the blob `digest` is on this member, and returns its path. Shows `text` as the
+    /// stage meanwhile.
     async fn wait_for_blob(
         &self,
         digest: &str,
@@ -239,7 +246,8 @@ impl ProjectDirectories {
         Ok(files)
     }
 
-    /// Creates the immutable copy `name` of a mount's files unless it exists, and returns the path to mount.
+    /// Creates the immutable copy `name` of a mount's files unless it exists, and returns the path
+    /// to mount.
     fn copy(
         &self,
         app: &str,
@@ -282,8 +290,8 @@ impl ProjectDirectories {
         Ok(destination.join(COPY_ROOT))
     }
 
-    /// Merges the deployed files of a written path into the app's project volume, and returns the path to mount.
-    /// Conflicts are reported in `notices`.
+    /// Merges the deployed files of a written path into the app's project volume, and returns the
+    /// path to mount. Conflicts are reported in `notices`.
     fn merge(
         &self,
         app: &str,
@@ -345,7 +353,8 @@ impl ProjectDirectories {
 
         merge.create_directories(&top)?;
         is_changed |= !mount.read_only && applied.written.insert(mount.path.to_owned());
-        // Record the digest only now that the path exists. A recorded path that is missing counts as lost.
+        // Record the digest only now that the path exists. A recorded path that is missing counts
+        // as lost.
         let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
         if is_changed || digest.as_deref() != Some(mount.digest) {
             applied.write(&root)?;
@@ -376,7 +385,8 @@ impl ProjectDirectories {
     ) -> Result<(), FileJobError> {
         let app = directory.file_name().to_string_lossy().into_owned();
         let _guard = self.lock(&app).await;
-        // Check again, because a task may have received a new copy while this future waited for the lock.
+        // Check again, because a task may have received a new copy while this future waited for the
+        // lock.
         let Some(mut needed) = needed_copies(apps) else { return Ok(()) };
         let kept = match needed.remove(&app) {
             Some(Some(names)) => names,
@@ -393,10 +403,11 @@ impl ProjectDirectories {
 }
 
 impl MergeBase {
-    /// Reads the state file of the project volume `root`. If the state is lost, an empty state is returned, so that
-    /// all existing files count as written by the services.
+    /// Reads the state file of the project volume `root`. If the state is lost, an empty state is
+    /// returned, so that all existing files count as written by the services.
     ///
-    /// The file is part of snapshots, so it is untrusted. Anything but a regular file counts as lost.
+    /// The file is part of snapshots, so it is untrusted. Anything but a regular file counts as
+    /// lost.
     fn read(root: &Path) -> io::Result<Self> {
         let path = root.join(STATE_FILE);
         let failed = |error: io::Error| io::Error::other(FileError::new("read", &path)(error));
@@ -502,7 +513,8 @@ fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String>
     packs
 }
 
-/// Returns the directory name of the immutable copy that `source` mounts, or `None` if it mounts no copy.
+/// Returns the directory name of the immutable copy that `source` mounts, or `None` if it mounts no
+/// copy.
 fn copy_name(source: &MountSource) -> Option<String> {
     match source {
         MountSource::Project { digest, is_written: false, .. } => Some(digest.clone()),
@@ -568,11 +580,12 @@ impl Controller for ProjectCleaner {
     }
 }
 
-/// The names of the copies that are still needed, keyed by app. `None` means that the app has a task whose mounts
-/// are unknown.
+/// The names of the copies that are still needed, keyed by app. `None` means that the app has a
+/// task whose mounts are unknown.
 type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
 
-/// Returns the copies that any stored revision or task needs, or `None` until this member's tasks are known.
+/// Returns the copies that any stored revision or task needs, or `None` until this member's tasks
+/// are known.
 fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
     let records = apps.view.apps();
     let own = apps.own.borrow();

@@ -1,8 +1,9 @@
-//! Merges deployed files into a directory that containers also write. This is a three-way merge of the files that
-//! were applied before, the new manifest, and the files on disk.
+//! Merges deployed files into a directory that containers also write. This is a three-way merge of
+//! the files that were applied before, the new manifest, and the files on disk.
 //!
-//! A container may plant a symbolic link anywhere at any time. Each name is therefore opened relative to the
-//! descriptor of its directory, without following links, and all changes go through such descriptors.
+//! A container may plant a symbolic link anywhere at any time. Each name is therefore opened
+//! relative to the descriptor of its directory, without following links, and all changes go through
+//! such descriptors.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
@@ -26,7 +27,8 @@ use rustix::io::Errno;
 const NEW_DIRECTORY_MODE: u32 = 0o755;
 const NEW_DIRECTORY_OWNER: (u32, u32) = (0, 0);
 
-/// The most changes that are synced to disk individually. For more, it is faster to sync the whole file system.
+/// The most changes that are synced to disk individually. For more, it is faster to sync the whole
+/// file system.
 const FEW_CHANGES: usize = 64;
 
 /// The new entry for each changed path. `None` means that the path is deleted.
@@ -60,7 +62,8 @@ pub(crate) enum Step {
 }
 
 impl<'m> Merge<'m> {
-    /// Creates a merge into `root`. Containers may write below `root`, but must not have access to `root` itself.
+    /// Creates a merge into `root`. Containers may write below `root`, but must not have access to
+    /// `root` itself.
     pub(crate) fn new(
         root: &'m Path,
         manifest: &'m Manifest,
@@ -86,11 +89,11 @@ impl<'m> Merge<'m> {
         Ok(())
     }
 
-    /// Applies `changes` to the disk and records them in `applied`. Returns the paths that a service has changed too,
-    /// and that keep the service's version.
+    /// Applies `changes` to the disk and records them in `applied`. Returns the paths that a
+    /// service has changed too, and that keep the service's version.
     ///
-    /// All new files are staged on disk before the first is moved into place. A full disk therefore changes nothing,
-    /// and a crash leaves no partial file.
+    /// All new files are staged on disk before the first is moved into place. A full disk therefore
+    /// changes nothing, and a crash leaves no partial file.
     pub(crate) fn run(&self, changes: &Changes, applied: &mut Tree) -> io::Result<Vec<String>> {
         let staging = self.root.join(".new");
         // An agent that crashed may have left a staging directory.
@@ -143,7 +146,8 @@ impl<'m> Merge<'m> {
                 .install(path, applied.get(path), entry, &staged, sync_each)
                 .map_err(error_at(path))?
             {
-                // The change stays unapplied, so every start reports it until the two versions agree.
+                // The change stays unapplied, so every start reports it until the two versions
+                // agree.
                 Step::Conflict => kept.push(path.clone()),
                 step => {
                     if step == Step::Replace && entry.is_directory() {
@@ -205,8 +209,8 @@ impl<'m> Merge<'m> {
         set_time(staged, new, AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// Moves the staged version of `path` into place, unless that conflicts with a service's change. The file on disk
-    /// is checked again, because staging may have taken minutes.
+    /// Moves the staged version of `path` into place, unless that conflicts with a service's
+    /// change. The file on disk is checked again, because staging may have taken minutes.
     fn install(
         &self,
         path: &str,
@@ -220,7 +224,8 @@ impl<'m> Merge<'m> {
         let step = decide(old, new, found.as_ref())?;
         let same_kind = found.as_ref().filter(|found| found.is_kind_of(&new.content));
 
-        // Many services change the owner or mode of their files when they start. Keep those changes too.
+        // Many services change the owner or mode of their files when they start. Keep those changes
+        // too.
         let mut mode = new.mode;
         let mut owner = new.owner;
         if let Some((found_mode, found_owner)) = same_kind.map(EntryHandle::attributes) {
@@ -266,8 +271,8 @@ impl<'m> Merge<'m> {
         Ok(Step::Replace)
     }
 
-    /// Deletes `path`, unless a service has changed it. Returns `false` in that case. A directory that still contains
-    /// files of a service also stays, but does not count as a conflict.
+    /// Deletes `path`, unless a service has changed it. Returns `false` in that case. A directory
+    /// that still contains files of a service also stays, but does not count as a conflict.
     fn delete(&self, path: &str, old: &Entry, sync: bool) -> io::Result<bool> {
         let Some((directory, name)) = self.open_parent(path)? else { return Ok(true) };
         let Some(found) = directory.child(name)? else { return Ok(true) };
@@ -279,8 +284,8 @@ impl<'m> Merge<'m> {
         Ok(is_unchanged)
     }
 
-    /// Creates the missing directories of `path`, as Docker would. Fails if the path leads through a symbolic link,
-    /// which Docker would follow to anywhere on the host.
+    /// Creates the missing directories of `path`, as Docker would. Fails if the path leads through
+    /// a symbolic link, which Docker would follow to anywhere on the host.
     pub(crate) fn create_directories(&self, path: &str) -> io::Result<()> {
         let mut directory = EntryHandle::open(CWD, self.root, OFlags::DIRECTORY)?;
         for name in path.split('/') {
@@ -301,10 +306,11 @@ impl<'m> Merge<'m> {
         Ok(())
     }
 
-    /// Opens the parent directory of `path`, and returns it with the last name in `path`. Returns `None` if any
-    /// parent is missing or is not a directory.
+    /// Opens the parent directory of `path`, and returns it with the last name in `path`. Returns
+    /// `None` if any parent is missing or is not a directory.
     fn open_parent<'p>(&self, path: &'p str) -> io::Result<Option<(EntryHandle, &'p str)>> {
-        // The list of applied paths is part of snapshots, so an untrusted worker may have written it.
+        // The list of applied paths is part of snapshots, so an untrusted worker may have written
+        // it.
         if !is_normal_relative_path(path) {
             return Ok(None);
         }
@@ -326,25 +332,29 @@ impl<'m> Merge<'m> {
     }
 }
 
-/// Chooses the action for one path from its last applied version, its new version, and the entry on disk.
+/// Chooses the action for one path from its last applied version, its new version, and the entry on
+/// disk.
 fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::Result<Step> {
     if old.is_some_and(|old| old.content == new.content) {
         return Ok(Step::Keep);
     }
     let is_as_applied = match found {
         Some(found) if found.has_content(&new.content)? => return Ok(Step::Keep),
-        // A directory that no deploy has created was created for a mount. It is replaced only if it is empty.
+        // A directory that no deploy has created was created for a mount. It is replaced only if it
+        // is empty.
         Some(found) => {
             found.has_content(old.map_or(&EntryContent::Directory, |old| &old.content))?
         }
-        // A crash may have happened between the two steps in which a directory and a file replace each other.
+        // A crash may have happened between the two steps in which a directory and a file replace
+        // each other.
         None => old.is_none_or(|old| old.is_directory() != new.is_directory()),
     };
     Ok(if is_as_applied { Step::Replace } else { Step::Conflict })
 }
 
-/// Sets the owner and mode of `path`. If the agent is not root and cannot change the owner, the setuid and setgid
-/// bits are dropped. Such an agent also keeps full access to directories, because it must fill them.
+/// Sets the owner and mode of `path`. If the agent is not root and cannot change the owner, the
+/// setuid and setgid bits are dropped. Such an agent also keeps full access to directories, because
+/// it must fill them.
 pub(super) fn set_attributes(path: &Path, mode: u32, owner: (u32, u32)) -> io::Result<()> {
     let (uid, gid) = owner;
     let has_owner = chown(path, Some(uid), Some(gid)).is_ok();
@@ -364,7 +374,8 @@ fn set_time(path: &Path, entry: &Entry, flags: AtFlags) -> io::Result<()> {
     Ok(utimensat(CWD, path, &Timestamps { last_access: time, last_modification: time }, flags)?)
 }
 
-/// An open file, directory or symbolic link. The handle refers to the same inode even if its path is replaced.
+/// An open file, directory or symbolic link. The handle refers to the same inode even if its path
+/// is replaced.
 struct EntryHandle {
     file: File,
     metadata: Metadata,
@@ -414,7 +425,8 @@ impl EntryHandle {
             })
     }
 
-    /// Removes the entry `name` from this directory. Returns `false` if the entry is a directory that is not empty.
+    /// Removes the entry `name` from this directory. Returns `false` if the entry is a directory
+    /// that is not empty.
     fn remove(&self, name: &str, found: &Self) -> io::Result<bool> {
         let flags = if found.metadata.is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         match rustix::fs::unlinkat(&self.file, name, flags) {

@@ -9,8 +9,9 @@ use raptor_model::{Moment, Severity};
 const BURST_MIN: usize = 3;
 const BURST_TIME: Duration = Duration::from_secs(10 * 60);
 
-/// A task that has run for less than this since a burst may still be crashing. This is shorter than the minute
-/// after which a problem is sent, so a task that crashes a few times until its database is up wakes nobody.
+/// A task that has run for less than this since a burst may still be crashing. This is shorter than
+/// the minute after which a problem is sent, so a task that crashes a few times until its database
+/// is up wakes nobody.
 const STABLE_TIME_MIN: Duration = Duration::from_secs(30);
 
 /// How long a restart is reported as a warning.
@@ -38,7 +39,8 @@ impl Restarts {
         self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
     }
 
-    /// Returns whether the task has restarted often, and has not yet run for long enough to count as stable.
+    /// Returns whether the task has restarted often, and has not yet run for long enough to count
+    /// as stable.
     fn is_crash_loop(&self, now: Moment) -> bool {
         let burst: Vec<Moment> = self.within(now, BURST_TIME).collect();
         let Some(latest) = burst.last_chunk::<BURST_MIN>() else { return false };
@@ -50,7 +52,8 @@ impl Restarts {
         now.since(latest[BURST_MIN - 1]) < stable_time
     }
 
-    /// Returns a message such as `restarted 4 times in 3 minutes`, or `None` if there was no recent restart.
+    /// Returns a message such as `restarted 4 times in 3 minutes`, or `None` if there was no recent
+    /// restart.
     pub(crate) fn summary(&self, now: Moment) -> Option<(Severity, String)> {
         let (severity, time) = if self.is_crash_loop(now) {
             (Severity::Problem, BURST_TIME)

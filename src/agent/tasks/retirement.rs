@@ -1,7 +1,7 @@
 //! Removes the tasks of an evicted member. Volumes and snapshots stay.
 //!
-//! This needs only the home directory. The eviction may arrive before the task manager has started, and the next agent
-//! must finish the work after a crash or a reboot.
+//! This needs only the home directory. The eviction may arrive before the task manager has started,
+//! and the next agent must finish the work after a crash or a reboot.
 
 use std::fs;
 use std::path::Path;

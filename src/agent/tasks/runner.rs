@@ -1,8 +1,8 @@
 //! Runs one task: a single future prepares, starts, drains, stops and removes it.
 //!
-//! No other code calls the runtime to change the task, so these steps cannot overtake each other. The task is
-//! reported for as long as the future lives, and the future completes only when no part of the task can run any
-//! more. The planner relies on this when it gives a volume to a successor.
+//! No other code calls the runtime to change the task, so these steps cannot overtake each other.
+//! The task is reported for as long as the future lives, and the future completes only when no part
+//! of the task can run any more. The planner relies on this when it gives a volume to a successor.
 
 mod error;
 mod mounts;
@@ -46,13 +46,16 @@ use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::{TaskPreparer, apply_secret_permissions};
 use crate::tasks::{boot_marker, nested_mounts};
 
-/// How long a task that could not be started reports its error, before it disappears to allow another attempt.
+/// How long a task that could not be started reports its error, before it disappears to allow
+/// another attempt.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How long a finished fetch is reported if its task does not start. After that, somebody may have pruned the image.
+/// How long a finished fetch is reported if its task does not start. After that, somebody may have
+/// pruned the image.
 const FETCH_VALIDITY: Duration = Duration::from_secs(300);
 
-/// How long a task waits for the document to name this member as the owner of its data, and for a volume lease.
+/// How long a task waits for the document to name this member as the owner of its data, and for a
+/// volume lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -71,11 +74,13 @@ pub(crate) const STOP_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// outage.
 const STOP_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the `post_start` and `pre_stop` commands wait for the task to be running. If it is not, they are skipped.
+/// How long the `post_start` and `pre_stop` commands wait for the task to be running. If it is not,
+/// they are skipped.
 const POST_START_WAIT: Duration = Duration::from_secs(10);
 const PRE_STOP_WAIT: Duration = Duration::from_secs(1);
 
-/// The timeout of one `post_start` or `pre_stop` command, and the most bytes of its output that are logged.
+/// The timeout of one `post_start` or `pre_stop` command, and the most bytes of its output that are
+/// logged.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_OUTPUT_MAX: usize = 4096;
 
@@ -98,7 +103,8 @@ pub(crate) struct RunnerContext {
 /// Performs the whole life cycle of one task.
 pub(crate) struct TaskRunner {
     pub(crate) id: TaskId,
-    /// The shared state of the task. The manager writes orders and the runtime's status, and the runner its progress.
+    /// The shared state of the task. The manager writes orders and the runtime's status, and the
+    /// runner its progress.
     pub(crate) task: watch::Sender<KnownTask>,
     pub(crate) watch: RuntimeWatch,
     pub(crate) context: Arc<RunnerContext>,
@@ -117,7 +123,8 @@ impl TaskRunner {
         match self.prepare(app).await {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
-            // The task was never created, and the runtime may not be installed, so a stop must not call the runtime.
+            // The task was never created, and the runtime may not be installed, so a stop must not
+            // call the runtime.
             Err(StepAbort::Failed(error)) => {
                 drop(self.report_failure(format_error_chain(&error)).await);
             }
@@ -127,8 +134,9 @@ impl TaskRunner {
 
     /// Runs a placeholder for a task that was ordered before the runtime's first listing.
     ///
-    /// The runtime may have a task with the same volume that the coordinator does not know, so the placeholder never
-    /// starts. It exits once the runtime has responded, and the coordinator then plans again.
+    /// The runtime may have a task with the same volume that the coordinator does not know, so the
+    /// placeholder never starts. It exits once the runtime has responded, and the coordinator then
+    /// plans again.
     pub(crate) async fn run_placeholder(self) {
         self.update(|task| "waiting for its runtime to respond".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
@@ -153,7 +161,8 @@ impl TaskRunner {
         self.context.preparer.remove_task_files(&self.id).await;
     }
 
-    /// Downloads the image and files of a task without starting it, and reports the outcome for a while.
+    /// Downloads the image and files of a task without starting it, and reports the outcome for a
+    /// while.
     pub(crate) async fn run_fetch(self, app: Arc<AppSpec>) {
         let outcome = self.fetch_and_inspect(app).await;
         self.context.preparer.remove_task_files(&self.id).await;
@@ -182,8 +191,8 @@ impl TaskRunner {
         Ok(())
     }
 
-    /// Downloads the task's project files and image, and writes its secrets. This touches no data, so the task's
-    /// predecessor may still be running.
+    /// Downloads the task's project files and image, and writes its secrets. This touches no data,
+    /// so the task's predecessor may still be running.
     async fn fetch(&self, app: Arc<AppSpec>) -> Result<FetchedTask, StepAbort> {
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
@@ -191,7 +200,8 @@ impl TaskRunner {
             preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
         let manifest = self.unless_stopped(arrival).await??;
 
-        // A stop must wait for this thread. It cannot be cancelled, and would write secrets after their removal.
+        // A stop must wait for this thread. It cannot be cancelled, and would write secrets after
+        // their removal.
         let task = self.task.borrow().clone();
         let mut spec = spawn_blocking(move || preparer.prepare(&task, &app)).await??;
         apply_secret_permissions(&spec).await?;
@@ -207,8 +217,8 @@ impl TaskRunner {
         Ok(FetchedTask { spec, manifest })
     }
 
-    /// Performs all steps that come before the task is created in its runtime. An order to stop aborts them
-    /// immediately, even in the middle of an image pull.
+    /// Performs all steps that come before the task is created in its runtime. An order to stop
+    /// aborts them immediately, even in the middle of an image pull.
     async fn prepare(&self, revision: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
         let FetchedTask { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
         self.pass_gate(&spec).await?;
@@ -237,17 +247,19 @@ impl TaskRunner {
         Ok(spec)
     }
 
-    /// Waits until no pause, restore or move of the app's volumes is in progress, and this member owns them.
+    /// Waits until no pause, restore or move of the app's volumes is in progress, and this member
+    /// owns them.
     ///
-    /// An order that is older than a move must not start a second writer. An order that is newer than this member's
-    /// document waits for the document to arrive.
+    /// An order that is older than a move must not start a second writer. An order that is newer
+    /// than this member's document waits for the document to arrive.
     async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         let app = self.id.app();
         let service = owning_service(self.id.service());
         let mut names: Vec<String> =
             mounted_volumes(spec).into_iter().map(|(.., name)| name).collect();
         if spec.service.replicas == Replicas::Global {
-            // Each member has its own volumes of a global service, regardless of who owned them before.
+            // Each member has its own volumes of a global service, regardless of who owned them
+            // before.
             names.clear();
         }
         let is_here = |apps: &AppRecords| {
@@ -275,7 +287,8 @@ impl TaskRunner {
         .await?
     }
 
-    /// Waits until this member holds the lease on the app's volumes, and returns the path of the lease file.
+    /// Waits until this member holds the lease on the app's volumes, and returns the path of the
+    /// lease file.
     async fn await_lease(&self) -> Result<PathBuf, StartError> {
         let path = lease_path(
             &self.context.preparer.home.services_directory(),
@@ -289,8 +302,8 @@ impl TaskRunner {
         Ok(path)
     }
 
-    /// Waits until the volume lease of an earlier revision has been released. No fence would stop a task without
-    /// `failover`, so it must not start while that lease exists.
+    /// Waits until the volume lease of an earlier revision has been released. No fence would stop a
+    /// task without `failover`, so it must not start while that lease exists.
     async fn await_lease_release(&self) -> Result<(), StartError> {
         let mut copies = self.context.copies.subscribe();
         let is_over = |report: &MemberReplicationReport| {
@@ -309,8 +322,8 @@ impl TaskRunner {
             && self.record().ownership.volumes.values().any(|node| *node == self.context.me)
     }
 
-    /// Copies or merges the project files that the task mounts. This changes data, so it comes as late as possible
-    /// before the task is created, and an order to stop waits for it to finish.
+    /// Copies or merges the project files that the task mounts. This changes data, so it comes as
+    /// late as possible before the task is created, and an order to stop waits for it to finish.
     async fn apply_files(&self, spec: &mut TaskSpec, manifest: Manifest) -> Result<(), StepAbort> {
         if spec.service.mounts.is_empty() {
             return Ok(());
@@ -339,8 +352,8 @@ impl TaskRunner {
         }
     }
 
-    /// Creates and starts the task in its runtime. An order to stop waits for each of these two calls, because Docker
-    /// would complete a dropped call after the task has been removed.
+    /// Creates and starts the task in its runtime. An order to stop waits for each of these two
+    /// calls, because Docker would complete a dropped call after the task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
         self.pass_gate(spec).await?;
@@ -371,7 +384,8 @@ impl TaskRunner {
             let mut marked = spec.clone();
             marked.service.engine_options.push(option);
             match self.watch.runtime.create(&marked).await {
-                // Docker sees a different file system than the agent, as with Docker Desktop. Go on without the marker.
+                // Docker sees a different file system than the agent, as with Docker Desktop. Go on
+                // without the marker.
                 Err(error) if matches!(*error.cause, TaskErrorCause::BootMarkerHidden(_)) => {}
                 created => return created,
             }
@@ -402,7 +416,8 @@ impl TaskRunner {
         }
     }
 
-    /// Restores the secrets and pinned mounts that a reboot has removed, and starts the task's container.
+    /// Restores the secrets and pinned mounts that a reboot has removed, and starts the task's
+    /// container.
     async fn start_again(&self) -> Result<(), StartError> {
         self.restore_secrets().await?;
         nested_mounts::pin_mounts(&self.context.preparer.home, &self.id).await?;
@@ -414,9 +429,9 @@ impl TaskRunner {
         Ok(self.context.preparer.restore_secrets(&self.id, &service).await?)
     }
 
-    /// Reports that the task could not be started, and returns when it is time for another attempt. Whatever the
-    /// runtime has kept of the task, such as a container whose executable is missing, stays until the coordinator
-    /// stops the task.
+    /// Reports that the task could not be started, and returns when it is time for another attempt.
+    /// Whatever the runtime has kept of the task, such as a container whose executable is missing,
+    /// stays until the coordinator stops the task.
     async fn report_failure(&self, reason: String) -> Result<(), StepAbort> {
         tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
         self.update(|task| {
@@ -428,7 +443,8 @@ impl TaskRunner {
             sleep(START_RETRY_DELAY).await;
             self.watch.wait_until_removed(&self.id).await;
         };
-        // Docker may have started the task although the call failed. It is then drained like any other task.
+        // Docker may have started the task although the call failed. It is then drained like any
+        // other task.
         let drain = async {
             self.drain().await;
             pending::<()>().await;
@@ -444,8 +460,8 @@ impl TaskRunner {
 
     /// Waits for an adopted task to start, and marks it for removal if it does not.
     ///
-    /// An agent that crashed between `create` and `start` leaves a container that never starts, and whose files may
-    /// be incomplete. After the removal, the coordinator orders a new task.
+    /// An agent that crashed between `create` and `start` leaves a container that never starts, and
+    /// whose files may be incomplete. After the removal, the coordinator orders a new task.
     async fn await_adopted_start(&self) {
         let has_begun =
             |task: &KnownTask| (task.phase() != Some(&TaskPhase::Starting)).then_some(());
@@ -457,11 +473,12 @@ impl TaskRunner {
         }
     }
 
-    /// Runs the `post_start` commands of a started task, and handles orders to drain or resume it. Returns only if
-    /// something else removes the task from the runtime.
+    /// Runs the `post_start` commands of a started task, and handles orders to drain or resume it.
+    /// Returns only if something else removes the task from the runtime.
     async fn supervise(&self, post_start: &[LifecycleCommand]) {
         let begin = async {
-            // Wait for a fresh status. Otherwise a slow Docker engine would count as time in which the task is unready.
+            // Wait for a fresh status. Otherwise a slow Docker engine would count as time in which
+            // the task is unready.
             self.watch.fresh_task_status(&self.id).await;
             self.update(|task| task.is_starting = false);
             self.run_commands("post_start", post_start, POST_START_WAIT).await;
@@ -494,8 +511,8 @@ impl TaskRunner {
         self.update(|task| task.traffic = DrainState::Drained);
     }
 
-    /// Returns whether the task's successor cannot start until this task has stopped, according to the task's own
-    /// revision or the desired revision.
+    /// Returns whether the task's successor cannot start until this task has stopped, according to
+    /// the task's own revision or the desired revision.
     fn successor_waits(&self) -> bool {
         let record = self.record();
         let name = self.id.service();
@@ -535,8 +552,8 @@ impl TaskRunner {
         runtime.remove(&self.id).await
     }
 
-    /// Runs `commands` in the task one after the other, provided that the task is running within `wait`. A failed
-    /// command is only logged. `moment` is `post_start` or `pre_stop`.
+    /// Runs `commands` in the task one after the other, provided that the task is running within
+    /// `wait`. A failed command is only logged. `moment` is `post_start` or `pre_stop`.
     async fn run_commands(
         &self,
         moment: &'static str,
@@ -567,7 +584,8 @@ impl TaskRunner {
         }
     }
 
-    /// Runs `work`, but cancels it and returns [`StepAbort::Stopped`] as soon as the task is ordered to stop.
+    /// Runs `work`, but cancels it and returns [`StepAbort::Stopped`] as soon as the task is
+    /// ordered to stop.
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, StepAbort> {
         tokio::select! {
             biased;
@@ -588,7 +606,8 @@ impl TaskRunner {
         }
     }
 
-    /// Returns the document's current record of the task's app, or an empty record if the app has been removed.
+    /// Returns the document's current record of the task's app, or an empty record if the app has
+    /// been removed.
     fn record(&self) -> Arc<AppRecord> {
         self.context.view.apps().get(self.id.app()).cloned().unwrap_or_default()
     }

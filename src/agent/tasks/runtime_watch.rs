@@ -1,4 +1,5 @@
-//! Lists the tasks of one runtime in a separate future, so that a hanging runtime blocks nothing else.
+//! Lists the tasks of one runtime in a separate future, so that a hanging runtime blocks nothing
+//! else.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,13 +20,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 /// How long to wait after a runtime event, so that a burst of events causes only one listing.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 
-/// How long a new agent waits for a runtime before it falls back to the previous agent's last listing.
+/// How long a new agent waits for a runtime before it falls back to the previous agent's last
+/// listing.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A listing that takes this long is repeated if a task has changed in the meantime.
 const SLOW_LISTING_TIME: Duration = Duration::from_secs(4);
 
-/// A runtime whose listing takes longer than this is reported as hanging. A busy runtime needs a few seconds.
+/// A runtime whose listing takes longer than this is reported as hanging. A busy runtime needs a
+/// few seconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time within which even a busy runtime responds to a ping.
@@ -40,7 +43,8 @@ pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) enum Listing {
     #[default]
     Pending,
-    /// The runtime has not responded since the agent started. These are the tasks that the previous agent saw.
+    /// The runtime has not responded since the agent started. These are the tasks that the previous
+    /// agent saw.
     Remembered(Vec<TaskStatus>),
     Listed {
         tasks: Vec<TaskStatus>,
@@ -55,7 +59,8 @@ pub(crate) enum Listing {
 }
 
 impl Listing {
-    /// Returns the time since the runtime was asked for this listing, or zero if it has not listed its tasks.
+    /// Returns the time since the runtime was asked for this listing, or zero if it has not listed
+    /// its tasks.
     pub(crate) fn age(&self) -> Duration {
         match self {
             Self::Listed { requested_at, .. } => requested_at.elapsed(),
@@ -90,7 +95,8 @@ impl RuntimeWatch {
         Arc::clone(&self.listing.borrow())
     }
 
-    /// Returns why the state of the runtime's tasks is unknown, or `None` if the runtime is working.
+    /// Returns why the state of the runtime's tasks is unknown, or `None` if the runtime is
+    /// working.
     pub(crate) fn problem(&self) -> Option<RuntimeProblem> {
         if *self.is_hanging.borrow() {
             return Some(RuntimeProblem::Hangs);
@@ -111,7 +117,8 @@ impl RuntimeWatch {
         self.poll_interval.send_if_modified(|known| std::mem::replace(known, interval) != interval);
     }
 
-    /// Requests a new listing, and waits for it. Returns the runtime's failure if it cannot list its tasks.
+    /// Requests a new listing, and waits for it. Returns the runtime's failure if it cannot list
+    /// its tasks.
     pub(crate) async fn check_available(&self) -> Result<(), ErrorWithAdvice> {
         self.wait_for(|listing| match listing {
             Listing::Listed { .. } => Some(Ok(())),
@@ -121,8 +128,8 @@ impl RuntimeWatch {
         .await
     }
 
-    /// Returns the status of a task from a new listing, or `None` if the runtime does not have the task. This waits
-    /// for as long as the runtime is unavailable.
+    /// Returns the status of a task from a new listing, or `None` if the runtime does not have the
+    /// task. This waits for as long as the runtime is unavailable.
     pub(crate) async fn fresh_task_status(&self, id: &TaskId) -> Option<TaskStatus> {
         self.wait_for(|listing| match listing {
             Listing::Listed { tasks, .. } => {
@@ -142,8 +149,8 @@ impl RuntimeWatch {
         .await;
     }
 
-    /// Waits for a new listing for which `find` returns a value. A listing that is already in progress does not
-    /// count, because it may not reflect what the caller has just done.
+    /// Waits for a new listing for which `find` returns a value. A listing that is already in
+    /// progress does not count, because it may not reflect what the caller has just done.
     async fn wait_for<T>(&self, find: impl Fn(&Listing) -> Option<T>) -> T {
         let wanted = self.request_listing();
         let mut listings = self.listing.subscribe();
@@ -160,7 +167,8 @@ impl RuntimeWatch {
         }
     }
 
-    /// Pings the runtime periodically, to detect a hang even while no event causes a listing. Never returns.
+    /// Pings the runtime periodically, to detect a hang even while no event causes a listing. Never
+    /// returns.
     pub(crate) async fn ping_periodically(self, wake: Arc<Notify>) {
         loop {
             sleep(PING_INTERVAL).await;
@@ -178,8 +186,8 @@ impl RuntimeWatch {
         }
     }
 
-    /// Lists the tasks after every event, request or poll interval, and notifies `wake` each time. The last listing
-    /// is saved in `file` for the next agent. Never returns.
+    /// Lists the tasks after every event, request or poll interval, and notifies `wake` each time.
+    /// The last listing is saved in `file` for the next agent. Never returns.
     pub(crate) async fn run(self, file: PathBuf, wake: Arc<Notify>) {
         let mut events = self.runtime.changes();
         let mut requests = self.requests.subscribe();
@@ -212,8 +220,8 @@ impl RuntimeWatch {
                 }
             };
 
-            // An outdated listing may show a task as ready that crashed long ago. The repetition is published in any
-            // case, because a runtime may always be slow and busy.
+            // An outdated listing may show a task as ready that crashed long ago. The repetition is
+            // published in any case, because a runtime may always be slow and busy.
             let is_outdated = response.is_ok()
                 && requested_at.elapsed() >= SLOW_LISTING_TIME
                 && events.has_changed().unwrap_or(false);
@@ -278,8 +286,9 @@ pub(super) fn had_tasks(file: &Path) -> bool {
     !load_listing(file).is_empty()
 }
 
-/// Reads the tasks that the previous agent saw. After a reboot they still hold their ids and volumes, but they are
-/// not known to be ready, and the runtime may have given their addresses to other tasks.
+/// Reads the tasks that the previous agent saw. After a reboot they still hold their ids and
+/// volumes, but they are not known to be ready, and the runtime may have given their addresses to
+/// other tasks.
 fn load_listing(file: &Path) -> Vec<TaskStatus> {
     let (boot, mut tasks): (String, Vec<TaskStatus>) =
         serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
@@ -292,7 +301,8 @@ fn load_listing(file: &Path) -> Vec<TaskStatus> {
     tasks
 }
 
-/// Saves a listing for the next agent. The file is not synced, because no task survives a power failure anyway.
+/// Saves a listing for the next agent. The file is not synced, because no task survives a power
+/// failure anyway.
 fn save_listing(file: &Path, tasks: &[TaskStatus]) {
     let staging = file.with_extension("new");
     let written = fs::write(&staging, serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default());

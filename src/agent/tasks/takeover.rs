@@ -1,8 +1,8 @@
-//! Performs this member's part of a takeover: stops Docker Compose's containers before the first task starts, and
-//! restarts them if the deploy fails.
+//! Performs this member's part of a takeover: stops Docker Compose's containers before the first
+//! task starts, and restarts them if the deploy fails.
 //!
-//! The state of the containers is saved on disk before they are changed, so they can be restored even if the deploy
-//! command or this agent has exited.
+//! The state of the containers is saved on disk before they are changed, so they can be restored
+//! even if the deploy command or this agent has exited.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -51,11 +51,13 @@ pub(crate) struct SavedTakeover {
     pub(crate) takeover: Takeover,
     /// Whether the deploy has succeeded, so that Compose's containers will not be restarted.
     pub(crate) was_accepted: bool,
-    /// The containers to restore if the deploy fails. Each container comes before those on which it depends.
+    /// The containers to restore if the deploy fails. Each container comes before those on which it
+    /// depends.
     pub(crate) stopped: Vec<StoppedContainer>,
 }
 
-/// A Compose container that a takeover has stopped, with the settings that are needed to restore it.
+/// A Compose container that a takeover has stopped, with the settings that are needed to restore
+/// it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StoppedContainer {
     id: String,
@@ -67,8 +69,8 @@ pub(crate) struct StoppedContainer {
     depth: usize,
 }
 
-/// A failure to stop or restore Compose's containers. The message includes the causes, because it becomes a part of
-/// other messages.
+/// A failure to stop or restore Compose's containers. The message includes the causes, because it
+/// becomes a part of other messages.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error("the takeover from Compose has ended")]
@@ -179,7 +181,8 @@ impl Takeovers {
         Arc::new(Self { me, cluster, directory, apps, docker, lock: Mutex::default() })
     }
 
-    /// Returns the record and the takeover of `app`, or `None` if the app takes over no project on this member.
+    /// Returns the record and the takeover of `app`, or `None` if the app takes over no project on
+    /// this member.
     fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
         let records = self.apps.view.apps();
         let record = records.get(app)?;
@@ -188,17 +191,18 @@ impl Takeovers {
         Some((record.clone(), takeover.clone()))
     }
 
-    /// Stops the Compose project that `app` takes over, and fails if a Compose container still writes the data of
-    /// `service`.
+    /// Stops the Compose project that `app` takes over, and fails if a Compose container still
+    /// writes the data of `service`.
     ///
-    /// This future must not be dropped, because Docker would complete a stop after the container has been restored.
+    /// This future must not be dropped, because Docker would complete a stop after the container
+    /// has been restored.
     pub(crate) async fn stop_compose_writers(
         &self,
         app: &AppSpec,
         service: &str,
     ) -> Result<(), TakeoverError> {
-        // Check for writers even without a takeover. The deploy may not have seen this member, or Compose may have
-        // been started later.
+        // Check for writers even without a takeover. The deploy may not have seen this member, or
+        // Compose may have been started later.
         let mut project = app.name.clone();
         if self.record(&app.name).is_some() {
             let _lock = self.lock.lock().await;
@@ -227,8 +231,8 @@ impl Takeovers {
         check_writers(&found, &project, &data, inspect).await
     }
 
-    /// Saves the state of the project's containers, and stops them in reverse dependency order. Calling this again
-    /// is harmless, and finishes what a crash has interrupted.
+    /// Saves the state of the project's containers, and stops them in reverse dependency order.
+    /// Calling this again is harmless, and finishes what a crash has interrupted.
     async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), TakeoverError> {
         let before = read_saved_takeovers(&self.directory)?.remove(&app.name);
         let mut note = SavedTakeover {
@@ -280,8 +284,8 @@ impl Takeovers {
         Ok(())
     }
 
-    /// Sets a container's restart policy, and then performs `action` (`stop` or `start`). Succeeds if the container
-    /// no longer exists.
+    /// Sets a container's restart policy, and then performs `action` (`stop` or `start`). Succeeds
+    /// if the container no longer exists.
     async fn update_container(
         &self,
         container: &StoppedContainer,
@@ -333,8 +337,8 @@ impl Takeovers {
         written.map_err(TakeoverError::NotesFile)
     }
 
-    /// Accepts or undoes the takeover of `app` according to the outcome of its deploy, and returns when to check
-    /// again. The error is shown by `raptor status`.
+    /// Accepts or undoes the takeover of `app` according to the outcome of its deploy, and returns
+    /// when to check again. The error is shown by `raptor status`.
     async fn reconcile_app(&self, app: &str) -> Result<Requeue, Fault> {
         let lock = self.lock.lock().await;
         let mut notes =
@@ -366,7 +370,8 @@ impl Takeovers {
         }
     }
 
-    /// Returns whether it is certain that `app` has neither tasks nor published ports on this member.
+    /// Returns whether it is certain that `app` has neither tasks nor published ports on this
+    /// member.
     fn has_no_tasks_or_ports(&self, app: &str) -> bool {
         let own = self.apps.own.borrow();
         let prefix = format!("{app}/");
@@ -376,8 +381,8 @@ impl Takeovers {
             && own.listeners.iter().all(|listener| !listener.name.starts_with(&prefix))
     }
 
-    /// Restores the restart policies of Compose's containers, and starts those that were running. A container that
-    /// fails stays in the note, and does not prevent the others from starting.
+    /// Restores the restart policies of Compose's containers, and starts those that were running. A
+    /// container that fails stays in the note, and does not prevent the others from starting.
     async fn restore_containers(
         &self,
         app: &str,
@@ -400,7 +405,8 @@ impl Takeovers {
         outcome
     }
 
-    /// Fails if a container of the replaced Compose project is running again, or could write the app's volumes.
+    /// Fails if a container of the replaced Compose project is running again, or could write the
+    /// app's volumes.
     async fn check_stopped(
         &self,
         app: &str,
@@ -423,7 +429,8 @@ impl Takeovers {
     }
 }
 
-/// Fails if a running container of the Compose project `project` writes any of the volumes or paths in `data`.
+/// Fails if a running container of the Compose project `project` writes any of the volumes or paths
+/// in `data`.
 async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
     found: &[ForeignContainer],
     project: &str,

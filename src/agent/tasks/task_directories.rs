@@ -1,7 +1,7 @@
 //! Tracks the directories of this host in which a task may have planted a symbolic link.
 //!
-//! Such a link could make root read, write or mount any file of the host. `raptor cp` and the check of mounts
-//! therefore follow no link inside these directories, even after the task is gone.
+//! Such a link could make root read, write or mount any file of the host. `raptor cp` and the check
+//! of mounts therefore follow no link inside these directories, even after the task is gone.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -49,15 +49,18 @@ impl WriteAccess {
     }
 }
 
-/// The volumes and files of all tasks, and the directories of the host that tasks have been allowed to write.
+/// The volumes and files of all tasks, and the directories of the host that tasks have been allowed
+/// to write.
 #[derive(Debug, Clone, Default)]
 pub struct TaskDirectories {
-    /// The real paths of the writable directories, including the other paths at which they are mounted.
+    /// The real paths of the writable directories, including the other paths at which they are
+    /// mounted.
     written: BTreeSet<PathBuf>,
 }
 
 impl TaskDirectories {
-    /// Loads the directories that tasks of the member in `home`, or of the `local` members beside it, could write.
+    /// Loads the directories that tasks of the member in `home`, or of the `local` members beside
+    /// it, could write.
     ///
     /// # Errors
     ///
@@ -66,7 +69,8 @@ impl TaskDirectories {
         Ok(Self { written: remembered_access(home)?.paths(&MountTable::read()) })
     }
 
-    /// Resolves the links in `path`, but stops at the first directory that a task could write; see [`resolve_trusted_links`].
+    /// Resolves the links in `path`, but stops at the first directory that a task could write; see
+    /// [`resolve_trusted_links`].
     ///
     /// # Errors
     ///
@@ -77,7 +81,8 @@ impl TaskDirectories {
         })
     }
 
-    /// Fails if `path` leads through a link in a directory that a task could write. The path need not exist.
+    /// Fails if `path` leads through a link in a directory that a task could write. The path need
+    /// not exist.
     pub(crate) fn reject_planted_link(&self, path: &Path) -> io::Result<()> {
         let reject =
             |why: &str| Err(io::Error::other(format!("cannot mount {}: {why}", path.display())));
@@ -97,7 +102,8 @@ impl TaskDirectories {
             Ok(_) => Ok(()),
             // The engine reports a missing path.
             Err(LocateError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
-            // This includes a directory that the agent may not read. The engine would follow a link in there.
+            // This includes a directory that the agent may not read. The engine would follow a link
+            // in there.
             Err(error) => reject(&error.to_string()),
         }
     }
@@ -122,8 +128,8 @@ pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     }
 }
 
-/// Returns the file that lists the writable directories. All `local` members share it, because a link outlives its
-/// member too.
+/// Returns the file that lists the writable directories. All `local` members share it, because a
+/// link outlives its member too.
 fn list_file(home: &Path) -> PathBuf {
     Home::new(outermost_home(home)).services_directory().join("written-paths.json")
 }
@@ -133,7 +139,8 @@ pub(super) fn remembered_access(home: &Path) -> io::Result<WriteAccess> {
     Ok(read_json(&list_file(home))?.unwrap_or_default())
 }
 
-/// Replaces the list that [`TaskDirectories::load`] reads. The caller must hold the lock of the mount claims.
+/// Replaces the list that [`TaskDirectories::load`] reads. The caller must hold the lock of the
+/// mount claims.
 ///
 /// # Errors
 ///

@@ -1,4 +1,5 @@
-//! Builds the specification that a runtime needs to create a task, and writes the task's secrets to a tmpfs.
+//! Builds the specification that a runtime needs to create a task, and writes the task's secrets to
+//! a tmpfs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -24,11 +25,12 @@ use crate::tasks::known_task::KnownTask;
 use crate::tasks::project_directory::ProjectDirectories;
 use crate::tasks::{hidden_home, nested_mounts};
 
-/// Guards the in-memory directory. The last task removes that directory, and must not do so while another task is
-/// adding a file.
+/// Guards the in-memory directory. The last task removes that directory, and must not do so while
+/// another task is adding a file.
 static MEMORY_DIRECTORY_LOCK: Mutex<()> = Mutex::new(());
 
-/// Creates the in-memory directory `services/memory`, and calls `write` while that directory cannot be removed.
+/// Creates the in-memory directory `services/memory`, and calls `write` while that directory cannot
+/// be removed.
 pub(crate) fn with_memory_directory(
     services: &Path,
     write: impl FnOnce() -> io::Result<()>,
@@ -74,8 +76,8 @@ pub(crate) struct TaskPreparer {
 }
 
 impl TaskPreparer {
-    /// Writes the task's secrets, and returns the specification for its runtime. The caller still has to add the
-    /// hosts and the project files. This method blocks.
+    /// Writes the task's secrets, and returns the specification for its runtime. The caller still
+    /// has to add the hosts and the project files. This method blocks.
     pub(crate) fn prepare(
         &self,
         task: &KnownTask,
@@ -110,7 +112,8 @@ impl TaskPreparer {
         })
     }
 
-    /// Removes the mount claim, the secrets and the remaining files of a task that no longer exists.
+    /// Removes the mount claim, the secrets and the remaining files of a task that no longer
+    /// exists.
     pub(crate) async fn remove_task_files(&self, id: &TaskId) {
         nested_mounts::release_claim_and_pins(&self.home, id).await;
         self.remove_secrets(id);
@@ -128,8 +131,9 @@ impl TaskPreparer {
         self.home.services_directory().join("stopping").join(id.to_string())
     }
 
-    /// Records on disk whether a task is being stopped, so that the next agent can finish the stop. Otherwise a server
-    /// that exits with status 0 on its stop signal would look like a finished job, and stay down.
+    /// Records on disk whether a task is being stopped, so that the next agent can finish the stop.
+    /// Otherwise a server that exits with status 0 on its stop signal would look like a finished
+    /// job, and stay down.
     pub(crate) fn note_stopping(&self, id: &TaskId, is_stopping: bool) {
         let marker = self.stop_marker(id);
         // A full disk must not keep a task from stopping.
@@ -164,7 +168,8 @@ impl TaskPreparer {
         if service.secret_files().all(|(name, _)| exists(name)) {
             return Ok(());
         }
-        // Write to a staging directory, because a process starts as soon as the real directory exists.
+        // Write to a staging directory, because a process starts as soon as the real directory
+        // exists.
         let Some(new) = self.write_secret_files(id, service, self.memory_path("new", id))? else {
             return Ok(());
         };
@@ -176,7 +181,8 @@ impl TaskPreparer {
 
     fn remove_secrets(&self, id: &TaskId) {
         let _lock = lock(&MEMORY_DIRECTORY_LOCK);
-        // Errors are ignored, because most tasks have no secrets. Earlier versions kept secrets on disk.
+        // Errors are ignored, because most tasks have no secrets. Earlier versions kept secrets on
+        // disk.
         for kind in ["secrets", "logins", "new"] {
             let _ =
                 fs::remove_dir_all(self.home.services_directory().join(kind).join(id.to_string()));
@@ -206,8 +212,8 @@ impl TaskPreparer {
 
     /// Returns the path of the file with a process task's secret environment variables.
     ///
-    /// The file is outside the secrets directory, because the task's user owns that directory and could make root
-    /// follow a link there.
+    /// The file is outside the secrets directory, because the task's user owns that directory and
+    /// could make root follow a link there.
     fn variables_file(&self, id: &TaskId) -> PathBuf {
         self.memory_path("variables", id)
     }
@@ -267,7 +273,8 @@ impl TaskPreparer {
         Ok(Some(path))
     }
 
-    /// Writes the service's secret files into `directory` and returns that path, or `None` if it has no secrets.
+    /// Writes the service's secret files into `directory` and returns that path, or `None` if it
+    /// has no secrets.
     fn write_secret_files(
         &self,
         id: &TaskId,
@@ -295,8 +302,9 @@ impl TaskPreparer {
         Ok(Some(directory))
     }
 
-    /// Writes a Docker client configuration with the login for the image's registry, and returns its directory.
-    /// Returns `None` if the secret `registry-HOST`, which contains `USER:PASSWORD`, is not available.
+    /// Writes a Docker client configuration with the login for the image's registry, and returns
+    /// its directory. Returns `None` if the secret `registry-HOST`, which contains `USER:PASSWORD`,
+    /// is not available.
     fn write_registry_login(
         &self,
         id: &TaskId,
@@ -352,7 +360,8 @@ fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(),
         let mode = if uid.or(gid).is_none() || chown(&path, uid, gid).is_ok() {
             mount.mode
         } else if matches!(service.runtime, Runtime::Docker { .. }) {
-            // Only root can change a file's owner. The directory still keeps the host's other users out.
+            // Only root can change a file's owner. The directory still keeps the host's other users
+            // out.
             mount.mode | 0o444
         } else {
             mount.mode | 0o400
@@ -363,7 +372,8 @@ fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(),
     Ok(())
 }
 
-/// Returns the numeric user and group ids in the service's `user`. Each is `None` if it is missing or is a name.
+/// Returns the numeric user and group ids in the service's `user`. Each is `None` if it is missing
+/// or is a name.
 fn user_of(service: &ServiceSpec) -> (Option<u32>, Option<u32>) {
     let user = service.user().unwrap_or_default();
     let (user, group) = user.split_once(':').unwrap_or((user, ""));

@@ -1,7 +1,9 @@
-//! Selects the binary that runs the agent, and runs a new binary on trial as a child of the old one.
+//! Selects the binary that runs the agent, and runs a new binary on trial as a child of the old
+//! one.
 //!
-//! The symlink `current` changes only after the trial has passed. A crash, a hang or a reboot therefore rolls back to
-//! the old binary, without help from the new binary, the init system or another member.
+//! The symlink `current` changes only after the trial has passed. A crash, a hang or a reboot
+//! therefore rolls back to the old binary, without help from the new binary, the init system or
+//! another member.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -26,12 +28,13 @@ use crate::process::supervisor::{
 use crate::upgrade::library::{ReleaseLibrary, SelectRelease, own_binary};
 use crate::upgrade::state::{Trial, UpgradeState};
 
-/// The exit status of an agent on trial that was told to stop. It is not 0, because a broken binary might exit with
+/// The exit status of an agent on trial that was told to stop. It is not 0, because a broken binary
+/// might exit with
 /// 0. An agent that has passed its trial exits with [`EXIT_RESTART`].
 const EXIT_STOPPED: i32 = 76;
 
-/// How often a trial may be started. A power cut can interrupt a trial, but repeated interruptions suggest that the
-/// new binary causes them.
+/// How often a trial may be started. A power cut can interrupt a trial, but repeated interruptions
+/// suggest that the new binary causes them.
 const STARTS_MAX: u32 = 3;
 
 /// How long to wait for the remaining output of a child that has exited.
@@ -39,7 +42,8 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many bytes at the end of the child's output are kept for the error message.
 const OUTPUT_KEPT: usize = 4096;
 
-/// The reason why a new binary failed its trial. The message is appended to the explanation of the rollback.
+/// The reason why a new binary failed its trial. The message is appended to the explanation of the
+/// rollback.
 #[derive(Debug, thiserror::Error)]
 enum TrialError {
     #[error("the machine or the agent went down during {STARTS_MAX} trials of the new binary")]
@@ -49,7 +53,8 @@ enum TrialError {
     /// The new agent exited unexpectedly. `log` is the end of its standard error.
     #[error("the new binary exited ({status}){}", exit_explanation(log))]
     Exited { status: ExitStatus, log: Vec<u8> },
-    /// The new agent did not become healthy within `limit`. `fault` is the last fault that it saved.
+    /// The new agent did not become healthy within `limit`. `fault` is the last fault that it
+    /// saved.
     #[error(
         "the new binary was not healthy within {} s: {}",
         limit.as_secs(),
@@ -62,8 +67,8 @@ enum TrialError {
 
 /// Replaces this process with the binary that the last upgrade installed into `home`.
 ///
-/// Returns if that binary is already running or cannot be executed, during a trial, and for a system-wide
-/// installation, where the init system already starts the current binary.
+/// Returns if that binary is already running or cannot be executed, during a trial, and for a
+/// system-wide installation, where the init system already starts the current binary.
 pub fn exec_upgraded_binary(home: &Home) {
     let library = ReleaseLibrary::of(home);
     let current = library.current_binary().filter(|current| *current != own_binary());
@@ -100,7 +105,8 @@ fn execute(binary: &Path) -> io::Error {
 
 /// Returns the exit status for `raptor agent run`, or restarts the agent by replacing this process.
 ///
-/// A restart is left to the parent only if that is raptor itself, because systemd would wait for up to a minute.
+/// A restart is left to the parent only if that is raptor itself, because systemd would wait for up
+/// to a minute.
 ///
 /// # Errors
 ///
@@ -117,10 +123,12 @@ pub fn exit_status_or_restart(home: &Home, ending: ExitAction) -> io::Result<i32
 
 /// Runs the pending trial of a new binary, and selects that binary if it passes.
 ///
-/// Returns whether this process must then stop or restart. Returns `None` if this process should run the agent itself.
+/// Returns whether this process must then stop or restart. Returns `None` if this process should
+/// run the agent itself.
 pub async fn run_pending_trial(home: &Home) -> Option<ExitAction> {
     if is_upgrade_trial() {
-        // Exit together with the parent, because only the parent restarts this agent after its trial.
+        // Exit together with the parent, because only the parent restarts this agent after its
+        // trial.
         let _ = raptor_sys::os::kill_on_parent_exit();
         return None;
     }
@@ -200,7 +208,8 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<ExitActi
     Err(TrialError::Unhealthy { limit, fault })
 }
 
-/// Copies the child's standard error to that of this process, and returns the last [`OUTPUT_KEPT`] bytes.
+/// Copies the child's standard error to that of this process, and returns the last [`OUTPUT_KEPT`]
+/// bytes.
 async fn forward_stderr(log: Option<ChildStderr>) -> Vec<u8> {
     let mut tail = Vec::new();
     let Some(mut log) = log else { return tail };
@@ -215,10 +224,11 @@ async fn forward_stderr(log: Option<ChildStderr>) -> Vec<u8> {
     tail
 }
 
-/// Returns the log line that most likely explains why a process exited, after `: `, or an empty string.
+/// Returns the log line that most likely explains why a process exited, after `: `, or an empty
+/// string.
 ///
-/// The line is only displayed. A binary that fails at its start, perhaps in the dynamic loader, cannot be expected to
-/// report a structured error.
+/// The line is only displayed. A binary that fails at its start, perhaps in the dynamic loader,
+/// cannot be expected to report a structured error.
 fn exit_explanation(log: &[u8]) -> String {
     let log = String::from_utf8_lossy(log);
     let mut lines =

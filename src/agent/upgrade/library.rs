@@ -1,4 +1,5 @@
-//! The directory with a member's binaries: `releases/NAME/raptor`, and the symlink `current` to the release in use.
+//! The directory with a member's binaries: `releases/NAME/raptor`, and the symlink `current` to the
+//! release in use.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -20,16 +21,16 @@ use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ReleaseLibrary {
     directory: PathBuf,
-    /// Whether this is the system-wide directory that `raptor slave` created, from which the init system starts
-    /// the agent.
+    /// Whether this is the system-wide directory that `raptor slave` created, from which the init
+    /// system starts the agent.
     pub(crate) is_installed: bool,
 }
 
 impl ReleaseLibrary {
     /// Returns the library of the member in `home`.
     ///
-    /// A member that runs from a user's own binary gets a library in its home directory, because raptor must not
-    /// replace that binary.
+    /// A member that runs from a user's own binary gets a library in its home directory, because
+    /// raptor must not replace that binary.
     pub(crate) fn of(home: &Home) -> Self {
         let path = home.root().display().to_string();
         let own = own_binary();
@@ -53,9 +54,11 @@ impl ReleaseLibrary {
         self.directory.join("releases").join(release).join("raptor")
     }
 
-    /// Copies `file` into the library as `release`, and verifies its SHA-256 in case the disk has damaged it.
+    /// Copies `file` into the library as `release`, and verifies its SHA-256 in case the disk has
+    /// damaged it.
     ///
-    /// All releases except the current and the running one are deleted first, to save space on a small disk.
+    /// All releases except the current and the running one are deleted first, to save space on a
+    /// small disk.
     pub(crate) fn add(&self, release: &str, file: &Path, sha256: &str) -> Result<(), FileError> {
         let releases = self.directory.join("releases");
         let current = self.current_binary();

@@ -1,4 +1,5 @@
-//! The file `agent/upgrade.json`, which stores this member's upgrade progress. The old and the new binary both use it.
+//! The file `agent/upgrade.json`, which stores this member's upgrade progress. The old and the new
+//! binary both use it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -42,8 +43,8 @@ pub(crate) struct Trial {
 }
 
 impl UpgradeState {
-    /// Loads the state, or returns the default if the file is missing or invalid.
-    /// The member then keeps its current binary, and starts the document's upgrade from the beginning.
+    /// Loads the state, or returns the default if the file is missing or invalid. The member then
+    /// keeps its current binary, and starts the document's upgrade from the beginning.
     pub(crate) fn load(home: &Home) -> Self {
         let path = file_path(home);
         if !path.exists() {
@@ -66,7 +67,8 @@ impl UpgradeState {
         write_atomic(&path, &text)
     }
 
-    /// Returns the state of a finished upgrade. `failure` is the error message if the upgrade has failed.
+    /// Returns the state of a finished upgrade. `failure` is the error message if the upgrade has
+    /// failed.
     pub(crate) fn finished(upgrade: &str, failure: Option<String>) -> Self {
         let phase = if failure.is_some() { UpgradePhase::Failed } else { UpgradePhase::Done };
         let progress = UpgradeProgress {

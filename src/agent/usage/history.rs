@@ -1,6 +1,7 @@
 //! Keeps the usage of the last 24 hours in ring buffers of a fixed size.
 //!
-//! The machine's buffer takes 40 kB and each service's buffer takes 8 kB, which is at most 560 kB in total.
+//! The machine's buffer takes 40 kB and each service's buffer takes 8 kB, which is at most 560 kB
+//! in total.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -43,11 +44,12 @@ impl Sample {
     }
 }
 
-/// The averages of one interval. NaN stands for an unknown value, because an `Option` would double the size.
+/// The averages of one interval. NaN stands for an unknown value, because an `Option` would double
+/// the size.
 type Point = [f32; COLUMN_COUNT];
 
-/// A ring buffer of averages over consecutive intervals. Intervals are numbered from the Unix epoch, so they align
-/// across members.
+/// A ring buffer of averages over consecutive intervals. Intervals are numbered from the Unix
+/// epoch, so they align across members.
 #[derive(Debug)]
 struct AverageRingBuffer {
     step_s: u64,
@@ -88,7 +90,8 @@ impl AverageRingBuffer {
         }
     }
 
-    /// Adds unknown points up to `end`. If the clock was set back, this drops the points that now lie in the future.
+    /// Adds unknown points up to `end`. If the clock was set back, this drops the points that now
+    /// lie in the future.
     fn move_end_to(&mut self, end: u64) {
         if end == self.end {
             return;
@@ -149,8 +152,8 @@ struct ServiceKey {
     service: String,
 }
 
-/// The usage history of one member. It is kept per service rather than per task, because every update replaces the
-/// tasks.
+/// The usage history of one member. It is kept per service rather than per task, because every
+/// update replaces the tasks.
 #[derive(Debug)]
 pub(super) struct History {
     machine: AverageRingBuffer,
@@ -187,8 +190,8 @@ impl History {
         self.running = running.into_keys().collect();
     }
 
-    /// Makes space for another service, if necessary by dropping the service that stopped first. Returns `false` if
-    /// the history is full of running services.
+    /// Makes space for another service, if necessary by dropping the service that stopped first.
+    /// Returns `false` if the history is full of running services.
     fn make_space(&mut self, running: &BTreeMap<ServiceKey, Sample>) -> bool {
         if self.services.len() < SERVICES_MAX {
             return true;
@@ -200,8 +203,8 @@ impl History {
         true
     }
 
-    /// Returns the usage during the last `period`, for the machine and for the services that ran in that period.
-    /// If `app` is given, only its services are included.
+    /// Returns the usage during the last `period`, for the machine and for the services that ran in
+    /// that period. If `app` is given, only its services are included.
     pub(super) fn export(
         &self,
         now: Timestamp,

@@ -1,7 +1,8 @@
 //! Keeps the usage counters of process tasks from decreasing.
 //!
-//! The counters of such a task are sums over its living processes. When an orphaned process exits, no process of the
-//! task inherits its share. Prometheus would take the lower sum for a restart, and count the whole total again.
+//! The counters of such a task are sums over its living processes. When an orphaned process exits,
+//! no process of the task inherits its share. Prometheus would take the lower sum for a restart,
+//! and count the whole total again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +36,8 @@ impl MonotonicCounter {
 }
 
 impl ProcessTotals {
-    /// Returns `sums` with totals that never fall. The calls must be in the order of the measurements.
+    /// Returns `sums` with totals that never fall. The calls must be in the order of the
+    /// measurements.
     pub(super) fn update(&mut self, group: i32, sums: Counters) -> Counters {
         let totals = self.0.entry(group).or_default();
         let cpu_time = sums.cpu_time.map(|time| {

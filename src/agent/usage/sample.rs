@@ -9,7 +9,8 @@ use raptor_model::{Moment, TaskId};
 use raptor_sys::disk::DiskSpace;
 use raptor_sys::usage::Counters;
 
-/// The counters of the machine and of its running tasks at one moment. In the default value, all are unknown.
+/// The counters of the machine and of its running tasks at one moment. In the default value, all
+/// are unknown.
 #[derive(Debug, Default)]
 pub(super) struct CounterSample {
     pub(super) at: Moment,
@@ -21,13 +22,15 @@ pub(super) struct CounterSample {
 
 #[derive(Debug)]
 pub(super) struct TaskCounters {
-    /// The id of the task's first process. It changes when the task restarts, which also resets the counters.
+    /// The id of the task's first process. It changes when the task restarts, which also resets the
+    /// counters.
     pub(super) pid: u32,
     pub(super) counters: Counters,
 }
 
 impl CounterSample {
-    /// Returns the usage between `earlier` and this sample. A task that started in between has no rates yet.
+    /// Returns the usage between `earlier` and this sample. A task that started in between has no
+    /// rates yet.
     pub(super) fn usage_since(&self, earlier: &Self) -> OwnUsage {
         let elapsed = self.at.since(earlier.at);
         let machine = MachineUsage {
@@ -53,7 +56,8 @@ fn usage_between(before: &Counters, after: &Counters, elapsed: Duration) -> Usag
     let rate = |counter: fn(&Counters) -> Option<f64>| {
         let increase = counter(after)? - counter(before)?;
 
-        // A total falls when a part of it disappears, such as an interface. The rate is then unknown.
+        // A total falls when a part of it disappears, such as an interface. The rate is then
+        // unknown.
         if increase < 0.0 || elapsed.is_zero() {
             return None;
         }
@@ -88,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a reading with one task, whose CPU time in milliseconds and whose received bytes are both `total`.
+    /// Returns a reading with one task, whose CPU time in milliseconds and whose received bytes are
+    /// both `total`.
     fn sample(second: u64, pid: u32, total: u64) -> CounterSample {
         let counters = Counters {
             cpu_time: Some(Duration::from_millis(total)),

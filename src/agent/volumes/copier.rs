@@ -1,11 +1,12 @@
-//! The copier, which is the process `raptor agent task copy`, reads and writes volumes and repositories.
+//! The copier, which is the process `raptor agent task copy`, reads and writes volumes and
+//! repositories.
 //!
-//! It is a separate process because the agent's sandbox hides the volumes, and because a panic or a large index must
-//! not bring down the agent.
+//! It is a separate process because the agent's sandbox hides the volumes, and because a panic or a
+//! large index must not bring down the agent.
 //!
-//! The copier receives one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent responds one at a
-//! time. So the agent alone decides which repository the copier reaches, and how fast. [`crate::process::job`]
-//! defines the protocol.
+//! The copier receives one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent
+//! responds one at a time. So the agent alone decides which repository the copier reaches, and how
+//! fast. [`crate::process::job`] defines the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,11 +40,12 @@ pub(crate) trait CopyJob: Sized + Send {
     /// The constructor of the [`CopierJob`] variant that wraps this job.
     const VARIANT: fn(Self) -> CopierJob;
 
-    /// Does the work in the copier. A job locks its directory, because the copier of an earlier agent may not have
-    /// exited yet.
+    /// Does the work in the copier. A job locks its directory, because the copier of an earlier
+    /// agent may not have exited yet.
     fn perform(self) -> Result<Self::Output, SnapshotError>;
 
-    /// Runs the job in a copier. Dropping the future terminates the copier, which is safe at any point of any job.
+    /// Runs the job in a copier. Dropping the future terminates the copier, which is safe at any
+    /// point of any job.
     ///
     /// # Errors
     ///
@@ -57,7 +59,8 @@ pub(crate) trait CopyJob: Sized + Send {
         serde_json::from_value(output).map_err(|error| snapshot_unavailable(&error))
     }
 
-    /// Runs the job in a copier with limited memory, for a local repository that a worker may have forged.
+    /// Runs the job in a copier with limited memory, for a local repository that a worker may have
+    /// forged.
     async fn run_with_memory_limit(self, host: &dyn Host) -> Result<Self::Output, SnapshotError> {
         let job = CopierJob::Untrusted(Box::new(Self::VARIANT(self)));
         let output = host.run_copier(job, &mut ()).await?;

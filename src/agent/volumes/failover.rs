@@ -1,8 +1,8 @@
 //! Automatic failover of volumes (decision 42).
 //!
-//! The owner of a volume keeps renewing a lease (`lease_holder`), and a [`fence`] kills its tasks if the lease
-//! expires. The owner's standby and witness are the grantors (`grantor`). They renew the lease, or give the data to the
-//! standby once the owner is unreachable.
+//! The owner of a volume keeps renewing a lease (`lease_holder`), and a [`fence`] kills its tasks
+//! if the lease expires. The owner's standby and witness are the grantors (`grantor`). They renew
+//! the lease, or give the data to the standby once the owner is unreachable.
 
 pub mod fence;
 pub(crate) mod grantor;
@@ -10,7 +10,8 @@ pub(crate) mod lease_holder;
 
 use crate::volumes::VolumeContext;
 
-/// Renews this member's leases and watches the owners of other leases, for as long as the agent runs.
+/// Renews this member's leases and watches the owners of other leases, for as long as the agent
+/// runs.
 pub(super) async fn run(agent: &VolumeContext) {
     let driver = &agent.driver;
     tokio::join!(

@@ -72,7 +72,8 @@ impl StoredLeftoverCheck {
 
 /// The result of saving old volumes as a fork.
 struct SavedFork {
-    /// The member that keeps the fork, or `None` if the files had no writes that the current data lacks.
+    /// The member that keeps the fork, or `None` if the files had no writes that the current data
+    /// lacks.
     holder: Option<NodeId>,
     /// The volumes that are absent or were saved only in part, keyed by name, each with the reason.
     left_out: BTreeMap<String, OmissionReason>,

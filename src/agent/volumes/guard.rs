@@ -1,7 +1,8 @@
-//! The guard, which is the process `raptor agent task pause`, pauses the writers of volumes during a snapshot. It
-//! resumes them in time even if the copier or the agent hangs or dies.
+//! The guard, which is the process `raptor agent task pause`, pauses the writers of volumes during
+//! a snapshot. It resumes them in time even if the copier or the agent hangs or dies.
 //!
-//! Its messages have the format of [`crate::process::job`]. Unlike a job, the guard must outlive its parent.
+//! Its messages have the format of [`crate::process::job`]. Unlike a job, the guard must outlive
+//! its parent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,11 +27,13 @@ use crate::volumes::{VolumeContext, unavailable};
 
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a container may take to freeze before it is thawed for [`THAW_TIME`] and frozen again, as in runc.
+/// How long a container may take to freeze before it is thawed for [`THAW_TIME`] and frozen again,
+/// as in runc.
 ///
-/// The freezer of control groups v1 never halts a process that is in `execve` and waits for its other threads, which
-/// are frozen, to exit. Each `docker exec` and health check has such a moment. The timeout doubles with each attempt,
-/// because the container may also be waiting for a slow disk.
+/// The freezer of control groups v1 never halts a process that is in `execve` and waits for its
+/// other threads, which are frozen, to exit. Each `docker exec` and health check has such a moment.
+/// The timeout doubles with each attempt, because the container may also be waiting for a slow
+/// disk.
 const FIRST_FREEZE_TIMEOUT: Duration = Duration::from_millis(100);
 const THAW_TIME: Duration = Duration::from_millis(20);
 
@@ -41,7 +44,8 @@ pub(crate) struct WriterList {
     process_groups: Vec<i32>,
 }
 
-/// Finds everything that is running and can write to one of `sources`, including containers that are not tasks.
+/// Finds everything that is running and can write to one of `sources`, including containers that
+/// are not tasks.
 pub(super) async fn find_writers(
     agent: &VolumeContext,
     sources: &[SourceVolume],
@@ -110,12 +114,14 @@ pub(super) async fn check_no_writers(
     Ok(())
 }
 
-/// The only message on the guard's standard input. The pause lasts until that input is closed, or for `limit`.
+/// The only message on the guard's standard input. The pause lasts until that input is closed, or
+/// for `limit`.
 #[derive(Serialize, Deserialize)]
 struct PauseRequest {
     writers: WriterList,
     limit: Duration,
-    /// The file that lists the writers while they may be paused. If this guard is killed, the next guard resumes them.
+    /// The file that lists the writers while they may be paused. If this guard is killed, the next
+    /// guard resumes them.
     note: PathBuf,
 }
 
@@ -155,7 +161,8 @@ pub(crate) struct PauseGuard {
 }
 
 impl PauseGuard {
-    /// Starts a guard, and returns once it has paused all `writers`. The pause lasts at most `limit`.
+    /// Starts a guard, and returns once it has paused all `writers`. The pause lasts at most
+    /// `limit`.
     pub(crate) fn pause(
         writers: WriterList,
         limit: Duration,
@@ -201,18 +208,20 @@ fn pause_failure(error: &PauseError) -> SnapshotError {
     SnapshotError::Unavailable(format!("cannot pause its tasks: {error}"))
 }
 
-/// Sends a result to the copier. Errors are ignored, because the writers must resume even if the copier has died.
+/// Sends a result to the copier. Errors are ignored, because the writers must resume even if the
+/// copier has died.
 fn report<T: Serialize>(result: &Result<T, &PauseError>) {
     let _ = write_message(&mut io::stdout().lock(), result, &[]);
 }
 
-/// Runs the guard: pauses the writers that the request on standard input names, and resumes them when that input is
-/// closed or the time limit expires. Writes one message when the writers have paused, and another when they resume.
+/// Runs the guard: pauses the writers that the request on standard input names, and resumes them
+/// when that input is closed or the time limit expires. Writes one message when the writers have
+/// paused, and another when they resume.
 ///
 /// # Errors
 ///
-/// Fails if the request cannot be read, if the list of paused writers cannot be written or removed, or if a container
-/// cannot be thawed.
+/// Fails if the request cannot be read, if the list of paused writers cannot be written or removed,
+/// or if a container cannot be thawed.
 pub fn serve_pause_guard() -> io::Result<()> {
     // The guard must survive a signal to the copier's process group.
     let _ = rustix::process::setsid();
@@ -259,7 +268,8 @@ pub fn serve_pause_guard() -> io::Result<()> {
     Ok(())
 }
 
-/// The writers as the kernel knows them: control groups and process groups. So a pause never waits for Docker.
+/// The writers as the kernel knows them: control groups and process groups. So a pause never waits
+/// for Docker.
 #[derive(Serialize, Deserialize)]
 struct KernelWriters {
     containers: Vec<Freezer>,
@@ -267,7 +277,8 @@ struct KernelWriters {
 }
 
 impl KernelWriters {
-    /// Freezes the containers and stops the processes. `left` returns the time that the pause may still take.
+    /// Freezes the containers and stops the processes. `left` returns the time that the pause may
+    /// still take.
     fn pause(&self, left: impl Fn() -> Duration) -> Result<(), PauseError> {
         // The processes are listed repeatedly, because a process may start another before it stops.
         let mut stopped = BTreeSet::new();
@@ -318,7 +329,8 @@ impl KernelWriters {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Returns the PIDs of all writers, including those in containers, or `None` if the latter cannot be listed.
+    /// Returns the PIDs of all writers, including those in containers, or `None` if the latter
+    /// cannot be listed.
     fn all_processes(&self) -> Option<BTreeSet<i32>> {
         let mut processes = self.processes();
         for container in &self.containers {
@@ -359,7 +371,8 @@ mod tests {
         let state = v1.path().join("freezer.state");
         let started = Instant::now();
 
-        // This closure simulates the kernel. The v2 container is slow, and halts only after the v1 container is thawed.
+        // This closure simulates the kernel. The v2 container is slow, and halts only after the v1
+        // container is thawed.
         let left = || {
             assert_ne!(read(&v2.path().join("cgroup.freeze")), "0");
             if read(&state) == "THAWED" {

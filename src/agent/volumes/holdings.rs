@@ -1,5 +1,6 @@
-//! Records what would be lost with this member, so that the others still know it while it is unreachable:
-//! the snapshots of removed apps, which have no coordinator, and the members that run inside its machine.
+//! Records what would be lost with this member, so that the others still know it while it is
+//! unreachable: the snapshots of removed apps, which have no coordinator, and the members that run
+//! inside its machine.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -124,8 +125,8 @@ fn changed_snapshots(
     changes
 }
 
-/// Summarises the snapshots of `app` in `repositories`. Returns `None` if a repository may only look empty, because its
-/// catalog cannot be read.
+/// Summarises the snapshots of `app` in `repositories`. Returns `None` if a repository may only
+/// look empty, because its catalog cannot be read.
 fn kept_snapshots(app: &str, repositories: &[RepositoryReport]) -> Option<KeptSnapshots> {
     let mut kept = KeptSnapshots::default();
     for repository in repositories.iter().filter(|repository| repository.id.app == app) {

@@ -1,4 +1,5 @@
-//! Lists, creates, replaces and removes the volumes of this member: directories for processes, and Docker volumes.
+//! Lists, creates, replaces and removes the volumes of this member: directories for processes, and
+//! Docker volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -38,18 +39,20 @@ use crate::volumes::VolumeContext;
 
 const NAME_LENGTH_MAX: usize = 128;
 
-/// The most files that are counted to measure a volume. The size of a volume with more files is unknown.
+/// The most files that are counted to measure a volume. The size of a volume with more files is
+/// unknown.
 const FILES_MAX: usize = 200_000;
 
-/// How long the Docker engine may take to respond. Other members wait longer for the list of volumes, so that they
-/// learn that it is the engine which hangs.
+/// How long the Docker engine may take to respond. Other members wait longer for the list of
+/// volumes, so that they learn that it is the engine which hangs.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long the volumes may be measured. Afterwards they are listed without sizes, so that large volumes cannot make
-/// the listing fail.
+/// How long the volumes may be measured. Afterwards they are listed without sizes, so that large
+/// volumes cannot make the listing fail.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The volumes on this member, together with the app records at the time when this value was created.
+/// The volumes on this member, together with the app records at the time when this value was
+/// created.
 pub(crate) struct OwnVolumes {
     docker_binary: &'static str,
     /// The directory that contains the volumes of process tasks.
@@ -88,8 +91,9 @@ impl OwnVolumes {
         }
     }
 
-    /// Lists all directory volumes, the Docker volumes that `cluster` has created or used, and the volumes that apps
-    /// expect on this member but that are missing. A report with an empty name says why a listing has failed.
+    /// Lists all directory volumes, the Docker volumes that `cluster` has created or used, and the
+    /// volumes that apps expect on this member but that are missing. A report with an empty name
+    /// says why a listing has failed.
     pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
         let used = app_volumes(&self.apps);
         let mut reports = Vec::new();
@@ -188,7 +192,8 @@ impl OwnVolumes {
         timeout_at(deadline, with_sizes(reports.clone())).await.unwrap_or(reports)
     }
 
-    /// Creates a volume unless it exists, and lets the apps that use it start with it. Existing data is not changed.
+    /// Creates a volume unless it exists, and lets the apps that use it start with it. Existing
+    /// data is not changed.
     pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
         let uses = self.uses(driver, name);
@@ -237,7 +242,8 @@ impl OwnVolumes {
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         let key = self.guard.volume_key(driver, name);
         let uses = self.uses(driver, name);
-        // The project directory of a removed app has the name of a working volume, but it has notes.
+        // The project directory of a removed app has the name of a working volume, but it has
+        // notes.
         if uses.is_empty() && is_internal_volume(name) && self.guard.note_files(&key).is_empty() {
             return Ok(());
         }
@@ -296,8 +302,9 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// Removes a volume whose files have been saved in a snapshot. Returns `false` if the volume stays. It stays, for
-    /// example, if a file system is mounted inside it, because others may use that file system.
+    /// Removes a volume whose files have been saved in a snapshot. Returns `false` if the volume
+    /// stays. It stays, for example, if a file system is mounted inside it, because others may use
+    /// that file system.
     pub(crate) async fn remove_saved(&self, driver: VolumeDriver, name: &str) -> bool {
         let Ok(old) = self.directory_of(driver, name).await else { return false };
         let levels_up = if driver == VolumeDriver::Docker { 2 } else { 1 };
@@ -306,10 +313,11 @@ impl OwnVolumes {
         matches!(mount, Ok(None)) && self.remove(driver, name).await.is_ok()
     }
 
-    /// Atomically exchanges the contents of the volumes `name` and `with`, and creates `name` if it is missing.
+    /// Atomically exchanges the contents of the volumes `name` and `with`, and creates `name` if it
+    /// is missing.
     ///
-    /// Returns `false` if an atomic exchange is not possible. No task then starts with `name` until its
-    /// [`restore_marker_name`] is removed.
+    /// Returns `false` if an atomic exchange is not possible. No task then starts with `name` until
+    /// its [`restore_marker_name`] is removed.
     async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {
@@ -351,8 +359,8 @@ impl OwnVolumes {
         Ok(is_swapped)
     }
 
-    /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has no labels, so
-    /// if it received the data, raptor could not tell it from the next replacement.
+    /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has
+    /// no labels, so if it received the data, raptor could not tell it from the next replacement.
     async fn remove_empty_replacement(&self, name: &str) -> Result<(), AgentError> {
         if let Some(VolumeLocation::Directory(directory, identity)) =
             self.locate_files(VolumeDriver::Docker, name).await?
@@ -366,8 +374,8 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// Gives the volume `name` the content of the volume `with`. With a `selection`, only those paths of a project
-    /// directory are exchanged.
+    /// Gives the volume `name` the content of the volume `with`. With a `selection`, only those
+    /// paths of a project directory are exchanged.
     pub(crate) async fn replace_content(
         &self,
         driver: VolumeDriver,
@@ -395,7 +403,8 @@ impl OwnVolumes {
             .map_err(|error| volumes::unavailable(&error))
     }
 
-    /// Returns the directory with a volume's files. Fails if the volume is missing or only Docker can reach its files.
+    /// Returns the directory with a volume's files. Fails if the volume is missing or only Docker
+    /// can reach its files.
     pub(crate) async fn directory_of(
         &self,
         driver: VolumeDriver,
@@ -463,9 +472,11 @@ impl OwnVolumes {
 
 /// The location of a volume's files.
 pub(crate) enum VolumeLocation {
-    /// The files are in a directory on this host. The string is the identity by which the [`DataGuard`] knows it.
+    /// The files are in a directory on this host. The string is the identity by which the
+    /// [`DataGuard`] knows it.
     Directory(PathBuf, String),
-    /// Only the Docker engine can reach the files, because the volume has another driver or driver options.
+    /// Only the Docker engine can reach the files, because the volume has another driver or driver
+    /// options.
     Elsewhere,
 }
 
@@ -485,15 +496,15 @@ async fn with_sizes(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
     reports
 }
 
-/// Returns the Docker engine's own id, or `None` if the engine does not respond. The records of machines that run in
-/// the engine have this id as their scope.
+/// Returns the Docker engine's own id, or `None` if the engine does not respond. The records of
+/// machines that run in the engine have this id as their scope.
 pub(crate) async fn engine_id(host: &dyn Host) -> Option<String> {
     let client = DockerClient::new(host.docker_binary());
     timeout(ENGINE_TIMEOUT, client.engine_id()).await.ok()?.ok()
 }
 
-/// Returns an identifier of the running Docker engine, and the engine's volumes. The identifier is derived from the
-/// engine's socket, because clones of a disk share the engine's own id.
+/// Returns an identifier of the running Docker engine, and the engine's volumes. The identifier is
+/// derived from the engine's socket, because clones of a disk share the engine's own id.
 async fn engine_volumes(
     docker_binary: &str,
 ) -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
@@ -521,8 +532,8 @@ fn measure(directory: &Path) -> VolumeMeasurement {
     VolumeMeasurement { size_bytes, is_empty }
 }
 
-/// Returns the total size in bytes of the files in a directory, without holes and with hard links counted once.
-/// Returns `None` if the files cannot be read, or are too many to count.
+/// Returns the total size in bytes of the files in a directory, without holes and with hard links
+/// counted once. Returns `None` if the files cannot be read, or are too many to count.
 fn size(directory: &Path) -> Option<u64> {
     let mut size = 0;
     let mut inodes = BTreeSet::new();

@@ -1,7 +1,8 @@
-//! Limits the memory of a copier that reads a repository which a worker may have forged (decision 46).
+//! Limits the memory of a copier that reads a repository which a worker may have forged (decision
+//! 46).
 //!
-//! A thread watches the process and terminates it. With `RLIMIT_DATA`, a failed allocation could surface as an
-//! unreadable file, and a check would then treat sound data as damaged.
+//! A thread watches the process and terminates it. With `RLIMIT_DATA`, a failed allocation could
+//! surface as an unreadable file, and a check would then treat sound data as damaged.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use raptor_sys::os::total_memory;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Terminates this process when it uses more than half of the host's memory. If the host runs out of memory
-/// earlier, the kernel kills this process first.
+/// Terminates this process when it uses more than half of the host's memory. If the host runs out
+/// of memory earlier, the kernel kills this process first.
 ///
 /// A job that pauses tasks must not call this, because its guard would be killed first as well.
 pub(super) fn enforce() -> io::Result<()> {

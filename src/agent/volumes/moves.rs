@@ -1,9 +1,9 @@
-//! Moves volumes to another member without losing a write. The volumes' owner performs the move, so that a single
-//! member decides whether the tasks restart on the owner or start on the target.
+//! Moves volumes to another member without losing a write. The volumes' owner performs the move, so
+//! that a single member decides whether the tasks restart on the owner or start on the target.
 //!
-//! The owner sends draft snapshots while the tasks run, until a draft is sent quickly. Then it stops the tasks, sends
-//! the remaining changes, and writes the new generation to the document. After any failure before that write, the
-//! coordinator restarts the tasks on the owner.
+//! The owner sends draft snapshots while the tasks run, until a draft is sent quickly. Then it
+//! stops the tasks, sends the remaining changes, and writes the new generation to the document.
+//! After any failure before that write, the coordinator restarts the tasks on the owner.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,16 +46,16 @@ use crate::volumes::session::Session;
 const FAST_DRAFT_TIME: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 5;
 
-/// How long sending the last changes may take, on top of three times the duration of the last draft. Afterwards the
-/// move fails, and the tasks restart on this member.
+/// How long sending the last changes may take, on top of three times the duration of the last
+/// draft. Afterwards the move fails, and the tasks restart on this member.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Moves the volumes in `plan` from this member to the target, and records the outcome in the journal. Dropping the
-/// future cancels the move, unless the tasks have begun to stop.
+/// Moves the volumes in `plan` from this member to the target, and records the outcome in the
+/// journal. Dropping the future cancels the move, unless the tasks have begun to stop.
 pub(crate) async fn move_data(
     agent: VolumeContext,
     plan: DataMove,
@@ -77,7 +77,8 @@ pub(crate) async fn move_data(
     moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
 }
 
-/// Performs a move. `hang_up` completes when the caller has gone, which cancels the move until the final phase.
+/// Performs a move. `hang_up` completes when the caller has gone, which cancels the move until the
+/// final phase.
 async fn run(
     agent: &VolumeContext,
     plan: &DataMove,
@@ -85,8 +86,8 @@ async fn run(
 ) -> Result<VolumeMoveResult, AgentError> {
     let (record, volumes) = current(agent, plan).await?;
 
-    // A worker keeps no repository. It reads the drafts from its own repository on this member, which holds no other
-    // data.
+    // A worker keeps no repository. It reads the drafts from its own repository on this member,
+    // which holds no other data.
     let is_to_worker = agent.peers.table().worker_record(plan.target).is_some();
     let holder = if is_to_worker { agent.cluster.me() } else { plan.target };
     let owner = if is_to_worker { plan.target } else { agent.cluster.me() };
@@ -94,8 +95,8 @@ async fn run(
     // No prune removes the drafts as long as the session is open.
     let session = Session::open(agent, holder, &repository, true).await?;
 
-    // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
-    // a write whose timestamps a power cut has lost.
+    // The volumes are deleted here afterwards, so the first round reads every file. An earlier
+    // snapshot can lack a write whose timestamps a power cut has lost.
     let mut transfer = MoveInProgress {
         agent,
         plan,
@@ -115,7 +116,8 @@ async fn run(
     if moved.is_err() {
         let agent = agent.clone();
         let request = transfer.request(RestoreMode::Stage, Vec::new());
-        // An empty request makes the target discard what it has unpacked. Otherwise it would do so after an hour.
+        // An empty request makes the target discard what it has unpacked. Otherwise it would do so
+        // after an hour.
         spawn(
             async move { timeout(DISCARD_TIMEOUT, agent.api.call(request.node, &request)).await },
         );
@@ -123,7 +125,8 @@ async fn run(
     moved.map(|()| transfer.moved)
 }
 
-/// Returns the app's current record, and the volumes that `plan` moves. Fails if the plan no longer fits the record.
+/// Returns the app's current record, and the volumes that `plan` moves. Fails if the plan no longer
+/// fits the record.
 async fn current(
     agent: &VolumeContext,
     plan: &DataMove,
@@ -174,8 +177,8 @@ impl MoveInProgress<'_> {
         Ok(())
     }
 
-    /// Sends the images, the project files and most of the data while the tasks run. Returns how long the last draft
-    /// has taken.
+    /// Sends the images, the project files and most of the data while the tasks run. Returns how
+    /// long the last draft has taken.
     async fn send_while_tasks_run(&mut self) -> Result<Duration, AgentError> {
         self.fetch_services().await?;
         let mut last = Duration::MAX;
@@ -187,7 +190,8 @@ impl MoveInProgress<'_> {
             self.unpack(RestoreMode::Stage, volumes).await?;
 
             let before = std::mem::replace(&mut last, started.elapsed());
-            // If the drafts stop getting faster, the tasks write about as fast as the link can carry the data.
+            // If the drafts stop getting faster, the tasks write about as fast as the link can
+            // carry the data.
             if last <= FAST_DRAFT_TIME || last > before / 4 * 3 {
                 break;
             }
@@ -195,7 +199,8 @@ impl MoveInProgress<'_> {
         Ok(last)
     }
 
-    /// Returns all moving volumes that exist, without a size limit. Fails if a volume is missing or cannot be read.
+    /// Returns all moving volumes that exist, without a size limit. Fails if a volume is missing or
+    /// cannot be read.
     async fn sources(&self) -> Result<Vec<SourceVolume>, AgentError> {
         let plan = SnapshotPlan::new(&self.plan.app, &self.record, &self.volumes);
         let (sources, left_out) = plan.partition_copyable_volumes(self.agent).await?;
@@ -298,8 +303,8 @@ impl MoveInProgress<'_> {
         Ok(())
     }
 
-    /// Stops the tasks, sends the last changes, and makes the target the owner. `last_round` is how long the last draft
-    /// has taken.
+    /// Stops the tasks, sends the last changes, and makes the target the owner. `last_round` is how
+    /// long the last draft has taken.
     async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
         let agent = self.agent;
         let plan = self.plan;
@@ -335,7 +340,8 @@ impl MoveInProgress<'_> {
         Ok(())
     }
 
-    /// Makes the target the owner by writing the new generations. Returns once no task can start here any more.
+    /// Makes the target the owner by writing the new generations. Returns once no task can start
+    /// here any more.
     async fn transfer_ownership(&self) -> Result<(), AgentError> {
         let agent = self.agent;
         let plan = self.plan;
@@ -395,10 +401,12 @@ impl MoveInProgress<'_> {
         !written.iter().all(is_recorded)
     }
 
-    /// Saves a final snapshot of the moved volumes, and then deletes the volumes that it contains from this member.
+    /// Saves a final snapshot of the moved volumes, and then deletes the volumes that it contains
+    /// from this member.
     ///
-    /// The snapshot is kept on a member other than the target, because the target may die before its first snapshot.
-    /// The volumes are deleted because a later deploy could mistake them for the app's data.
+    /// The snapshot is kept on a member other than the target, because the target may die before
+    /// its first snapshot. The volumes are deleted because a later deploy could mistake them for
+    /// the app's data.
     async fn keep_copy(&mut self, stopped_at: Instant) -> Result<(), AgentError> {
         let agent = self.agent;
         let plan = self.plan;
@@ -437,8 +445,8 @@ impl MoveInProgress<'_> {
     }
 }
 
-/// Takes the app's lock and closes its gate, so that no task of the app starts. Fails if a job still uses `volumes`
-/// after [`JOB_TIMEOUT`], because a move never interrupts a job.
+/// Takes the app's lock and closes its gate, so that no task of the app starts. Fails if a job
+/// still uses `volumes` after [`JOB_TIMEOUT`], because a move never interrupts a job.
 async fn close_gate(
     agent: &VolumeContext,
     plan: &DataMove,
@@ -467,8 +475,8 @@ async fn close_gate(
     Ok(locks)
 }
 
-/// Waits until the target becomes unreachable, and returns that as an error. A request to the target would take longer
-/// to time out, and the services are down meanwhile.
+/// Waits until the target becomes unreachable, and returns that as an error. A request to the
+/// target would take longer to time out, and the services are down meanwhile.
 async fn wait_for_target_failure(agent: &VolumeContext, plan: &DataMove) -> AgentError {
     loop {
         sleep(MEMBER_POLL_INTERVAL).await;
@@ -479,8 +487,8 @@ async fn wait_for_target_failure(agent: &VolumeContext, plan: &DataMove) -> Agen
     }
 }
 
-/// Stops the tasks that use `volumes`, after giving their open requests time to finish. The gateways hold new requests
-/// meanwhile.
+/// Stops the tasks that use `volumes`, after giving their open requests time to finish. The
+/// gateways hold new requests meanwhile.
 pub(super) async fn drain_and_stop(
     agent: &VolumeContext,
     volumes: &[AppVolume],

@@ -1,8 +1,8 @@
 //! Backups of volumes at backup targets (decision 41).
 //!
-//! The member that writes backups [`upload`]s the files of the standbys' repositories unchanged, so each copy at the
-//! target is a restic repository too. A [`catalog`] lists the files, because some targets cannot list them. A restore
-//! [`download`]s only the files that it needs.
+//! The member that writes backups [`upload`]s the files of the standbys' repositories unchanged, so
+//! each copy at the target is a restic repository too. A [`catalog`] lists the files, because some
+//! targets cannot list them. A restore [`download`]s only the files that it needs.
 
 mod catalog;
 mod directory;
@@ -25,8 +25,8 @@ use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ClusterView;
 use crate::volumes::VolumeContext;
 
-/// How often a member checks whether it must write a due backup, which it may have to take over from another member.
-/// This is also the shortest time between two attempts.
+/// How often a member checks whether it must write a due backup, which it may have to take over
+/// from another member. This is also the shortest time between two attempts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The most errors that the record of a backup lists.

@@ -10,7 +10,8 @@ use raptor_model::{NodeId, Timestamp};
 /// memory, two small members would take turns as the standby.
 const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
 
-/// The volumes that the last snapshot for each standby has left out, keyed by standby and then by volume name.
+/// The volumes that the last snapshot for each standby has left out, keyed by standby and then by
+/// volume name.
 #[derive(Default)]
 pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, OmissionReason>>);
 
@@ -29,7 +30,8 @@ impl Omissions {
             report.too_small.insert(standby, now);
         }
 
-        // Only the lack of space differs between standbys. For the rest, the latest snapshot is right.
+        // Only the lack of space differs between standbys. For the rest, the latest snapshot is
+        // right.
         self.0.retain(|node, _| report.since.contains_key(node));
         for earlier in self.0.values_mut() {
             earlier.retain(|_, reason| matches!(reason, OmissionReason::DoesNotFit { .. }));

@@ -39,14 +39,16 @@ use crate::volumes::restore::remove_staged_volumes;
 use crate::volumes::session::{Session, resume_writers};
 use crate::volumes::{VolumeContext, forks, run_blocking_io};
 
-/// The delay of the first snapshot after a deploy, a restore or the agent's start, which lets the tasks settle.
+/// The delay of the first snapshot after a deploy, a restore or the agent's start, which lets the
+/// tasks settle.
 const FIRST_DELAY: Duration = Duration::from_secs(3);
 
-/// The delay after the first failed snapshot. It doubles with each failure, up to the snapshot interval.
+/// The delay after the first failed snapshot. It doubles with each failure, up to the snapshot
+/// interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How many snapshots in a row must fail before the error is reported. A single failure is usually caused by a task
-/// that has restarted.
+/// How many snapshots in a row must fail before the error is reported. A single failure is usually
+/// caused by a task that has restarted.
 const FAILURES_BEFORE_REPORT: u32 = 2;
 
 /// The volumes and settings for one snapshot.
@@ -59,9 +61,11 @@ pub(crate) struct SnapshotPlan<'a> {
     pub(crate) name: &'a str,
     /// The longest time for which the writers of the volumes may be paused.
     pub(crate) pause_max: Duration,
-    /// Content hashes that are already saved elsewhere. The snapshot is dropped if every volume has one of them.
+    /// Content hashes that are already saved elsewhere. The snapshot is dropped if every volume has
+    /// one of them.
     pub(crate) known_contents: &'a BTreeSet<String>,
-    /// When the tasks stopped, or `None` if they may be running. The snapshot has the data of that moment.
+    /// When the tasks stopped, or `None` if they may be running. The snapshot has the data of that
+    /// moment.
     pub(crate) stopped_at: Option<Instant>,
     /// The volume that the operator has named, which the snapshot must include. See
     /// [`TakeSnapshot::required`].
@@ -73,11 +77,14 @@ pub(crate) struct SnapshotPlan<'a> {
 /// The result of taking one snapshot into one repository.
 #[derive(Default)]
 pub(crate) struct SnapshotOutcome {
-    /// The volumes that the snapshot lacks in whole or in part, keyed by name, each with the reason.
+    /// The volumes that the snapshot lacks in whole or in part, keyed by name, each with the
+    /// reason.
     pub(crate) left_out: BTreeMap<String, OmissionReason>,
-    /// Whether the repository has gained a snapshot. This is `false` if the data was unchanged, for example.
+    /// Whether the repository has gained a snapshot. This is `false` if the data was unchanged, for
+    /// example.
     pub(crate) is_added: bool,
-    /// The age of the data that the repository now has, or `None` if this attempt has saved or confirmed nothing.
+    /// The age of the data that the repository now has, or `None` if this attempt has saved or
+    /// confirmed nothing.
     pub(crate) age: Option<Duration>,
     pause_ms: u64,
     sent_bytes_per_day: Option<u64>,
@@ -118,7 +125,8 @@ impl<'a> SnapshotPlan<'a> {
         if is_asked { None } else { Some(AUTO_COPY_SIZE_MAX) }
     }
 
-    /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed by its name.
+    /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed
+    /// by its name.
     pub(crate) async fn partition_copyable_volumes(
         &self,
         agent: &VolumeContext,
@@ -205,8 +213,8 @@ impl<'a> SnapshotPlan<'a> {
 
     /// Chooses how the snapshot gets a consistent state of the volumes.
     ///
-    /// A pause needs free space for a shadow copy. Volumes without writers need no pause, so an operator or a restore
-    /// can save a volume that has filled its disk.
+    /// A pause needs free space for a shadow copy. Volumes without writers need no pause, so an
+    /// operator or a restore can save a volume that has filled its disk.
     async fn consistency(
         &self,
         agent: &VolumeContext,
@@ -216,7 +224,8 @@ impl<'a> SnapshotPlan<'a> {
             return ConsistencyMethod::Stopped;
         }
 
-        // A task that starts meanwhile fails such a snapshot, so a pause is better while there is space.
+        // A task that starts meanwhile fails such a snapshot, so a pause is better while there is
+        // space.
         if self.required.is_some()
             && is_low_on_space(&agent.copies.scratch(self.app))
             && check_no_writers(agent, sources).await.is_ok()
@@ -226,7 +235,8 @@ impl<'a> SnapshotPlan<'a> {
         ConsistencyMethod::Pause
     }
 
-    /// Takes the snapshot into this member's repository on `holder`. The caller must hold the app's lock.
+    /// Takes the snapshot into this member's repository on `holder`. The caller must hold the app's
+    /// lock.
     pub(crate) async fn take(
         &self,
         agent: &VolumeContext,
@@ -249,7 +259,8 @@ impl<'a> SnapshotPlan<'a> {
                 && self.describe(agent, (*snapshot).clone()) == **snapshot
         };
 
-        // A fork reads every file. It often follows a power cut, which can lose the timestamps of the last writes.
+        // A fork reads every file. It often follows a power cut, which can lose the timestamps of
+        // the last writes.
         let parent = if self.kind == SnapshotKind::Fork { None } else { latest.as_ref() };
         let may_leave_out_slowest = agent
             .tasks
@@ -326,9 +337,11 @@ impl<'a> SnapshotPlan<'a> {
         Ok(SnapshotOutcome { left_out, is_added, age, pause_ms, sent_bytes_per_day })
     }
 
-    /// Adds the metadata that the copier does not know to `snapshot`: the host, and the epoch and type of each volume.
+    /// Adds the metadata that the copier does not know to `snapshot`: the host, and the epoch and
+    /// type of each volume.
     fn describe(&self, agent: &VolumeContext, mut snapshot: Snapshot) -> Snapshot {
-        // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
+        // The standby would remove a remote worker's host, and its snapshots would never seem
+        // unchanged.
         let may_share_host = agent
             .peers
             .table()
@@ -347,8 +360,9 @@ impl<'a> SnapshotPlan<'a> {
         snapshot
     }
 
-    /// Takes the snapshot on the first of `holders` that works, or else on this member, and returns the member that has
-    /// it. A worker keeps no repository, so it falls back to the app's other full members instead.
+    /// Takes the snapshot on the first of `holders` that works, or else on this member, and returns
+    /// the member that has it. A worker keeps no repository, so it falls back to the app's other
+    /// full members instead.
     pub(crate) async fn take_anywhere(
         &self,
         agent: &VolumeContext,
@@ -395,7 +409,8 @@ pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId>
     record.ownership.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
-/// Takes a snapshot that an operator or a deploy has requested, on each standby or on the requested member.
+/// Takes a snapshot that an operator or a deploy has requested, on each standby or on the requested
+/// member.
 pub(crate) async fn take_requested_snapshot(
     agent: &VolumeContext,
     TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
@@ -425,7 +440,8 @@ pub(crate) async fn take_requested_snapshot(
     };
 
     let mut rounds = BTreeMap::new();
-    // Each standby gets two attempts. A second attempt costs less than a snapshot that is only on the data's member.
+    // Each standby gets two attempts. A second attempt costs less than a snapshot that is only on
+    // the data's member.
     let attempts = match holder {
         Some(holder) => vec![*holder],
         None => standbys(agent, record).repeat(2),
@@ -529,7 +545,8 @@ impl Controller for SnapshotScheduler {
     }
 }
 
-/// The facts on which an app's snapshot schedule is based. When one of them changes, a snapshot is due soon.
+/// The facts on which an app's snapshot schedule is based. When one of them changes, a snapshot is
+/// due soon.
 #[derive(PartialEq)]
 struct ScheduleBasis {
     /// The name and the epoch of each volume.
@@ -552,8 +569,8 @@ impl NextAttempt {
         Self { due_at, failures: 0 }
     }
 
-    /// Returns the attempt after a failure that followed `failures` earlier failures. The delay grows up to
-    /// `delay_max`.
+    /// Returns the attempt after a failure that followed `failures` earlier failures. The delay
+    /// grows up to `delay_max`.
     fn retry(failures: u32, delay_max: Duration) -> Self {
         Self {
             due_at: Instant::now() + backoff(RETRY_INTERVAL, delay_max, failures),
@@ -562,7 +579,8 @@ impl NextAttempt {
     }
 }
 
-/// Takes the scheduled snapshots of one app's volumes on this member, and saves the forks of its old volumes.
+/// Takes the scheduled snapshots of one app's volumes on this member, and saves the forks of its
+/// old volumes.
 struct AppSnapshotSchedule {
     agent: VolumeContext,
     app: String,
@@ -637,8 +655,8 @@ impl AppSnapshotSchedule {
         }
     }
 
-    /// Schedules a snapshot for each new standby, and forgets former standbys. `group` is `None` if this member has no
-    /// volumes of the app that are copied.
+    /// Schedules a snapshot for each new standby, and forgets former standbys. `group` is `None` if
+    /// this member has no volumes of the app that are copied.
     fn plan(&mut self, record: &AppRecord, group: Option<&VolumeGroup>) {
         let standbys = if group.is_some() { standbys(&self.agent, record) } else { Vec::new() };
         self.due.retain(|node, _| standbys.contains(node));
@@ -661,7 +679,8 @@ impl AppSnapshotSchedule {
             self.due.clear();
         }
 
-        // An app that has never been ready waits longer, because a half-initialised database cannot start from a copy.
+        // An app that has never been ready waits longer, because a half-initialised database cannot
+        // start from a copy.
         let delay =
             if record.observed.last_good.is_some() { FIRST_DELAY } else { group.interval() };
         for standby in standbys {
@@ -676,7 +695,8 @@ impl AppSnapshotSchedule {
         });
     }
 
-    /// Takes a scheduled snapshot for `standby`, updates the report, and schedules the next snapshot.
+    /// Takes a scheduled snapshot for `standby`, updates the report, and schedules the next
+    /// snapshot.
     async fn copy(&mut self, record: &AppRecord, group: &VolumeGroup, standby: NodeId) {
         let copies = &self.agent.copies;
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
@@ -685,7 +705,8 @@ impl AppSnapshotSchedule {
             ..SnapshotPlan::new(&self.app, record, &group.volumes)
         };
 
-        // The snapshot of a recovered volume may take minutes. `status` must not advise another recovery meanwhile.
+        // The snapshot of a recovered volume may take minutes. `status` must not advise another
+        // recovery meanwhile.
         if self.report.left_out.values().any(|reason| *reason == OmissionReason::Missing)
             && let Ok((_, left_out)) = plan.partition_copyable_volumes(&self.agent).await
         {
@@ -708,7 +729,8 @@ impl AppSnapshotSchedule {
                 report.sent_bytes_per_day = round.sent_bytes_per_day;
                 self.omissions.record(report, standby, round.left_out, wall_clock());
 
-                // A missing volume is looked for more often, so that `status` soon shows when it is back.
+                // A missing volume is looked for more often, so that `status` soon shows when it is
+                // back.
                 let is_awaited = |reason: &OmissionReason| {
                     matches!(
                         reason,
@@ -742,8 +764,9 @@ impl AppSnapshotSchedule {
         self.due.insert(standby, due);
     }
 
-    /// Checks this member's old volumes of the app if that is due, and saves a fork if they have newer writes. Returns
-    /// `true` if the check has failed or was postponed, and must be tried again.
+    /// Checks this member's old volumes of the app if that is due, and saves a fork if they have
+    /// newer writes. Returns `true` if the check has failed or was postponed, and must be tried
+    /// again.
     async fn save_forks(&mut self, record: &AppRecord) -> bool {
         let has_leftovers =
             !forks::own_leftovers(&self.app, record, self.agent.cluster.me()).is_empty();

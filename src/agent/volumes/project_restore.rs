@@ -62,7 +62,8 @@ pub(super) async fn join_parts(
         let destination = staging_volume_name(first);
         let source = staging_volume_name(renamed);
 
-        // The author of either snapshot may have planted a link where the other snapshot's paths belong.
+        // The author of either snapshot may have planted a link where the other snapshot's paths
+        // belong.
         let taken = requested_paths(own, request, part).taken;
         let selection = PathSelection { taken, kept: first.keys.clone() };
         prune(own, &destination, requested_paths(own, request, first)).await?;
@@ -150,7 +151,8 @@ pub(super) async fn select_paths(
     Ok(None)
 }
 
-/// Returns this member's paths in the directory `name` that only global services or earlier revisions write.
+/// Returns this member's paths in the directory `name` that only global services or earlier
+/// revisions write.
 fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String> {
     let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
     let uses = own.uses(VolumeDriver::Directory, name);
@@ -160,7 +162,8 @@ fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String>
     paths
 }
 
-/// Returns which paths of a project directory are taken from the snapshot `volume`, and which keep their files.
+/// Returns which paths of a project directory are taken from the snapshot `volume`, and which keep
+/// their files.
 fn requested_paths(
     own: &OwnVolumes,
     request: &RestoreSnapshots,

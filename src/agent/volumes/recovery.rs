@@ -1,7 +1,7 @@
 //! Recovers the volumes of a dead member from their copies.
 //!
-//! Any full member can perform a recovery. It asks the new owner to unpack the copies, and then writes the new
-//! generation to the document. The services then follow their data.
+//! Any full member can perform a recovery. It asks the new owner to unpack the copies, and then
+//! writes the new generation to the document. The services then follow their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,8 @@ use crate::volumes::offsite::download;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lists the repositories of all full members, and names the members that did not respond. Workers keep none.
+/// Lists the repositories of all full members, and names the members that did not respond. Workers
+/// keep none.
 pub(crate) async fn list_all_repositories(
     agent: &VolumeContext,
 ) -> Result<SnapshotList, AgentError> {
@@ -121,7 +122,8 @@ pub(super) async fn prepare(
     Ok(PreparedRecovery { plan, tenure, seen, operator: request.operator.clone() })
 }
 
-/// Completes a recovery by writing the new generations to the document. The new owner counts only after this write.
+/// Completes a recovery by writing the new generations to the document. The new owner counts only
+/// after this write.
 pub(super) async fn commit(
     agent: &VolumeContext,
     PreparedRecovery { plan, tenure, seen, operator }: PreparedRecovery,
@@ -151,8 +153,8 @@ pub(super) async fn commit(
     Ok(VolumeRecoveryResult { plan, restored })
 }
 
-/// Chooses the new owner and the copies for a recovery. `members` are the reachable members. An owner among them may
-/// have lost the volume, or its lease may have expired.
+/// Chooses the new owner and the copies for a recovery. `members` are the reachable members. An
+/// owner among them may have lost the volume, or its lease may have expired.
 async fn choose_plan(
     agent: &VolumeContext,
     RecoverVolume { volume: name, target, from, .. }: &RecoverVolume,
@@ -221,7 +223,8 @@ async fn choose_plan(
     )))
 }
 
-/// Returns a runtime plug-in that the services of `plan` need, but that their new member does not report.
+/// Returns a runtime plug-in that the services of `plan` need, but that their new member does not
+/// report.
 async fn missing_plugin(
     agent: &VolumeContext,
     apps: &AppRecords,
@@ -244,8 +247,8 @@ async fn missing_plugin(
     needed.pop_first()
 }
 
-/// Asks the new owner to unpack the copies in `plan`, and to create the volumes that have no copy. `from` names a
-/// backup target, or is `None` if the copies are on members.
+/// Asks the new owner to unpack the copies in `plan`, and to create the volumes that have no copy.
+/// `from` names a backup target, or is `None` if the copies are on members.
 pub(super) async fn unpack_on_new_owner(
     agent: &VolumeContext,
     plan: &RecoveryPlan,
@@ -294,7 +297,8 @@ pub(super) async fn unpack_on_new_owner(
 ///
 /// # Errors
 ///
-/// Fails if a volume's owner has changed, or if the previous owner's tenure is no longer `planned_in`.
+/// Fails if a volume's owner has changed, or if the previous owner's tenure is no longer
+/// `planned_in`.
 fn ownership_changes(
     plan: &RecoveryPlan,
     planned_in: OwnerTenure,

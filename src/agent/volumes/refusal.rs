@@ -15,17 +15,19 @@ use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
 
-/// How long a leaving member rejects new data. The rejection expires, so that a killed command leaves nothing
-/// behind.
+/// How long a leaving member rejects new data. The rejection expires, so that a killed command
+/// leaves nothing behind.
 pub(crate) const REJECTION_DURATION: Duration = Duration::from_secs(60);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes the leaving member `node` reject new data for [`REJECTION_DURATION`], and confirms that it has none.
+/// Makes the leaving member `node` reject new data for [`REJECTION_DURATION`], and confirms that it
+/// has none.
 ///
 /// # Errors
 ///
-/// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
+/// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not
+/// confirm.
 pub(crate) async fn reject_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     // This comes first, because the tasks of an owner must still be able to restart.
     check_has_no_data(agent, node).await?;
@@ -75,8 +77,8 @@ pub(super) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError
     Ok(())
 }
 
-/// Fails with a conflict if `node` owns data of an app, or if it is this member and runs a task that writes to a
-/// volume.
+/// Fails with a conflict if `node` owns data of an app, or if it is this member and runs a task
+/// that writes to a volume.
 async fn check_has_no_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     let apps = agent.cluster.apps_with_removed();
     let mut data = apps
@@ -94,7 +96,8 @@ async fn check_has_no_data(agent: &VolumeContext, node: NodeId) -> Result<(), Ag
     Err(AgentError::Conflict(format!("{data} has arrived on {name} meanwhile")))
 }
 
-/// Finds a task that writes to a volume. The order to start it can arrive before the record of its owner.
+/// Finds a task that writes to a volume. The order to start it can arrive before the record of its
+/// owner.
 fn running_writer(agent: &VolumeContext) -> Option<TaskId> {
     let own = agent.tasks.own.borrow();
     let (id, _) = own.tasks.iter().find(|(id, task)| {

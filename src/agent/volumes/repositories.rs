@@ -1,8 +1,9 @@
-//! The snapshot repositories that this member keeps. Each has a directory `APP.OWNER` with the restic repository, its
-//! password, and a catalog.
+//! The snapshot repositories that this member keeps. Each has a directory `APP.OWNER` with the
+//! restic repository, its password, and a catalog.
 //!
-//! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is deleted
-//! from a repository while a session is open, and a session that has expired cannot add to the catalog.
+//! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered.
+//! Nothing is deleted from a repository while a session is open, and a session that has expired
+//! cannot add to the catalog.
 
 mod isolation;
 pub(crate) mod rekey;
@@ -72,20 +73,22 @@ const BUSY_WARNING_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// How long a requested check waits for the open sessions to finish.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The number of expired snapshots at which a repository is pruned at once. A prune reads all trees, so it is not worth
-/// running for every snapshot.
+/// The number of expired snapshots at which a repository is pruned at once. A prune reads all
+/// trees, so it is not worth running for every snapshot.
 const EXPIRED_MIN: usize = 6;
 /// How long after the last prune a repository with fewer expired snapshots is pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The shortest time between two automatic checks of a repository, however often owners report damage or a check fails.
+/// The shortest time between two automatic checks of a repository, however often owners report
+/// damage or a check fails.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The list of a repository's valid snapshots, and the state of its upkeep. It is saved as `catalog.json`.
+/// The list of a repository's valid snapshots, and the state of its upkeep. It is saved as
+/// `catalog.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Catalog {
@@ -94,8 +97,8 @@ struct Catalog {
     /// The current id of each snapshot, keyed by the id that it had before the repository got a new
     /// key. See [`RepositorySession::new_ids`].
     new_ids: BTreeMap<String, String>,
-    /// How many snapshots have left the catalog since the last prune. Damaged and forgotten snapshots count several
-    /// times, so that a prune follows at once.
+    /// How many snapshots have left the catalog since the last prune. Damaged and forgotten
+    /// snapshots count several times, so that a prune follows at once.
     expired: usize,
     pruned_at: Timestamp,
     checked_at: Timestamp,
@@ -127,7 +130,8 @@ impl Notice {
 struct OpenSession {
     repository: RepositoryId,
     caller: Caller,
-    /// Whether the session may only read. A worker may read its snapshots on members to which it may no longer upload.
+    /// Whether the session may only read. A worker may read its snapshots on members to which it
+    /// may no longer upload.
     is_read_only: bool,
     opened_at: Instant,
     used_at: Instant,
@@ -140,14 +144,16 @@ pub(crate) struct Repositories {
     /// One lock per repository id, held while its catalog changes. The lock with the empty name is
     /// held while this member's report of all repositories is updated.
     catalog_locks: NamedLocks,
-    /// One lock per repository id, held during a prune, a check or a key change, and while a session is being opened.
+    /// One lock per repository id, held during a prune, a check or a key change, and while a
+    /// session is being opened.
     upkeep_locks: NamedLocks,
     /// One lock per repository id, held while a worker transfers a file. See
     /// [`Self::acquire_transfer_lock`].
     transfer_locks: NamedLocks,
     /// The open sessions, keyed by their random ids.
     sessions: Mutex<BTreeMap<String, OpenSession>>,
-    /// For each repository whose upkeep is blocked by sessions, the time of the first blocked attempt.
+    /// For each repository whose upkeep is blocked by sessions, the time of the first blocked
+    /// attempt.
     busy_since: Mutex<BTreeMap<RepositoryId, Instant>>,
     shares: Mutex<RepositoryDiskUsage>,
     changed: Notify,
@@ -204,8 +210,8 @@ impl Repositories {
         run_blocking_io(move || fs::read_to_string(path)).await
     }
 
-    /// Applies `change` to a repository's catalog, and returns once the result is on disk. Nothing is written if
-    /// `change` fails.
+    /// Applies `change` to a repository's catalog, and returns once the result is on disk. Nothing
+    /// is written if `change` fails.
     async fn change<T>(
         &self,
         repository: &RepositoryId,
@@ -219,7 +225,8 @@ impl Repositories {
 
         if catalog != before {
             let write = move || {
-                // The lock must be held until the write has finished, even if this future is dropped.
+                // The lock must be held until the write has finished, even if this future is
+                // dropped.
                 let _exclusive_lock = exclusive_lock;
                 write_atomic(&path, &serde_json::to_vec(&catalog)?).map_err(io::Error::other)
             };
@@ -228,8 +235,8 @@ impl Repositories {
         Ok(result)
     }
 
-    /// Lists all repositories with their snapshots. A repository whose catalog cannot be read has no snapshots, and
-    /// the error as its notice.
+    /// Lists all repositories with their snapshots. A repository whose catalog cannot be read has
+    /// no snapshots, and the error as its notice.
     pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<RepositoryReport>, AgentError> {
         let ids = self.ids().map_err(|error| {
             let directory = self.directory.display();
@@ -296,8 +303,8 @@ impl Repositories {
         noted
     }
 
-    /// Opens a session with a repository, after waiting for any upkeep. With `may_create`, a missing or broken
-    /// repository is created anew.
+    /// Opens a session with a repository, after waiting for any upkeep. With `may_create`, a
+    /// missing or broken repository is created anew.
     pub(crate) async fn open_session(
         &self,
         agent: &VolumeContext,
@@ -342,8 +349,8 @@ impl Repositories {
         Ok(RepositorySession { id, password, latest, space, new_ids: catalog.new_ids })
     }
 
-    /// Renames a repository that has lost its catalog or its password, so that a new repository can take its place.
-    /// Returns a notice for the operator in that case.
+    /// Renames a repository that has lost its catalog or its password, so that a new repository can
+    /// take its place. Returns a notice for the operator in that case.
     async fn set_aside_if_broken(
         &self,
         repository: &RepositoryId,
@@ -370,7 +377,8 @@ impl Repositories {
         .await
     }
 
-    /// Creates an empty repository. It is built under a temporary name, so a crash leaves no partial repository.
+    /// Creates an empty repository. It is built under a temporary name, so a crash leaves no
+    /// partial repository.
     async fn create(
         &self,
         agent: &VolumeContext,
@@ -406,7 +414,8 @@ impl Repositories {
         .await
     }
 
-    /// Removes all expired sessions, and returns the caller of each session that is open with `repository`.
+    /// Removes all expired sessions, and returns the caller of each session that is open with
+    /// `repository`.
     fn users_of(&self, repository: &RepositoryId) -> Vec<Caller> {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, session| session.used_at.elapsed() < SESSION_TIMEOUT);
@@ -414,13 +423,14 @@ impl Repositories {
         open.map(|session| session.caller).collect()
     }
 
-    /// Returns whether `caller` may open another session. The sessions of each caller count separately, so that a
-    /// worker cannot lock out a restore or a backup.
+    /// Returns whether `caller` may open another session. The sessions of each caller count
+    /// separately, so that a worker cannot lock out a restore or a backup.
     fn has_free_session(&self, repository: &RepositoryId, caller: Caller) -> bool {
         self.users_of(repository).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
     }
 
-    /// Marks a session as used now, and returns it. Fails if it is not open, or belongs to another caller.
+    /// Marks a session as used now, and returns it. Fails if it is not open, or belongs to another
+    /// caller.
     fn renew(&self, agent: &VolumeContext, session: &str) -> Result<OpenSession, AgentError> {
         let mut sessions = lock(&self.sessions);
         let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller);
@@ -458,8 +468,9 @@ impl Repositories {
         self.repository_of_session(agent, session)
     }
 
-    /// Lets a worker transfer one file per repository at a time, because each file is held in memory. The turn
-    /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
+    /// Lets a worker transfer one file per repository at a time, because each file is held in
+    /// memory. The turn lasts until the guard is dropped. Other callers do not wait, and get no
+    /// guard.
     pub(crate) async fn acquire_transfer_lock(
         &self,
         agent: &VolumeContext,
@@ -478,8 +489,8 @@ impl Repositories {
         }
     }
 
-    /// Closes a session, and records its `outcome` in the catalog. Returns an estimate of the bytes that the repository
-    /// receives per day, or `None` if there is no estimate yet.
+    /// Closes a session, and records its `outcome` in the catalog. Returns an estimate of the bytes
+    /// that the repository receives per day, or `None` if there is no estimate yet.
     pub(crate) async fn close_session(
         &self,
         agent: &VolumeContext,
@@ -529,7 +540,8 @@ impl Repositories {
         Ok(())
     }
 
-    /// Locks a repository for upkeep, or returns `None` while a session is open. No session opens under the lock.
+    /// Locks a repository for upkeep, or returns `None` while a session is open. No session opens
+    /// under the lock.
     async fn exclusive(&self, repository: &RepositoryId) -> Option<OwnedMutexGuard<()>> {
         let exclusive_lock = self.upkeep_locks.lock(&repository.to_string()).await;
         if self.users_of(repository).is_empty() {
@@ -541,8 +553,8 @@ impl Repositories {
         None
     }
 
-    /// Fails if sessions have kept [`Self::exclusive`] from succeeding for longer than `limit`. The sessions stay
-    /// open, because an honest transfer over a slow link can take days.
+    /// Fails if sessions have kept [`Self::exclusive`] from succeeding for longer than `limit`. The
+    /// sessions stay open, because an honest transfer over a slow link can take days.
     fn check_upkeep_not_blocked(
         &self,
         repository: &RepositoryId,
@@ -560,8 +572,8 @@ impl Repositories {
         )))
     }
 
-    /// Checks a repository once its sessions have closed, and returns its paths and its damaged snapshots. With
-    /// `only_locates`, the check is skipped.
+    /// Checks a repository once its sessions have closed, and returns its paths and its damaged
+    /// snapshots. With `only_locates`, the check is skipped.
     pub(crate) async fn check_now(
         &self,
         agent: &VolumeContext,
@@ -594,8 +606,8 @@ impl Repositories {
         })
     }
 
-    /// Verifies the data of a repository, and marks or removes its damaged snapshots. The caller must have exclusive
-    /// use of the repository.
+    /// Verifies the data of a repository, and marks or removes its damaged snapshots. The caller
+    /// must have exclusive use of the repository.
     async fn check(
         &self,
         agent: &VolumeContext,
@@ -625,7 +637,8 @@ impl Repositories {
         self.change(repository, |catalog| {
             catalog.snapshots.retain_mut(|snapshot| {
                 let Some(remainder) = damaged.get(&snapshot.id) else { return true };
-                // A damaged snapshot stays only if the check could save a part of it under a new id.
+                // A damaged snapshot stays only if the check could save a part of it under a new
+                // id.
                 let Some(new_id) = remainder else { return false };
                 snapshot.is_damaged = true;
                 snapshot.id.clone_from(new_id);
@@ -681,7 +694,8 @@ impl Repositories {
             needed.extend(group.volumes.into_iter().map(|volume| volume.name));
         }
 
-        // A volume may not fit on its present standby. The other members are asked only once that matters.
+        // A volume may not fit on its present standby. The other members are asked only once that
+        // matters.
         let snapshots = self.catalog(repository).await?.snapshots;
         let own = RepositoryReport {
             id: repository.clone(),
@@ -765,8 +779,9 @@ impl Repositories {
     }
 }
 
-/// Selects the snapshots that this member reports to the coordinator: the latest copy of each volume, the newest
-/// snapshot that never expires, and all forks and damaged snapshots. Input and result are ordered oldest first.
+/// Selects the snapshots that this member reports to the coordinator: the latest copy of each
+/// volume, the newest snapshot that never expires, and all forks and damaged snapshots. Input and
+/// result are ordered oldest first.
 fn snapshots_to_report(snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
     let mut covered_volumes = BTreeSet::new();
     let mut has_kept = false;
@@ -799,8 +814,8 @@ impl Catalog {
         self.snapshots.iter().map(|snapshot| snapshot.id.clone()).collect()
     }
 
-    /// Gives each snapshot the id that it has in a re-encrypted copy of the repository. The old ids are remembered,
-    /// because requests in progress still use them.
+    /// Gives each snapshot the id that it has in a re-encrypted copy of the repository. The old ids
+    /// are remembered, because requests in progress still use them.
     fn change_ids(&mut self, new_ids: &BTreeMap<String, String>) -> Result<(), AgentError> {
         for snapshot in &mut self.snapshots {
             let missing =
@@ -826,7 +841,8 @@ impl Catalog {
             )));
         }
 
-        // This triggers a prune, because whoever deletes a snapshot wants its data gone, or its space back.
+        // This triggers a prune, because whoever deletes a snapshot wants its data gone, or its
+        // space back.
         self.expired += EXPIRED_MIN;
         Ok(())
     }
@@ -885,14 +901,15 @@ impl Catalog {
         Ok(self.update_daily_traffic(now))
     }
 
-    /// Forgets uploads that are older than a day, and estimates from the others how many bytes arrive per day. Returns
-    /// `None` if they cover no time.
+    /// Forgets uploads that are older than a day, and estimates from the others how many bytes
+    /// arrive per day. Returns `None` if they cover no time.
     fn update_daily_traffic(&mut self, now: Timestamp) -> Option<u64> {
         let excess = self.traffic.len().saturating_sub(SNAPSHOTS_MAX);
         self.traffic.drain(..excess);
         self.traffic.retain(|(at, _)| now.since(*at) < DAY);
 
-        // The bytes of the first upload do not count, because they were sent before the period that is measured.
+        // The bytes of the first upload do not count, because they were sent before the period that
+        // is measured.
         let ((first_at, _), later) = self.traffic.split_first()?;
         let bytes: u128 = later.iter().map(|(_, bytes)| u128::from(*bytes)).sum();
         let per_day = (bytes * DAY.as_millis()).checked_div(millis(now.since(*first_at)).into())?;
@@ -914,7 +931,8 @@ fn random_text() -> Result<String, AgentError> {
     Ok(HEXLOWER.encode(&random_bytes::<32>().map_err(|error| unavailable(&error))?))
 }
 
-/// Performs the upkeep of one repository. A failure becomes the repository's notice, and its entry in `failures`.
+/// Performs the upkeep of one repository. A failure becomes the repository's notice, and its entry
+/// in `failures`.
 async fn perform_upkeep_and_report(
     agent: VolumeContext,
     repository: RepositoryId,
@@ -925,7 +943,8 @@ async fn perform_upkeep_and_report(
         tracing::warn!(store = %repository, %error, "cannot maintain a snapshot repository");
         lock(&failures).insert(repository.clone(), error.to_string());
         let notice = Some(Notice::new(wall_clock(), error.to_string()));
-        // If the catalog cannot be changed because it is unreadable, the report of the repositories says so.
+        // If the catalog cannot be changed because it is unreadable, the report of the repositories
+        // says so.
         let _ = repositories
             .change(&repository, |catalog| Ok(replace(&mut catalog.notice, notice)))
             .await;
@@ -934,8 +953,8 @@ async fn perform_upkeep_and_report(
     }
 }
 
-/// The error of each repository whose last upkeep has failed. It is shared, because the upkeep of a worker's repository
-/// may continue in the background.
+/// The error of each repository whose last upkeep has failed. It is shared, because the upkeep of a
+/// worker's repository may continue in the background.
 type UpkeepFailures = Arc<Mutex<BTreeMap<RepositoryId, String>>>;
 
 /// The controller that expires snapshots, and checks and prunes all repositories on this member.

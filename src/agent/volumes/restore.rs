@@ -1,8 +1,9 @@
 //! Restores snapshots into the volumes of this member.
 //!
-//! Each snapshot is unpacked into a staged volume beside the real volume while the tasks run. Then the tasks stop, the
-//! present data is saved, and the directories are exchanged. If the agent dies at any point, a volume has either its
-//! old data or the new. If only some paths of a project directory are replaced, they are exchanged one by one.
+//! Each snapshot is unpacked into a staged volume beside the real volume while the tasks run. Then
+//! the tasks stop, the present data is saved, and the directories are exchanged. If the agent dies
+//! at any point, a volume has either its old data or the new. If only some paths of a project
+//! directory are replaced, they are exchanged one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -51,26 +52,29 @@ use crate::volumes::{VolumeContext, unavailable, write_json};
 /// How long a restore waits for tasks to stop. This is longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often the removal of abandoned staged volumes is attempted. After a boot, the Docker engine may start later
-/// than the agent.
+/// How often the removal of abandoned staged volumes is attempted. After a boot, the Docker engine
+/// may start later than the agent.
 const CLEAN_UP_TRIES: usize = 30;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the last step of a move waits for the app's lock. This is short, because the services are down meanwhile,
-/// and a move in the opposite direction may hold the lock while it waits for this move's source.
+/// How long the last step of a move waits for the app's lock. This is short, because the services
+/// are down meanwhile, and a move in the opposite direction may hold the lock while it waits for
+/// this move's source.
 const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the staged volumes of a move are kept after the last request from the move's source.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The snapshots that an app's staged volumes contain, complete and unmodified, and when they were unpacked.
+/// The snapshots that an app's staged volumes contain, complete and unmodified, and when they were
+/// unpacked.
 pub(crate) struct StagedSnapshots {
     volumes: Vec<VolumeRestore>,
     at: Instant,
 }
 
 impl StagedSnapshots {
-    /// Returns the id of the snapshot that was last unpacked for `volume` from the same repository, if there is one.
+    /// Returns the id of the snapshot that was last unpacked for `volume` from the same repository,
+    /// if there is one.
     fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
         let earlier = self.volumes.iter().find(|earlier| {
             staging_volume_name(earlier) == staging_volume_name(volume)
@@ -91,7 +95,8 @@ pub(super) fn staging_volume_name(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
 }
 
-/// Returns the path of the file that lists an app's staged volumes, so that the next agent finds them after a crash.
+/// Returns the path of the file that lists an app's staged volumes, so that the next agent finds
+/// them after a crash.
 fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
     agent.copies.scratch(app).join("staged.json")
 }
@@ -108,8 +113,9 @@ async fn write_staged_list(
     write_json(staged_list_path(agent, &request.app), volumes).await
 }
 
-/// Removes the staged volumes that the file `list` names, and then that file. The caller must hold the app's lock.
-/// Returns `false` if something could not be removed. `volume ls` shows such a volume.
+/// Removes the staged volumes that the file `list` names, and then that file. The caller must hold
+/// the app's lock. Returns `false` if something could not be removed. `volume ls` shows such a
+/// volume.
 async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     let json = async_fs::read(list).await.unwrap_or_default();
     let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
@@ -121,7 +127,8 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     are_gone && async_fs::remove_file(list).await.is_ok()
 }
 
-/// Removes the staged volumes of `app` that were left behind when the previous agent or the source of a move died.
+/// Removes the staged volumes of `app` that were left behind when the previous agent or the source
+/// of a move died.
 pub(super) async fn remove_staged_volumes(agent: VolumeContext, app: String) {
     let list = staged_list_path(&agent, &app);
     let attempt = || async {
@@ -139,8 +146,8 @@ pub(super) async fn remove_staged_volumes(agent: VolumeContext, app: String) {
     let _ = attempt.retry(delays).await;
 }
 
-/// Unpacks the snapshots in `request` on this member. Unless the request only stages them for a move, they then
-/// replace the data of their volumes.
+/// Unpacks the snapshots in `request` on this member. Unless the request only stages them for a
+/// move, they then replace the data of their volumes.
 pub(crate) async fn restore(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
@@ -168,7 +175,8 @@ pub(crate) async fn restore(
     restored
 }
 
-/// Performs a restore under the app's lock. `earlier` is what the previous request of the same move has unpacked.
+/// Performs a restore under the app's lock. `earlier` is what the previous request of the same move
+/// has unpacked.
 async fn restore_with(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -198,7 +206,8 @@ async fn restore_with(
     if request.mode != RestoreMode::Stage {
         let joined = join_parts(own, request, &unpacked.volumes).await?;
         replace(agent, &joined, &mut restored).await?;
-        // A removal that began meanwhile has not seen these files, so their source must keep its own.
+        // A removal that began meanwhile has not seen these files, so their source must keep its
+        // own.
         check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
         let staged = StagedSnapshots { volumes: request.volumes.clone(), at: Instant::now() };
@@ -269,16 +278,16 @@ async fn explain_full_disk(
     error
 }
 
-/// Waits for [`STAGE_TIMEOUT`], and then removes the app's staged volumes unless the move has used them again. The
-/// source of a move may die without asking for that.
+/// Waits for [`STAGE_TIMEOUT`], and then removes the app's staged volumes unless the move has used
+/// them again. The source of a move may die without asking for that.
 async fn expire(agent: VolumeContext, app: String) {
     sleep(STAGE_TIMEOUT).await;
     lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
     remove_staged_volumes(agent, app).await;
 }
 
-/// Returns whether an app needs the volume `name` on this member. That includes a project directory with a path that
-/// only an earlier revision of `app` writes, because a rollback needs that path.
+/// Returns whether an app needs the volume `name` on this member. That includes a project directory
+/// with a path that only an earlier revision of `app` writes, because a rollback needs that path.
 pub(super) fn is_needed_here(
     own: &OwnVolumes,
     app: &str,
@@ -290,8 +299,9 @@ pub(super) fn is_needed_here(
         || own.uses(driver, name).iter().any(|volume| volume.node == Some(own.me))
 }
 
-/// Saves and removes the volumes that a move would replace and that no app uses, so that this work does not happen
-/// while the services are stopped. A volume that is unchanged since an earlier move or recovery needs no snapshot.
+/// Saves and removes the volumes that a move would replace and that no app uses, so that this work
+/// does not happen while the services are stopped. A volume that is unchanged since an earlier move
+/// or recovery needs no snapshot.
 async fn remove_unused(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -320,7 +330,8 @@ async fn remove_unused(
     Ok(())
 }
 
-/// Fails if a volume in `request` has an invalid name, or if restoring it would conflict with its present use.
+/// Fails if a volume in `request` has an invalid name, or if restoring it would conflict with its
+/// present use.
 async fn check_request(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -362,8 +373,9 @@ async fn check_request(
     Ok(())
 }
 
-/// Returns the names of the Docker volumes that need no restore, because their snapshot was taken on this host. Members
-/// on one host share a Docker engine, and the engine's volume is newer than any copy.
+/// Returns the names of the Docker volumes that need no restore, because their snapshot was taken
+/// on this host. Members on one host share a Docker engine, and the engine's volume is newer than
+/// any copy.
 async fn shared_volumes(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -390,8 +402,9 @@ async fn shared_volumes(
     Ok(shared)
 }
 
-/// Unpacks the snapshot for `volume` into its staged volume, and returns warnings. `base` is the id of the snapshot
-/// that the staged volume already contains, or `None` to start from an empty volume.
+/// Unpacks the snapshot for `volume` into its staged volume, and returns warnings. `base` is the id
+/// of the snapshot that the staged volume already contains, or `None` to start from an empty
+/// volume.
 async fn unpack(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -442,8 +455,8 @@ async fn unpack(
     Ok(warnings)
 }
 
-/// Fails if a mount point keeps `volume` from being exchanged with the directory `new`. Call this before any task
-/// stops.
+/// Fails if a mount point keeps `volume` from being exchanged with the directory `new`. Call this
+/// before any task stops.
 async fn check_replaceable(
     own: &OwnVolumes,
     volume: &VolumeRestore,
@@ -567,8 +580,8 @@ pub(super) fn tasks_using_volumes(agent: &VolumeContext, uses: &[AppVolume]) -> 
     agent.tasks.own.borrow().tasks.keys().filter(is_user).cloned().collect()
 }
 
-/// Stops this member's tasks that use the volumes in `uses`, and waits until they are gone. The coordinator orders new
-/// tasks at once, which wait at the app's closed gate.
+/// Stops this member's tasks that use the volumes in `uses`, and waits until they are gone. The
+/// coordinator orders new tasks at once, which wait at the app's closed gate.
 pub(super) async fn stop_tasks(
     agent: &VolumeContext,
     uses: &[AppVolume],
@@ -596,18 +609,20 @@ pub(super) async fn stop_tasks(
 /// The result of saving volumes that are about to be replaced.
 #[derive(Default)]
 struct SaveOutcome {
-    /// The name of the snapshot, or `None` if there was nothing to save, the contents were already saved, or the
-    /// snapshot has failed.
+    /// The name of the snapshot, or `None` if there was nothing to save, the contents were already
+    /// saved, or the snapshot has failed.
     name: Option<DataName>,
-    /// The volumes whose files must be kept because no snapshot has all of them, each with the reason.
+    /// The volumes whose files must be kept because no snapshot has all of them, each with the
+    /// reason.
     unsaved: BTreeMap<String, String>,
 }
 
-/// Saves volumes that are about to be replaced, and names the snapshots in `restored`. Returns the volumes whose
-/// files must be kept because no snapshot has all of them, each with the reason.
+/// Saves volumes that are about to be replaced, and names the snapshots in `restored`. Returns the
+/// volumes whose files must be kept because no snapshot has all of them, each with the reason.
 ///
-/// Volumes that may have writes from before a recovery become a fork, because `status` reports such writes only
-/// as a fork. They get a snapshot of their own, because full members reject a worker's fork of any other volume.
+/// Volumes that may have writes from before a recovery become a fork, because `status` reports such
+/// writes only as a fork. They get a snapshot of their own, because full members reject a worker's
+/// fork of any other volume.
 async fn save(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -656,8 +671,8 @@ async fn save(
     Ok(unsaved)
 }
 
-/// Takes one snapshot for [`save`]. Except for a fork, the size or content of the volumes never makes this fail,
-/// because a broken or hacked app could then block its own restore.
+/// Takes one snapshot for [`save`]. Except for a fork, the size or content of the volumes never
+/// makes this fail, because a broken or hacked app could then block its own restore.
 async fn take_snapshot(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -742,7 +757,8 @@ async fn take_snapshot(
     Ok(saved)
 }
 
-/// Returns the error that tells the operator what to do about old `volumes` that cannot be saved as a fork.
+/// Returns the error that tells the operator what to do about old `volumes` that cannot be saved as
+/// a fork.
 fn unsaved_fork_error(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
     let commands: Vec<String> = volumes
         .iter()

@@ -1,4 +1,5 @@
-//! A session with a repository on any member. It runs copiers against the repository, and serves their requests.
+//! A session with a repository on any member. It runs copiers against the repository, and serves
+//! their requests.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,19 +27,21 @@ use crate::volumes::copier::CopyJob;
 use crate::volumes::guard::{find_writers, pause_note_path};
 use crate::volumes::{VolumeContext, unavailable};
 
-/// How often a session is renewed. This is well within the time after which an idle session expires.
+/// How often a session is renewed. This is well within the time after which an idle session
+/// expires.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request may take that transfers a file, or waits for a prune or a check. If the member dies, the renewal
-/// of the session fails much earlier.
+/// How long a request may take that transfers a file, or waits for a prune or a check. If the
+/// member dies, the renewal of the session fails much earlier.
 const WORK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The size in bytes of the chunks in which a file is sent when `volumes.max_rate` applies.
 const RATE_LIMIT_CHUNK_SIZE: usize = 32 * 1024;
 
-/// An open session with a repository. Nothing is deleted from the repository while the session is open.
+/// An open session with a repository. Nothing is deleted from the repository while the session is
+/// open.
 pub(crate) struct Session<'a> {
     agent: &'a VolumeContext,
     /// The member that keeps the repository.
@@ -50,13 +53,15 @@ pub(crate) struct Session<'a> {
     max_rate: u64,
     /// The volumes whose writers are paused for a snapshot.
     pub(crate) sources: Vec<SourceVolume>,
-    /// Whether the session closes the app's gate during a pause. This is `false` if the caller has closed it already.
+    /// Whether the session closes the app's gate during a pause. This is `false` if the caller has
+    /// closed it already.
     pub(crate) closes_gate: bool,
     closed_gate: Option<OwnedRwLockWriteGuard<()>>,
     is_closed: bool,
 }
 
-/// Closes the session in the background. A session that stayed open would block checks and prunes for minutes.
+/// Closes the session in the background. A session that stayed open would block checks and prunes
+/// for minutes.
 impl Drop for Session<'_> {
     fn drop(&mut self) {
         let api = self.agent.api.client(self.holder);
@@ -70,8 +75,8 @@ impl Drop for Session<'_> {
     }
 }
 
-/// Waits at most `limit` for the response to a `call` to the member `name`. Adds the name to errors, because a member's
-/// own errors do not say which member it is.
+/// Waits at most `limit` for the response to a `call` to the member `name`. Adds the name to
+/// errors, because a member's own errors do not say which member it is.
 async fn await_response<T>(
     name: &str,
     limit: Duration,
@@ -91,7 +96,8 @@ async fn await_response<T>(
 }
 
 impl<'a> Session<'a> {
-    /// Opens `repository` on the member `holder`. With `may_create`, a missing repository is created.
+    /// Opens `repository` on the member `holder`. With `may_create`, a missing repository is
+    /// created.
     pub(crate) async fn open(
         agent: &'a VolumeContext,
         holder: NodeId,
@@ -122,7 +128,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Runs `work` while keeping the session open. Cancels `work` and fails if the session cannot be renewed.
+    /// Runs `work` while keeping the session open. Cancels `work` and fails if the session cannot
+    /// be renewed.
     pub(crate) fn keep_open_during<T, F>(
         &self,
         work: F,
@@ -139,7 +146,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns a future that keeps renewing the session, and completes with the error when a renewal fails.
+    /// Returns a future that keeps renewing the session, and completes with the error when a
+    /// renewal fails.
     fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
         let api = self.agent.api.client(self.holder);
         let name = self.member_name.clone();
@@ -159,7 +167,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs `job` in a copier against this repository. If the job fails, resumes the writers and closes the session.
+    /// Runs `job` in a copier against this repository. If the job fails, resumes the writers and
+    /// closes the session.
     pub(crate) async fn run_copier_job<J: CopyJob>(
         &mut self,
         job: J,
@@ -185,8 +194,8 @@ impl<'a> Session<'a> {
         Err(unavailable(&error))
     }
 
-    /// Closes the session with `outcome`. Returns an estimate of the bytes that the repository receives per day, or
-    /// `None` if there is no estimate yet.
+    /// Closes the session with `outcome`. Returns an estimate of the bytes that the repository
+    /// receives per day, or `None` if there is no estimate yet.
     pub(crate) async fn close(
         &mut self,
         outcome: SessionOutcome,
@@ -226,7 +235,8 @@ impl<'a> Session<'a> {
         GetRepositoryFile { session: self.repository.id.clone(), kind: kind_name(kind), id }
     }
 
-    /// Returns a request body that sends `content` within the rate limit, which all uploads of this member share.
+    /// Returns a request body that sends `content` within the rate limit, which all uploads of this
+    /// member share.
     fn rate_limited_body(&self, content: Bytes) -> Body {
         let rate = self.max_rate;
         let agent = self.agent.clone();
@@ -267,8 +277,8 @@ impl CopierHandler for Session<'_> {
                 json!(await_response(&self.member_name, WORK_TIMEOUT, upload).await?)
             }
             CopierRequest::FindWriters => {
-                // The first call shows that the engine responds, so that a slow engine keeps the gate closed only
-                // briefly.
+                // The first call shows that the engine responds, so that a slow engine keeps the
+                // gate closed only briefly.
                 find_writers(self.agent, &self.sources).await?;
                 if self.closes_gate {
                     self.closed_gate = Some(self.agent.tasks.gates.close(&self.app).await);

@@ -1,4 +1,5 @@
-//! The survey before a deploy, which finds out which of an app's data is on each member, and what else uses that data.
+//! The survey before a deploy, which finds out which of an app's data is on each member, and what
+//! else uses that data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -42,9 +43,11 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes that a script prints for one path.
 const LINE_LENGTH_MAX: usize = 100;
 
-/// A script that prints `missing`, `empty` or `data` for `$path`. A path that cannot be read counts as data.
+/// A script that prints `missing`, `empty` or `data` for `$path`. A path that cannot be read counts
+/// as data.
 ///
-/// A separate process inspects the files, because the agent's sandbox hides `/home`, `/tmp` and `/dev`.
+/// A separate process inspects the files, because the agent's sandbox hides `/home`, `/tmp` and
+/// `/dev`.
 const STATE_SCRIPT: &str = r#"case $(stat -L -c there -- "$path" 2>&1) in
     *": No such file or directory"*) echo missing ;;
     *) if [ -z "$(find "$path/." -mindepth 1 -maxdepth 1 2>&1 | head -n 1)" ]
@@ -55,9 +58,9 @@ const ID_SCRIPT: &str = r#"stat -L -c %d:%i -- "$path" || echo"#;
 /// A script that prints the SHA-256 of the first 4 MiB of the file `$path`, or an empty line.
 const DIGEST_SCRIPT: &str = r#"[ -f "$path" ] && head -c 4194304 -- "$path" | sha256sum || echo"#;
 
-/// A script that lists the firewall's rules. It fails if an installed tool fails, because the other tool may not see
-/// the same rules. For example, the agent's sandbox does not permit the legacy `iptables`. A failure of `ip6tables` is
-/// ignored, because a kernel may lack IPv6.
+/// A script that lists the firewall's rules. It fails if an installed tool fails, because the other
+/// tool may not see the same rules. For example, the agent's sandbox does not permit the legacy
+/// `iptables`. A failure of `ip6tables` is ignored, because a kernel may lack IPv6.
 const FIREWALL_SCRIPT: &str = "PATH=$PATH:/usr/sbin:/sbin; exec 2>/dev/null; status=1
 if command -v iptables >/dev/null; then iptables -w -S || exit; status=0; fi
 ip6tables -w -S
@@ -66,7 +69,8 @@ exit $status";
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
 const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Sends `survey` to all members, and returns an entry for each, including those that did not respond.
+/// Sends `survey` to all members, and returns an entry for each, including those that did not
+/// respond.
 pub(crate) async fn survey_all_members(
     agent: VolumeContext,
     survey: Survey,
@@ -103,7 +107,8 @@ async fn survey_member(
     }
 }
 
-/// Responds to a survey with the app's data on this member, and the containers and Compose projects that use it.
+/// Responds to a survey with the app's data on this member, and the containers and Compose projects
+/// that use it.
 pub(crate) async fn take_inventory(
     agent: VolumeContext,
     SurveyMember(survey): SurveyMember,
@@ -174,8 +179,8 @@ enum EngineSurveyError {
     Files(#[from] AgentError),
 }
 
-/// Returns the state of each path and directory volume in `survey` that exists, keyed as in the survey. `volumes`
-/// is the directory that contains this member's volumes.
+/// Returns the state of each path and directory volume in `survey` that exists, keyed as in the
+/// survey. `volumes` is the directory that contains this member's volumes.
 async fn find_paths(
     host: &dyn Host,
     volumes: &Path,
@@ -245,8 +250,8 @@ async fn run_for_each_path(
     Err(AgentError::Unavailable(format!("cannot look at the machine's files: {reason}")))
 }
 
-/// Adds the Docker volumes in `survey` to `inventory`, together with the containers and Compose projects that raptor
-/// has not created. `earlier` is the app's last completed takeover.
+/// Adds the Docker volumes in `survey` to `inventory`, together with the containers and Compose
+/// projects that raptor has not created. `earlier` is the app's last completed takeover.
 async fn survey_engine(
     host: &dyn Host,
     survey: &Survey,
@@ -292,8 +297,8 @@ async fn survey_engine(
     Ok(())
 }
 
-/// Returns the Compose projects that may be this app: those with the same name or project directory, and the project
-/// of the `earlier` takeover.
+/// Returns the Compose projects that may be this app: those with the same name or project
+/// directory, and the project of the `earlier` takeover.
 async fn find_projects(
     survey: &Survey,
     engine: &Engine,
@@ -341,7 +346,8 @@ async fn find_projects(
     let files: BTreeSet<String> = foreign.iter().map(|container| container.file.clone()).collect();
     let digests = run_for_each_path(DIGEST_SCRIPT, files).await?;
     for ForeignContainer { mut container, project: name, directory, file, .. } in foreign {
-        // The container is inspected, because the list shows only the image's id once the image's tag has moved.
+        // The container is inspected, because the list shows only the image's id once the image's
+        // tag has moved.
         let details = foreign_containers::inspect(engine, &container.id).await?;
         details["Config"]["Image"].as_str().unwrap_or_default().clone_into(&mut container.image);
 

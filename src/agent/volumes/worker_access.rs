@@ -10,7 +10,8 @@ use raptor_planner::services::copies::{UploadError, WorkerUpload};
 use crate::peers::caller::Caller;
 use crate::volumes::VolumeContext;
 
-/// Checks that the caller may open `repository`. Every session begins here, including this member's own sessions.
+/// Checks that the caller may open `repository`. Every session begins here, including this member's
+/// own sessions.
 pub(super) fn check_may_open_repository(
     agent: &VolumeContext,
     repository: &RepositoryId,
@@ -25,7 +26,8 @@ pub(super) fn check_may_open_repository(
     check_worker(agent, repository, |upload| if writes { upload.check_access() } else { Ok(()) })
 }
 
-/// Checks and corrects what a worker reports at the end of a session. `known` are the snapshots in the catalog.
+/// Checks and corrects what a worker reports at the end of a session. `known` are the snapshots in
+/// the catalog.
 pub(super) fn sanitize_session_outcome(
     agent: &VolumeContext,
     repository: &RepositoryId,

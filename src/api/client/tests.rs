@@ -211,8 +211,8 @@ fn errors_keep_their_kind_on_the_wire() {
     assert_eq!(json!(AgentError::Invalid("why".to_owned())), expected);
 }
 
-/// A transport that responds to watch requests with a list of versions or errors, and records their queries. The
-/// last response repeats forever.
+/// A transport that responds to watch requests with a list of versions or errors, and records their
+/// queries. The last response repeats forever.
 struct ScriptedWatch {
     responses: Vec<Result<&'static str, AgentError>>,
     queries: Mutex<Vec<String>>,

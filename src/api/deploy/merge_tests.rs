@@ -1,4 +1,5 @@
-//! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
+//! Runs commands on two copies of a real document, as on both sides of a network partition, and
+//! merges.
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::volume_history::DataOrigin;
@@ -48,7 +49,8 @@ fn spec(version: u8, secrets: &Secrets) -> AppSpec {
         .unwrap()
 }
 
-/// Returns the writes that `command` makes on the member `me`, in order. A rejected command makes none.
+/// Returns the writes that `command` makes on the member `me`, in order. A rejected command makes
+/// none.
 fn writes(
     command: Command,
     record: &AppRecord,

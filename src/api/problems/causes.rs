@@ -14,8 +14,8 @@ pub(super) type Dependencies = BTreeMap<Subject, BTreeSet<Subject>>;
 /// The maximum number of remedies of consequences that the remedy of an outage repeats.
 const REMEDIES_MAX: usize = 3;
 
-/// The warning that precedes any advice to recover a volume. The members cannot tell a dead machine from a hung
-/// agent or a network partition, and tasks outlive their agent.
+/// The warning that precedes any advice to recover a volume. The members cannot tell a dead machine
+/// from a hung agent or a network partition, and tasks outlive their agent.
 const CHECK_BEFORE_RECOVERY: &str = "before you recover a volume, check that its machine is really down: if only \
     the agent is unreachable, the tasks there may still accept writes";
 
@@ -47,7 +47,8 @@ pub(super) fn group_by_cause(problems: &[Problem], dependencies: &Dependencies) 
     grouped
 }
 
-/// Follows `causes` from `index` to a problem without a cause. A problem that leads into a cycle is its own root.
+/// Follows `causes` from `index` to a problem without a cause. A problem that leads into a cycle is
+/// its own root.
 fn root_cause(index: usize, causes: &[Option<usize>]) -> usize {
     let mut current = index;
     for _ in 0..causes.len() {
@@ -176,7 +177,8 @@ fn headline(consequences: &[Problem]) -> Option<String> {
     }
 }
 
-/// Adds the remedies of the consequences to the remedy of `outage`. Remedies that lose no data come first.
+/// Adds the remedies of the consequences to the remedy of `outage`. Remedies that lose no data come
+/// first.
 fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
     let has_harmless_remedy = |problem: &&Problem| {
         problem.reason == Reason::MemberIsolated
@@ -192,7 +194,8 @@ fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
         return;
     }
 
-    // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been recovered.
+    // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been
+    // recovered.
     let members: Vec<&str> = outage.subject_names(SubjectKind::Member).collect();
     let mut steps = vec![restart_advice(&members)];
     steps.extend(harmless_remedies);

@@ -4,7 +4,8 @@ use raptor_model::{JobState, Name, Problem, Reason, Subject};
 
 use crate::{AppState, AppStatus, JobReport, ServiceReport};
 
-/// Returns whether the last run of `service` belongs to a deploy that was rolled back because that run failed.
+/// Returns whether the last run of `service` belongs to a deploy that was rolled back because that
+/// run failed.
 pub(super) fn has_failed_the_deploy(app: &AppStatus, service: &ServiceReport) -> bool {
     let Some(job) = &service.job else { return false };
     matches!(app.state, AppState::RollingBack | AppState::RolledBack)
@@ -41,7 +42,8 @@ pub(super) fn job_problem(
         return Some(unknown_outcome(subject, service, job));
     }
 
-    // Check this before a failed run, whose remedy would run the job of a revision that is not ready yet.
+    // Check this before a failed run, whose remedy would run the job of a revision that is not
+    // ready yet.
     if job.is_missed && app.state == AppState::Deploying && job.state != Some(JobState::Running) {
         let what = "a scheduled run was skipped, because a deploy of the app has not finished";
         let command = format!("services {}", app.app);
@@ -61,8 +63,8 @@ pub(super) fn job_problem(
         return Some(problem(Reason::JobFailed, &what, retry_advice(name, job)));
     }
 
-    // Only a success ends the problem. Otherwise a job that always fails would be resolved by each start.
-    // A deploy reports the outcome of its jobs itself.
+    // Only a success ends the problem. Otherwise a job that always fails would be resolved by each
+    // start. A deploy reports the outcome of its jobs itself.
     if job.is_retry && app.state != AppState::Deploying {
         if job.is_missed {
             let what =
@@ -114,8 +116,8 @@ fn retry_advice(name: &str, job: &JobReport) -> String {
     )
 }
 
-/// Returns the advice for stopping a run that hangs. It takes two commands, because `service stop` also pauses the
-/// schedule.
+/// Returns the advice for stopping a run that hangs. It takes two commands, because `service stop`
+/// also pauses the schedule.
 fn end_run_advice(name: &str) -> String {
     format!(
         "if the run hangs, stop it with `raptor service stop {name}`, and then resume the schedule with \

@@ -26,7 +26,8 @@ fn task(state: &str) -> Value {
     })
 }
 
-/// Returns an app with the ready service `db`. The keys of `changes` override those of that service's report.
+/// Returns an app with the ready service `db`. The keys of `changes` override those of that
+/// service's report.
 fn app(state: &str, changes: &Value) -> AppStatus {
     let mut service = json!({
         "service": "db", "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
@@ -176,8 +177,8 @@ fn silent_engine_is_named_once_and_before_its_services() {
     );
 }
 
-/// Returns the problems of a cluster whose members `b` and `c` are dead. The service `db` has lost its volume on
-/// `c`, and `api` depends on `db`.
+/// Returns the problems of a cluster whose members `b` and `c` are dead. The service `db` has lost
+/// its volume on `c`, and `api` depends on `db`.
 fn problems_in_an_outage(volume_problems: Vec<Problem>, others: &[AppStatus]) -> Vec<Problem> {
     let members = ["b", "c"].map(Subject::member);
     let mut agent = agent();

@@ -1,4 +1,5 @@
-//! `raptor agent`: controls the daemon that runs on every machine, and runs the daemon's helper processes.
+//! `raptor agent`: controls the daemon that runs on every machine, and runs the daemon's helper
+//! processes.
 
 use std::fs::File;
 use std::io::{BufWriter, Read};
@@ -50,13 +51,14 @@ use crate::cli::output::{AlwaysJson, Report, ReportText, Table, print};
 /// The maximum size of the JSON that `init` and `adopt` read from standard input, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
 
-/// How many bytes at the end of the agent's log are searched for the reason why the agent does not start.
+/// How many bytes at the end of the agent's log are searched for the reason why the agent does not
+/// start.
 const LOG_TAIL_SIZE: usize = 4096;
 
 /// Start, stop and inspect the raptor agent
 ///
-/// The agent is the daemon that runs on every member. It talks to the other members and runs the tasks of your
-/// services.
+/// The agent is the daemon that runs on every member. It talks to the other members and runs the
+/// tasks of your services.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor agent status        Check whether this machine's agent is running
@@ -79,8 +81,8 @@ pub enum AgentCommand {
     Supervise,
     /// Show the status of an agent and its controllers
     ///
-    /// This command queries the agent of this machine, or the agent that `--connect` names. The exit status is 0
-    /// if the agent responds. To check the whole cluster, use `raptor status`.
+    /// This command queries the agent of this machine, or the agent that `--connect` names. The
+    /// exit status is 0 if the agent responds. To check the whole cluster, use `raptor status`.
     #[command(after_long_help = "Examples:
   raptor agent status                            Check the agent of this machine
   raptor --connect root@10.0.0.7 agent status    Check the agent of another machine")]
@@ -245,7 +247,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Init => {
             let mut request: AgentInitRequest = read_input()?;
             wait_for_evicted_agent(&home).await;
-            // A listen address in the machine's own configuration file wins, because it reflects which ports are free.
+            // A listen address in the machine's own configuration file wins, because it reflects
+            // which ports are free.
             if configuration::read_layer(globals, LayerName::File, None)?
                 .pointer("/mesh/listen")
                 .is_some()
@@ -254,7 +257,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
                     Some(configuration::load_trusted(globals, None)?.config.mesh.listen);
             }
             let reply = initialise::initialise(&home, &request);
-            // Operators run `init` and `connect` over SSH. Record the client's address, so that it is never banned.
+            // Operators run `init` and `connect` over SSH. Record the client's address, so that it
+            // is never banned.
             logins::record_client(&home);
             Ok(AlwaysJson(reply.map_err(|error| home_error(&error))?).into())
         }
@@ -263,7 +267,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             wait_for_evicted_agent(&home).await;
             let reply = initialise::adopt(&home, &bootstrap, arguments.force)
                 .map_err(|error| home_error(&error))?;
-            // A running agent has already read the machine file, so it must be told about the change.
+            // A running agent has already read the machine file, so it must be told about the
+            // change.
             match client(globals)?.call(&bootstrap).await {
                 Ok(()) | Err(ClientError::Unreachable { .. }) => Ok(AlwaysJson(reply).into()),
                 Err(error) => Err(error.into()),
@@ -316,7 +321,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     }
 }
 
-/// Waits for an evicted agent to release the lock on `home`, which it holds while it stops its tasks.
+/// Waits for an evicted agent to release the lock on `home`, which it holds while it stops its
+/// tasks.
 ///
 /// Returns after a timeout even if the lock is still held. The caller then fails to take the lock.
 async fn wait_for_evicted_agent(home: &Home) {
@@ -326,7 +332,8 @@ async fn wait_for_evicted_agent(home: &Home) {
     }
 }
 
-/// Describes which agent the command acts on: the endpoint from `--connect`, or else the home directory.
+/// Describes which agent the command acts on: the endpoint from `--connect`, or else the home
+/// directory.
 fn agent_location(globals: &GlobalOptions) -> String {
     let home = || globals.home.display().to_string();
     globals.connect.as_ref().map_or_else(home, ToString::to_string)
@@ -348,8 +355,8 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentStatusReport, Command
 
 /// Returns the hint to show when no agent responds in `home`.
 ///
-/// `local` members have their own home directories. The home directory from which they were created has no
-/// agent, so the hint does not suggest `agent start` there.
+/// `local` members have their own home directories. The home directory from which they were created
+/// has no agent, so the hint does not suggest `agent start` there.
 fn unreachable_hint(home: &Home) -> String {
     if matches!(home.identity_file().try_exists(), Ok(false)) {
         return "this home directory has no agent; run `raptor status` to check the cluster (each `local` \
@@ -434,8 +441,8 @@ fn read_input<T: DeserializeOwned>() -> Result<T, CommandError> {
 /// The exit status that shells use for a command that cannot be started.
 const CANNOT_START: i32 = 127;
 
-/// The memory limit for unpacking an archive from `raptor cp`, in bytes. A hostile archive could contain an
-/// endless file name.
+/// The memory limit for unpacking an archive from `raptor cp`, in bytes. A hostile archive could
+/// contain an endless file name.
 const RECEIVE_MEMORY_MAX: Option<u64> = Some(1 << 30);
 
 /// Run one of the agent's helper processes

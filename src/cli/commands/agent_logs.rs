@@ -17,15 +17,15 @@ use crate::cli::output::{Report, ReportText, print_stream_item};
 /// The maximum length of a log line, in bytes. Longer lines are split.
 const LINE_LENGTH_MAX: u64 = 64 * 1024;
 
-/// A shell snippet that terminates the remote script when the caller disconnects. SSH would otherwise leave a
-/// command running for as long as it writes no output.
+/// A shell snippet that terminates the remote script when the caller disconnects. SSH would
+/// otherwise leave a command running for as long as it writes no output.
 const EXIT_WITH_CALLER: &str = "(cat <&3; kill $$) >/dev/null 2>&1 &";
 
 /// Show the log of an agent
 ///
-/// raptor reads the log through the agent or over SSH, so this command also works while the agent is down. With
-/// systemd, the log is in the machine's system journal. Otherwise it is the file `agent/agent.log` in raptor's home
-/// directory on that machine.
+/// raptor reads the log through the agent or over SSH, so this command also works while the agent
+/// is down. With systemd, the log is in the machine's system journal. Otherwise it is the file
+/// `agent/agent.log` in raptor's home directory on that machine.
 ///
 /// To see the logs of your apps, use `raptor logs`.
 #[derive(Debug, Args)]
@@ -34,7 +34,8 @@ const EXIT_WITH_CALLER: &str = "(cat <&3; kill $$) >/dev/null 2>&1 &";
   raptor agent logs -f -n 20 web-1             Show the last 20 lines, then follow the log
   raptor --connect root@10.0.0.7 agent logs    Read the log of a machine by its SSH address")]
 pub struct AgentLogsArguments {
-    /// Name, ID or unique ID prefix of the member [default: this machine, or the machine that `--connect` names]
+    /// Name, ID or unique ID prefix of the member
+    /// [default: this machine, or the machine that `--connect` names]
     pub node: Option<String>,
 
     /// Keep printing new lines as they are written
@@ -86,7 +87,8 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
 
     let (writer, reader) = tokio::io::duplex(64 * 1024);
     let reading = async {
-        // Do not fail the join here, so that the lines already received are printed before the error.
+        // Do not fail the join here, so that the lines already received are printed before the
+        // error.
         Ok(shell.run(&script, writer).await)
     };
     let printing = async {
@@ -125,8 +127,8 @@ async fn open_shell(
         }
     };
 
-    // Prefer a direct login when following. A session through the agent would close when the agent exits, which
-    // is when its log is most interesting.
+    // Prefer a direct login when following. A session through the agent would close when the agent
+    // exits, which is when its log is most interesting.
     let is_agent_first = !follows && !target.is_on_this_host();
     let mut causes = Vec::new();
     for is_through_agent in [is_agent_first, !is_agent_first] {

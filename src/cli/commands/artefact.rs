@@ -15,11 +15,11 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage files that are replicated to all members
 ///
-/// Every member gets a copy of each artefact, including members that join later. Members fetch missing files from
-/// each other and verify their SHA-256 checksums.
+/// Every member gets a copy of each artefact, including members that join later. Members fetch
+/// missing files from each other and verify their SHA-256 checksums.
 ///
-/// If an artefact is a raptor binary or a release archive, `raptor slave` and `raptor spawn` install it on machines
-/// with the matching CPU architecture.
+/// If an artefact is a raptor binary or a release archive, `raptor slave` and `raptor spawn`
+/// install it on machines with the matching CPU architecture.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor artefact add ./raptor-aarch64-linux.tar.gz    Provide raptor for ARM machines
@@ -61,18 +61,20 @@ pub struct ArtefactAddArguments {
     /// File to upload, or `-` to read standard input
     pub file: PathBuf,
 
-    /// Name of the artefact [default: the file name up to its first dot, or `raptor-ARCHITECTURE` for a raptor
-    /// binary]
+    /// Name of the artefact
+    /// [default: the file name up to its first dot, or `raptor-ARCHITECTURE` for a raptor binary]
     #[arg(long)]
     pub name: Option<Name>,
 
-    /// Reject the file unless it is a raptor binary for this CPU architecture, such as `aarch64` or `armv7`
+    /// Reject the file unless it is a raptor binary for this CPU architecture, such as `aarch64` or
+    /// `armv7`
     #[arg(long, value_name = "ARCHITECTURE", conflicts_with = "seal")]
     pub target: Option<String>,
 
     /// Encrypt the file with this cluster secret.
     ///
-    /// raptor creates the secret if it does not exist. Only members that may read the secret can decrypt the file.
+    /// raptor creates the secret if it does not exist. Only members that may read the secret can
+    /// decrypt the file.
     #[arg(long, value_name = "SECRET")]
     pub seal: Option<Name>,
 }

@@ -15,14 +15,15 @@ use crate::cli::output::{Report, ReportText};
 
 /// Back up the cluster's configuration, secrets and modules
 ///
-/// The backup is encrypted, and you need the recovery key to restore it. raptor reads every backup back to verify
-/// it.
+/// The backup is encrypted, and you need the recovery key to restore it. raptor reads every backup
+/// back to verify it.
 ///
-/// Volumes are backed up only to the targets in the setting `backup.targets` that have `"volumes": true`. Other
-/// files on the machines are not included.
+/// Volumes are backed up only to the targets in the setting `backup.targets` that have
+/// `"volumes": true`. Other files on the machines are not included.
 ///
-/// A target is a directory, or a file whose name ends in `.raptor`. It can be a local path, or a URL in one of these
-/// forms: `http(s)://HOST/PATH`, `webdav(s)://HOST/PATH`, `sftp://USER@HOST/PATH`, `couchdb(s)://HOST/DATABASE` or
+/// A target is a directory, or a file whose name ends in `.raptor`. It can be a local path, or a
+/// URL in one of these forms: `http(s)://HOST/PATH`, `webdav(s)://HOST/PATH`,
+/// `sftp://USER@HOST/PATH`, `couchdb(s)://HOST/DATABASE` or
 /// `s3://BUCKET/PATH?region=REGION&endpoint=https://HOST`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
@@ -42,13 +43,15 @@ pub struct BackupArguments {
     #[arg(value_name = "TARGET", value_parser = NonEmptyStringValueParser::new())]
     pub targets: Vec<String>,
 
-    /// Number of this cluster's backups to keep in each target directory [default: the setting `backup.keep`]
+    /// Number of this cluster's backups to keep in each target directory
+    /// [default: the setting `backup.keep`]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
 
     /// Cluster secret that contains the credentials for the target.
     ///
-    /// The secret's value is `USER:PASSWORD` or a token. For S3, it is the access key ID and the secret access key.
+    /// The secret's value is `USER:PASSWORD` or a token. For S3, it is the access key ID and the
+    /// secret access key.
     #[arg(long, value_name = "NAME")]
     pub secret: Option<String>,
 

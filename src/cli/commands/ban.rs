@@ -18,11 +18,12 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Temporarily block IP addresses on all members
 ///
-/// A banned address cannot open a TCP connection or a UDP flow to any member, except to the mesh's own port.
-/// Connections that are already open are not affected.
+/// A banned address cannot open a TCP connection or a UDP flow to any member, except to the mesh's
+/// own port. Connections that are already open are not affected.
 ///
-/// raptor never bans members, loopback, container or mesh addresses, or an address from which an operator has logged
-/// in during the last 30 days. To ban addresses that guess passwords automatically, use the `fail2ban` module.
+/// raptor never bans members, loopback, container or mesh addresses, or an address from which an
+/// operator has logged in during the last 30 days. To ban addresses that guess passwords
+/// automatically, use the `fail2ban` module.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor net ban add 203.0.113.7 --ttl 1h    Block an address for one hour
@@ -64,7 +65,8 @@ pub struct BanAddArguments {
 
     /// Name of the tool that adds the ban, such as `fail2ban`.
     ///
-    /// raptor tracks the ban separately from the bans of other sources, and does not record it in the event log.
+    /// raptor tracks the ban separately from the bans of other sources, and does not record it in
+    /// the event log.
     #[arg(long, value_name = "NAME", value_parser = parse_short_text)]
     pub source: Option<String>,
 }
@@ -75,7 +77,8 @@ pub struct BanRmArguments {
     #[arg(value_name = "ADDRESS", required = true, value_parser = parse_address)]
     pub addresses: Vec<IpAddr>,
 
-    /// Lift only the bans that were added with the same `--source` on the same member, if there are any
+    /// Lift only the bans that were added with the same `--source` on the same member, if there are
+    /// any
     #[arg(long, value_name = "NAME", value_parser = parse_short_text)]
     pub source: Option<String>,
 }

@@ -24,8 +24,8 @@ use crate::cli::output::{print, print_raw, print_stderr_line, print_stream_item}
 use crate::cli::terminal::line_editor::{CLEAR_ROW, KeyAction, LineEditor};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
-/// How many IDs of printed notes are kept to detect duplicates. The history, the watch and the response to a write
-/// can each deliver the same note.
+/// How many IDs of printed notes are kept to detect duplicates. The history, the watch and the
+/// response to a write can each deliver the same note.
 const IDS_KEPT: usize = 1_000;
 
 /// The maximum number of notes that can wait to be sent.
@@ -33,11 +33,13 @@ const QUEUE_CAPACITY: usize = 256;
 
 /// Chat with the cluster's other operators
 ///
-/// With `TEXT`, this command posts one note and exits. Without `TEXT`, it opens an interactive chat that shows the
-/// latest notes and who is online. Press Ctrl-D to leave. If standard input is a pipe, each line becomes a note.
+/// With `TEXT`, this command posts one note and exits. Without `TEXT`, it opens an interactive chat
+/// that shows the latest notes and who is online. Press Ctrl-D to leave. If standard input is a
+/// pipe, each line becomes a note.
 ///
-/// Operators who are offline see a new note once, the next time they run `raptor status`, `raptor ssh` or
-/// `raptor deploy`. Notes stay in the event log on all members for 30 days, so do not put secrets in them.
+/// Operators who are offline see a new note once, the next time they run `raptor status`,
+/// `raptor ssh` or `raptor deploy`. Notes stay in the event log on all members for 30 days, so do
+/// not put secrets in them.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor chat                                  Open the interactive chat
@@ -104,7 +106,8 @@ impl Chat<'_> {
 
         let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
         let reading = async move {
-            // Restore the terminal when the input finishes, so that Ctrl-C works while the last notes are sent.
+            // Restore the terminal when the input finishes, so that Ctrl-C works while the last
+            // notes are sent.
             let _mode = mode;
             match &self.editor {
                 Some(editor) => self.read_keys(editor, queue).await,
@@ -165,7 +168,8 @@ impl Chat<'_> {
                 let input = editor.borrow_mut().handle_byte(*key);
                 match input {
                     Some(KeyAction::Line(line)) => {
-                        // Do not wait for space in the queue, so that Ctrl-C works while no member is reachable.
+                        // Do not wait for space in the queue, so that Ctrl-C works while no member
+                        // is reachable.
                         let permit = queue.try_reserve().map_err(|_| {
                             CommandError::user("too many notes are waiting to be sent")
                         });
@@ -182,7 +186,8 @@ impl Chat<'_> {
     }
 
     async fn read_lines(&self, queue: mpsc::Sender<NewEvent>) -> Result<(), CommandError> {
-        // This is longer than the longest note and its line break, so a line that is cut off here is rejected.
+        // This is longer than the longest note and its line break, so a line that is cut off here
+        // is rejected.
         const LINE_SIZE_MAX: u64 = TEXT_SIZE_MAX as u64 + 3;
 
         let mut input = BufReader::new(tokio::io::stdin());
@@ -275,7 +280,8 @@ impl Chat<'_> {
             })
         })?;
 
-        // As in `notes::show_new`, only mark notes as read if a user saw them. A script must not consume them.
+        // As in `notes::show_new`, only mark notes as read if a user saw them. A script must not
+        // consume them.
         let is_read = io::stdin().is_terminal() && io::stdout().is_terminal();
         if is_read && !(self.globals.quiet || self.globals.dry_run || self.globals.format.is_json())
         {
@@ -332,7 +338,8 @@ fn activities(people: &[Presence]) -> Activities {
     all
 }
 
-/// Returns a line for each operator who arrived or left. If `before` is `None`, returns one line that lists everyone.
+/// Returns a line for each operator who arrived or left. If `before` is `None`, returns one line
+/// that lists everyone.
 fn presence_changes(before: Option<&Activities>, now: &Activities) -> Vec<String> {
     let describe =
         |(operator, does): (&String, &Vec<String>)| format!("{operator} ({})", does.join(", "));

@@ -11,13 +11,13 @@ use crate::cli::output::{Report, ReportText};
 /// Uninstall raptor from this machine
 ///
 /// This command stops this machine's agent and its `local` members, and deletes their files and
-/// `mutable_config.json`. If the machine was added with `raptor slave`, or with `raptor join` as root, the command
-/// also removes the raptor binary, its system service and its log. The other members keep running, and see that this
-/// member has left.
+/// `mutable_config.json`. If the machine was added with `raptor slave`, or with `raptor join` as
+/// root, the command also removes the raptor binary, its system service and its log. The other
+/// members keep running, and see that this member has left.
 ///
-/// The command keeps software that modules installed, and all files that do not belong to raptor. It also keeps, and
-/// lists, the volumes and snapshots of this machine's own member. Recovery keys are kept by default, because a
-/// cluster's backups cannot be decrypted without its key.
+/// The command keeps software that modules installed, and all files that do not belong to raptor.
+/// It also keeps, and lists, the volumes and snapshots of this machine's own member. Recovery keys
+/// are kept by default, because a cluster's backups cannot be decrypted without its key.
 #[derive(Debug, Clone, Copy, Args)]
 #[command(after_long_help = "Examples:
   raptor clean --dry-run    Show what would be removed

@@ -1,4 +1,5 @@
-//! The options shared by all commands that read Compose files, and `raptor service config`, which prints the result.
+//! The options shared by all commands that read Compose files, and `raptor service config`, which
+//! prints the result.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,8 @@ pub struct ComposeArguments {
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
 
-    /// Name of the app [default: the `name` in the Compose file, or the name of the project directory]
+    /// Name of the app
+    /// [default: the `name` in the Compose file, or the name of the project directory]
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
 
@@ -45,8 +47,8 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// The Compose files from `-f` and from [`positional_files_argument`], in command-line order. Two separate clap fields would
-/// lose that order.
+/// The Compose files from `-f` and from [`positional_files_argument`], in command-line order. Two
+/// separate clap fields would lose that order.
 #[derive(Debug)]
 struct OrderedComposeFiles(Vec<PathBuf>);
 
@@ -91,8 +93,8 @@ impl FromArgMatches for OrderedComposeFiles {
 
 /// Returns `file` as a string if it looks like the name of a service rather than a Compose file.
 ///
-/// `docker compose up` takes services where `raptor deploy` takes files. An existing directory also counts as a
-/// service name, because a service often has a directory of the same name.
+/// `docker compose up` takes services where `raptor deploy` takes files. An existing directory also
+/// counts as a service name, because a service often has a directory of the same name.
 fn as_service_name(file: &Path) -> Option<&str> {
     let word = file.to_str()?;
     let is_name = word != "-"
@@ -101,7 +103,8 @@ fn as_service_name(file: &Path) -> Option<&str> {
 }
 
 impl ComposeArguments {
-    /// Opens the Compose files and returns a request to read them, with the profiles of `services` enabled.
+    /// Opens the Compose files and returns a request to read them, with the profiles of `services`
+    /// enabled.
     ///
     /// The request is only valid for as long as the caller keeps the returned files.
     pub fn to_read_request(

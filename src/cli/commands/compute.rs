@@ -18,8 +18,8 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage compute types, which create machines
 ///
-/// A compute type is a named way to get machines, such as `docker`, `vagrant` or `hetzner`. Each compute type uses a
-/// driver, which is either built in or a plug-in.
+/// A compute type is a named way to get machines, such as `docker`, `vagrant` or `hetzner`. Each
+/// compute type uses a driver, which is either built in or a plug-in.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor compute ls                 List the compute types
@@ -28,8 +28,8 @@ use crate::cli::output::{Report, ReportText, Table};
 pub enum ComputeCommand {
     /// List the configured compute types and the installed driver plug-ins
     ///
-    /// A driver plug-in is an executable named `raptor-driver-NAME`. raptor looks for plug-ins in the `drivers`
-    /// directory of its home directory, and in `PATH`.
+    /// A driver plug-in is an executable named `raptor-driver-NAME`. raptor looks for plug-ins in
+    /// the `drivers` directory of its home directory, and in `PATH`.
     #[command(after_long_help = "Examples:
   raptor compute ls")]
     Ls,
@@ -45,8 +45,8 @@ pub enum ComputeCommand {
     Catalog(ComputeTypeArguments),
     /// Run the conformance tests against a driver plug-in
     ///
-    /// The tests create and destroy machines, which costs money at a cloud provider. raptor shows the number of
-    /// machines and asks for confirmation first.
+    /// The tests create and destroy machines, which costs money at a cloud provider. raptor shows
+    /// the number of machines and asks for confirmation first.
     #[command(
         hide = true,
         after_long_help = "Examples:
@@ -56,8 +56,9 @@ pub enum ComputeCommand {
     Conformance(ConformanceArguments),
     /// Build a machine image, so that new machines start faster
     ///
-    /// raptor creates a machine, provisions it, and removes its keys, logins and cluster membership. It then saves the
-    /// machine as an image and destroys the machine. Only the Docker driver supports images.
+    /// raptor creates a machine, provisions it, and removes its keys, logins and cluster
+    /// membership. It then saves the machine as an image and destroys the machine. Only the Docker
+    /// driver supports images.
     #[command(after_long_help = "Examples:
   # Build an image, make it the default, and create machines from it
   raptor compute image --compute-type docker --server-type consul
@@ -201,7 +202,8 @@ pub struct ImageArguments {
     #[arg(long, value_name = "TYPE")]
     compute_type: Option<String>,
 
-    /// Server type that defines the software in the image [default: the setting `default_server_type`]
+    /// Server type that defines the software in the image
+    /// [default: the setting `default_server_type`]
     #[arg(long, value_name = "TYPE")]
     server_type: Option<String>,
 

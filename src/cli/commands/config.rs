@@ -29,12 +29,13 @@ use crate::cli::output::{AlwaysJson, Report, ReportText, Table};
 
 /// View and change the cluster's configuration
 ///
-/// The configuration is merged from four layers, and later layers override earlier ones: bundled modules, installed
-/// modules, the local file `mutable_config.json`, and the document that all members replicate.
+/// The configuration is merged from four layers, and later layers override earlier ones: bundled
+/// modules, installed modules, the local file `mutable_config.json`, and the document that all
+/// members replicate.
 ///
-/// Changes go to the replicated document. If there is no cluster yet, they go to `mutable_config.json`, and a new
-/// cluster copies them from there. If you edit that file later, your edits take effect only after you run
-/// `raptor config apply`.
+/// Changes go to the replicated document. If there is no cluster yet, they go to
+/// `mutable_config.json`, and a new cluster copies them from there. If you edit that file later,
+/// your edits take effect only after you run `raptor config apply`.
 ///
 /// For the equivalent of `docker compose config`, see `raptor service config`.
 #[derive(Debug, Subcommand)]
@@ -87,15 +88,15 @@ pub enum ConfigCommand {
     },
     /// Edit the configuration in a text editor
     ///
-    /// raptor opens the editor from the environment variable `VISUAL` or `EDITOR`, or `vi` if neither is set. It
-    /// validates the result before it saves anything.
+    /// raptor opens the editor from the environment variable `VISUAL` or `EDITOR`, or `vi` if
+    /// neither is set. It validates the result before it saves anything.
     #[command(after_long_help = "Examples:
   EDITOR=nano raptor config edit")]
     Edit(NoteArguments),
     /// Apply settings from a file to the cluster
     ///
-    /// Without `FILE`, this command applies the pending edits that you have made to `mutable_config.json`. With
-    /// `FILE`, it merges that file into the configuration.
+    /// Without `FILE`, this command applies the pending edits that you have made to
+    /// `mutable_config.json`. With `FILE`, it merges that file into the configuration.
     #[command(after_long_help = "Examples:
   raptor config apply --dry-run              Show the pending edits
   raptor config apply                        Apply the pending edits
@@ -116,8 +117,8 @@ pub enum ConfigCommand {
     Export,
     /// List the changes to the configuration, newest first
     ///
-    /// The list shows the ID, time, author and note of each change, and the settings that it affected. Every member
-    /// keeps its own history for up to 30 days.
+    /// The list shows the ID, time, author and note of each change, and the settings that it
+    /// affected. Every member keeps its own history for up to 30 days.
     #[command(after_long_help = "Examples:
   raptor config log
   raptor config log --limit 5")]
@@ -149,12 +150,13 @@ pub enum ConfigCommand {
     },
     /// Allow this computer to use settings that another user or machine wrote
     ///
-    /// Hooks, compute types, modules, SSH options and backup targets can run code on this host, or use your files and
-    /// credentials. Before a command uses such a setting, it shows the setting and asks for your consent.
+    /// Hooks, compute types, modules, SSH options and backup targets can run code on this host, or
+    /// use your files and credentials. Before a command uses such a setting, it shows the setting
+    /// and asks for your consent.
     ///
-    /// Without a terminal, that command fails and prints a digest for each setting. Pass the digests to
-    /// `raptor config trust` to give your consent. A digest covers one exact value, so you must trust a setting again
-    /// after it changes.
+    /// Without a terminal, that command fails and prints a digest for each setting. Pass the
+    /// digests to `raptor config trust` to give your consent. A digest covers one exact value, so
+    /// you must trust a setting again after it changes.
     #[command(after_long_help = "Examples:
   raptor config trust 5d41402abc4b2a76b9719d911017c592ae2b6f3c")]
     Trust {
@@ -217,7 +219,8 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         }
         ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
         ConfigCommand::Apply { file, force, note } => {
-            // Treat this host's own file as pending edits. Merging it would send its local-only keys to the cluster.
+            // Treat this host's own file as pending edits. Merging it would send its local-only
+            // keys to the cluster.
             let Some(file) = file.filter(|file| !source::is_mutable_config_file(globals, file))
             else {
                 return Ok(PendingEdits::find(globals)
@@ -333,7 +336,8 @@ impl Report for Vec<DocumentLogLine> {
     }
 }
 
-/// The JSON form of one changed setting. For a value that was too long for the history, only its size is given.
+/// The JSON form of one changed setting. For a value that was too long for the history, only its
+/// size is given.
 #[derive(Debug, Serialize)]
 struct SettingChangeJson<'a> {
     path: &'a str,

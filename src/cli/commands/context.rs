@@ -15,8 +15,8 @@ const ENDPOINTS_SHOWN: usize = 2;
 
 /// Switch between clusters
 ///
-/// A context stores a cluster's name and the endpoints through which raptor connects to it. Commands use the current
-/// context, unless you pass `--cluster` or `--connect`.
+/// A context stores a cluster's name and the endpoints through which raptor connects to it.
+/// Commands use the current context, unless you pass `--cluster` or `--connect`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor context ls         List the known clusters

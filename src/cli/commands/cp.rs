@@ -10,16 +10,16 @@ use crate::cli::output::{Report, ReportText};
 
 /// Copy files to and from members and containers
 ///
-/// As with `scp`, a remote path is written as `NODE:PATH` for a member, or as `APP/SERVICE:PATH` for a task of a
-/// service. If the name of a local file contains a colon, write it as `./a:b`. The member needs no SSH server, and
-/// the container needs no tools.
+/// As with `scp`, a remote path is written as `NODE:PATH` for a member, or as `APP/SERVICE:PATH`
+/// for a task of a service. If the name of a local file contains a colon, write it as `./a:b`. The
+/// member needs no SSH server, and the container needs no tools.
 ///
-/// A relative path starts in the user's home directory on a member, at `/` in a container, and in the working
-/// directory of a process. Wildcards in remote paths are not expanded. A path on a host must not follow a symbolic
-/// link inside a volume, because a task could have planted that link.
+/// A relative path starts in the user's home directory on a member, at `/` in a container, and in
+/// the working directory of a process. Wildcards in remote paths are not expanded. A path on a host
+/// must not follow a symbolic link inside a volume, because a task could have planted that link.
 ///
-/// A file is replaced only after it has been transferred completely. A mounted file is then overwritten in place. The
-/// exit status is 3 if only some of the sources were copied.
+/// A file is replaced only after it has been transferred completely. A mounted file is then
+/// overwritten in place. The exit status is 3 if only some of the sources were copied.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor cp notes.txt web-1:                   Upload a file to the home directory on web-1

@@ -1,4 +1,5 @@
-//! `raptor deploy`, which deploys a Compose file, and `raptor run`, which generates one from its arguments.
+//! `raptor deploy`, which deploys a Compose file, and `raptor run`, which generates one from its
+//! arguments.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -26,14 +27,15 @@ use crate::cli::output::{Report, ReportText};
 
 /// Deploy an app from a Compose file
 ///
-/// raptor reads `compose.yaml` in the current directory, starts new services, and replaces changed services in a
-/// rolling update with zero downtime. Each new task must be ready before the old task stops. A service with data has
-/// a short downtime, because its old task must stop first. If the new revision does not become ready, raptor rolls
-/// back to the previous revision.
+/// raptor reads `compose.yaml` in the current directory, starts new services, and replaces changed
+/// services in a rolling update with zero downtime. Each new task must be ready before the old task
+/// stops. A service with data has a short downtime, because its old task must stop first. If the
+/// new revision does not become ready, raptor rolls back to the previous revision.
 ///
-/// If Docker Compose already runs the app on a member, raptor lists its containers and data, and offers to take them
-/// over in place. raptor also asks before it opens a plain TCP or UDP port on the public address of a member that
-/// does not run the service. Without a terminal, pass `--yes` to confirm both.
+/// If Docker Compose already runs the app on a member, raptor lists its containers and data, and
+/// offers to take them over in place. raptor also asks before it opens a plain TCP or UDP port on
+/// the public address of a member that does not run the service. Without a terminal, pass `--yes`
+/// to confirm both.
 #[derive(Debug, Args)]
 #[command(arg = positional_files_argument())]
 #[command(after_long_help = "Examples:
@@ -48,7 +50,8 @@ pub struct DeployArguments {
     #[command(flatten)]
     pub compose: ComposeArguments,
 
-    /// Deploy only this service and its missing dependencies, even if its profile is not enabled (can be repeated)
+    /// Deploy only this service and its missing dependencies, even if its profile is not enabled
+    /// (can be repeated)
     #[arg(long = "service", value_name = "SERVICE")]
     pub services: Vec<String>,
 
@@ -104,7 +107,8 @@ impl Report for DeployPlan {
     }
 }
 
-/// Renders the changes of a deploy, with one line for each service, followed by its ports, data and files.
+/// Renders the changes of a deploy, with one line for each service, followed by its ports, data and
+/// files.
 fn summary(plan: &DeployPlan) -> String {
     let DeployPlan {
         app,
@@ -278,8 +282,9 @@ const GENERATED_FILE_NAME: &str = "raptor-run.json";
 
 /// Run a container image as a service
 ///
-/// raptor creates an app with a single service, and restarts the service when it fails. To update the service, run
-/// the command again with a different image or different options. raptor then performs a rolling update.
+/// raptor creates an app with a single service, and restarts the service when it fails. To update
+/// the service, run the command again with a different image or different options. raptor then
+/// performs a rolling update.
 ///
 /// To run a one-off command, as `docker compose run` does, use `raptor service run`.
 #[derive(Debug, Args)]
@@ -338,7 +343,8 @@ pub async fn run_image(
 fn compose_file(arguments: &RunArguments) -> Value {
     let name = arguments.name.clone().unwrap_or_else(|| app_name_for_image(&arguments.image));
     let escape = |texts: &[String]| -> Vec<String> {
-        // Compose interpolates variables in a file, but command-line arguments must be taken literally.
+        // Compose interpolates variables in a file, but command-line arguments must be taken
+        // literally.
         texts.iter().map(|text| text.replace('$', "$$")).collect()
     };
     let mut service = json!({
@@ -368,7 +374,8 @@ fn app_name_for_image(image: &str) -> String {
     name.chars().filter(is_allowed).collect()
 }
 
-/// A view of the project's files on disk, plus one generated Compose file that exists only in memory.
+/// A view of the project's files on disk, plus one generated Compose file that exists only in
+/// memory.
 struct ProjectWithGeneratedFile {
     path: String,
     text: String,

@@ -26,14 +26,15 @@ const HOST_KEYS_MAX: usize = 8;
 
 /// Diagnose common problems, even if no agent is reachable
 ///
-/// raptor checks SSH access, disks, agents, firewalls, UDP, NAT, MTU, clocks, name resolution, Docker and versions.
-/// It also looks for duplicate SSH host keys, and checks the last backup and whether you have saved the recovery key.
-/// For each member that this host can reach over SSH, it tries to connect to the published TCP ports.
+/// raptor checks SSH access, disks, agents, firewalls, UDP, NAT, MTU, clocks, name resolution,
+/// Docker and versions. It also looks for duplicate SSH host keys, and checks the last backup and
+/// whether you have saved the recovery key. For each member that this host can reach over SSH, it
+/// tries to connect to the published TCP ports.
 ///
 /// The checks change nothing. Each finding comes with a hint on how to fix it.
 ///
-/// The exit status is 1 if there is a problem, or if something could not be checked. Warnings do not affect the exit
-/// status.
+/// The exit status is 1 if there is a problem, or if something could not be checked. Warnings do
+/// not affect the exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor doctor             Check the whole cluster
@@ -43,12 +44,14 @@ pub struct DoctorArguments {
     /// Show only the findings for this member
     pub node: Option<String>,
 
-    /// Also write a support bundle with logs and state, but no secrets [default: `raptor-doctor-TIME.tar.gz`]
+    /// Also write a support bundle with logs and state, but no secrets
+    /// [default: `raptor-doctor-TIME.tar.gz`]
     #[arg(long, value_name = "FILE", require_equals = true)]
     #[allow(clippy::option_option)] // clap's type for an option whose value may be left out.
     pub bundle: Option<Option<PathBuf>>,
 
-    /// Skip the checks, fetch the member's SSH host keys through its agent, and accept only those keys from now on
+    /// Skip the checks, fetch the member's SSH host keys through its agent, and accept only those
+    /// keys from now on
     #[arg(long, requires = "node", conflicts_with = "bundle")]
     pub record_host_keys: bool,
 }
@@ -142,7 +145,8 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     }))
 }
 
-/// Reads a member's SSH host keys through its agent, and records them in the cluster and in `known_hosts`.
+/// Reads a member's SSH host keys through its agent, and records them in the cluster and in
+/// `known_hosts`.
 ///
 /// The mesh authenticates the machine, which SSH cannot do while the host key is in doubt.
 async fn fetch_and_record_host_keys<'a>(

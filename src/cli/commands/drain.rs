@@ -12,15 +12,15 @@ use crate::cli::output::{Report, ReportText};
 
 /// Move all services off a member for maintenance
 ///
-/// Stateless services move in a rolling update. A service with volumes takes its data along. It stops for a few
-/// seconds, but loses no writes. The command lists any services whose data cannot be moved. Members that run inside
-/// the same machine are drained too.
+/// Stateless services move in a rolling update. A service with volumes takes its data along. It
+/// stops for a few seconds, but loses no writes. The command lists any services whose data cannot
+/// be moved. Members that run inside the same machine are drained too.
 ///
-/// raptor places no new services on a drained member until you run `raptor drain NODE --undo`. The drain continues
-/// in the background if you interrupt the command.
+/// raptor places no new services on a drained member until you run `raptor drain NODE --undo`. The
+/// drain continues in the background if you interrupt the command.
 ///
-/// The command fails if a moved service does not become ready. It also fails if no other member can run a stateless
-/// service, in which case that service keeps running where it is.
+/// The command fails if a moved service does not become ready. It also fails if no other member can
+/// run a stateless service, in which case that service keeps running where it is.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor drain web-1                 Move the services to other members

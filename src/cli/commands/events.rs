@@ -27,13 +27,14 @@ const KINDS: [&str; 13] = [
 
 /// Show the cluster's event log
 ///
-/// The event log records outages and who did what, including changes to machines, deploys, secrets, `exec` and `ssh`
-/// sessions, and chat notes. Every member keeps the events of the last 30 days.
+/// The event log records outages and who did what, including changes to machines, deploys, secrets,
+/// `exec` and `ssh` sessions, and chat notes. Every member keeps the events of the last 30 days.
 ///
-/// The operator's name in an event is not authenticated. Only the member that signed the event is, and `-o wide` shows
-/// that member.
+/// The operator's name in an event is not authenticated. Only the member that signed the event is,
+/// and `-o wide` shows that member.
 ///
-/// With `--follow -o json`, each line is either an event or a state change of a member or a service.
+/// With `--follow -o json`, each line is either an event or a state change of a member or a
+/// service.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor events --since 2h                          Show the last two hours
@@ -55,8 +56,8 @@ pub struct EventsArguments {
 
     /// Show only events after this time.
     ///
-    /// Give a duration (`10m`), a date (`2026-03-01`), a timestamp (`2026-03-01T14:00:00+01:00`) or Unix time. A time
-    /// without an offset is in UTC.
+    /// Give a duration (`10m`), a date (`2026-03-01`), a timestamp (`2026-03-01T14:00:00+01:00`) or
+    /// Unix time. A time without an offset is in UTC.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, wall_clock()))]
     pub since: Option<Timestamp>,
 }
@@ -65,8 +66,8 @@ pub struct EventsArguments {
 pub enum EventsCommand {
     /// Send a custom event to all members
     ///
-    /// Each member runs its `user_event` hooks once. A member that is down runs the hooks if it returns within a day.
-    /// The payload stays in the event log, so it must not contain secrets.
+    /// Each member runs its `user_event` hooks once. A member that is down runs the hooks if it
+    /// returns within a day. The payload stays in the event log, so it must not contain secrets.
     #[command(after_long_help = "Examples:
   raptor events send reload              Send the event `reload`
   raptor events send flush-cache shop    Send `flush-cache` with the payload `shop`")]
@@ -95,7 +96,8 @@ fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     })
 }
 
-/// Parses an RFC 3339 timestamp into milliseconds since the Unix epoch. The time, or its last parts, may be omitted.
+/// Parses an RFC 3339 timestamp into milliseconds since the Unix epoch. The time, or its last
+/// parts, may be omitted.
 fn parse_time(text: &str) -> Option<u64> {
     const MIDNIGHT: &str = "T00:00:00";
     let (date, time) = text.split_at_checked("2026-03-01".len())?;

@@ -19,20 +19,22 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{ExecPrinter, OutputText, Report, ReportText, ignore_closed_pipe};
 
-/// The maximum size of standard input, in bytes. The encoded input must fit into an API request of 4 MiB.
+/// The maximum size of standard input, in bytes. The encoded input must fit into an API request of
+/// 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
 
 /// Run a command on all members, or on selected members
 ///
-/// The command after `--` runs on all members, or on those that `--on` selects. Without `--`, you can name one member
-/// before the command, as with `ssh`. raptor rejects a first word that looks like a mistyped member name or a service.
-/// To run a command in a container, use `raptor service exec`.
+/// The command after `--` runs on all members, or on those that `--on` selects. Without `--`, you
+/// can name one member before the command, as with `ssh`. raptor rejects a first word that looks
+/// like a mistyped member name or a service. To run a command in a container, use
+/// `raptor service exec`.
 ///
-/// If the command is a single argument that contains spaces, `sh` runs it. Otherwise it is started directly. Each
-/// line of output is prefixed with the member's name.
+/// If the command is a single argument that contains spaces, `sh` runs it. Otherwise it is started
+/// directly. Each line of output is prefixed with the member's name.
 ///
-/// The exit status is 3 if the command failed on any member, or if a selected member is unreachable. Use
-/// `--on status=alive` to skip unreachable members.
+/// The exit status is 3 if the command failed on any member, or if a selected member is
+/// unreachable. Use `--on status=alive` to skip unreachable members.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor exec -- uname -a                          Run a command on all members
@@ -42,7 +44,8 @@ const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
   raptor exec --timeout 30s -o json -- uptime      Limit the run time, and print JSON
   raptor exec -i 'cat >/etc/motd' <motd            Send standard input to every member")]
 pub struct ExecArguments {
-    /// Members to run on, as a comma-separated list of `NAME`, `KEY=VALUE` or `KEY!=VALUE` [default: all members]
+    /// Members to run on, as a comma-separated list of `NAME`, `KEY=VALUE` or `KEY!=VALUE`
+    /// [default: all members]
     #[arg(long, value_name = "SELECTOR")]
     pub on: Option<Selector>,
 
@@ -50,7 +53,8 @@ pub struct ExecArguments {
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = display::parse_duration)]
     pub timeout: Duration,
 
-    /// Pass standard input to the command on each member (at most 2 MiB, which raptor reads before it starts)
+    /// Pass standard input to the command on each member (at most 2 MiB, which raptor reads before
+    /// it starts)
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
@@ -63,7 +67,8 @@ pub struct ExecArguments {
     pub argv: Vec<String>,
 }
 
-/// Wraps `argv` in `sh -c` if it is a single argument that contains spaces, and otherwise returns it unchanged.
+/// Wraps `argv` in `sh -c` if it is a single argument that contains spaces, and otherwise returns
+/// it unchanged.
 fn wrap_in_shell(argv: Vec<String>) -> Vec<String> {
     match argv.as_slice() {
         [line] if line.trim().contains([' ', '\t', '\n']) => {
@@ -73,7 +78,8 @@ fn wrap_in_shell(argv: Vec<String>) -> Vec<String> {
     }
 }
 
-/// Rejects arguments after a shell command line. They are probably options for raptor, but the shell would get them.
+/// Rejects arguments after a shell command line. They are probably options for raptor, but the
+/// shell would get them.
 fn check_order(argv: &[String]) -> Result<(), CommandError> {
     match argv {
         [line, word, ..] if line.contains([' ', '\t', '\n']) && !line.contains('/') => {
@@ -99,8 +105,8 @@ fn read_input() -> Result<String, CommandError> {
     Ok(BASE64.encode(&input))
 }
 
-/// Returns whether standard input is a pipe with unread data. Regular files are ignored, because the calling shell
-/// may be reading one in a loop.
+/// Returns whether standard input is a pipe with unread data. Regular files are ignored, because
+/// the calling shell may be reading one in a loop.
 fn is_input_waiting() -> bool {
     let input = std::io::stdin();
     let is_pipe = rustix::fs::fstat(&input).is_ok_and(|stat| {

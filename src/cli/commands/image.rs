@@ -14,8 +14,8 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage container images
 ///
-/// You do not need a registry. `raptor deploy` uploads the images that exist only on this host, and members copy
-/// images from each other. Only missing layers are transferred.
+/// You do not need a registry. `raptor deploy` uploads the images that exist only on this host, and
+/// members copy images from each other. Only missing layers are transferred.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor image ls               List the images that your apps use
@@ -28,7 +28,8 @@ pub enum ImageCommand {
     Ls,
     /// Upload a local image to the cluster
     ///
-    /// The image goes to the member that this command connects to, and stays there until you remove it.
+    /// The image goes to the member that this command connects to, and stays there until you remove
+    /// it.
     #[command(after_long_help = "Examples:
   raptor image push shop/web
   raptor image push shop/web:1.4")]

@@ -17,19 +17,22 @@ use crate::cli::terminal;
 
 const TICKET_PREFIX: &str = "raptor1-";
 
-/// The maximum input size for a ticket, in bytes. It allows for two bytes per character and many line breaks.
+/// The maximum input size for a ticket, in bytes. It allows for two bytes per character and many
+/// line breaks.
 const TICKET_LENGTH_MAX: usize = 16 * 1024;
 
 /// Join this machine to an existing cluster
 ///
-/// You need either SSH access to a member, or a ticket from `raptor ticket create`. A ticket is a secret. Pass `-` to
-/// enter it at a prompt or on standard input, which keeps it out of your shell history and the process list.
+/// You need either SSH access to a member, or a ticket from `raptor ticket create`. A ticket is a
+/// secret. Pass `-` to enter it at a prompt or on standard input, which keeps it out of your shell
+/// history and the process list.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor join root@10.0.0.7     Join through a member that you can reach over SSH
   raptor join - < ticket.txt    Join with a ticket")]
 pub struct JoinArguments {
-    /// SSH address of a member (`[USER@]HOST[:PORT]`), a ticket, or `-` to read a ticket from standard input
+    /// SSH address of a member (`[USER@]HOST[:PORT]`), a ticket, or `-` to read a ticket from
+    /// standard input
     #[arg(value_name = "HOST|TICKET")]
     pub place: String,
 }
@@ -42,14 +45,16 @@ pub async fn run(
     let request = parse_join_argument(&Zeroizing::new(arguments.place))?;
     let plan = join::plan(globals, &request).await?;
     Ok(machines::change_from_plan(globals, plan, async move |_| {
-        // Start from an empty snapshot, because the cluster to join is not the one that this home directory knows.
+        // Start from an empty snapshot, because the cluster to join is not the one that this home
+        // directory knows.
         let known = ClusterSnapshot::for_new_cluster(globals)?;
         let settings = machines::default_executor_settings(globals, &known);
         let executor = machines::create_executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);
 
         let status = async { ApiClient::new(&globals.agent_socket()).ok()?.status().await.ok() };
-        // The warning is for a user's own computer. A machine that joins as root is assumed to be a server.
+        // The warning is for a user's own computer. A machine that joins as root is assumed to be a
+        // server.
         if !rustix::process::geteuid().is_root() && status.await.is_some() {
             first_remote::warn_of_remote_access(globals);
         }
@@ -68,7 +73,8 @@ pub async fn run(
     .into())
 }
 
-/// Interprets the argument of `raptor join` as a ticket, an SSH address, or `-` to prompt for a ticket.
+/// Interprets the argument of `raptor join` as a ticket, an SSH address, or `-` to prompt for a
+/// ticket.
 fn parse_join_argument(place: &str) -> Result<TicketSource, CommandError> {
     if place == "-" {
         let ticket = sanitise_ticket(&terminal::ask_secret_text("ticket: ", TICKET_LENGTH_MAX)?);
@@ -86,7 +92,8 @@ fn parse_join_argument(place: &str) -> Result<TicketSource, CommandError> {
     place.parse().map(TicketSource::Host).map_err(|error| CommandError::usage(format!("{error}")))
 }
 
-/// Removes the quotes, line breaks and invisible characters that may have been copied along with a ticket.
+/// Removes the quotes, line breaks and invisible characters that may have been copied along with a
+/// ticket.
 ///
 /// A ticket consists only of letters, digits and a hyphen.
 fn sanitise_ticket(text: &str) -> Zeroizing<String> {

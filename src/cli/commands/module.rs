@@ -15,8 +15,8 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage modules and run hooks
 ///
-/// A module extends raptor with your own server types and compute types. A hook is a shell command that raptor runs
-/// when an event happens.
+/// A module extends raptor with your own server types and compute types. A hook is a shell command
+/// that raptor runs when an event happens.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor module install ./modules/web    Install a module from a directory
@@ -33,15 +33,17 @@ pub enum ModuleCommand {
 pub enum ManageCommand {
     /// Install a module in the cluster
     ///
-    /// Modules are part of the cluster's configuration, so every member gets them, including members that join later.
-    /// raptor stores a copy of the module, and later changes to the source do not affect that copy.
+    /// Modules are part of the cluster's configuration, so every member gets them, including
+    /// members that join later. raptor stores a copy of the module, and later changes to the source
+    /// do not affect that copy.
     #[command(after_long_help = "Examples:
   raptor module install ./modules/web            Install from a directory
   raptor module install web                      Install `modules/web` from raptor's home
   raptor module install owner/repository@v1.2    Install a tag from GitHub
   raptor module install https://git.example.org/modules.git@4f2c91a")]
     Install {
-        /// Directory, module name, GitHub `OWNER/REPOSITORY` or Git URL (append `@REVISION` to choose a Git revision)
+        /// Directory, module name, GitHub `OWNER/REPOSITORY` or Git URL (append `@REVISION` to
+        /// choose a Git revision)
         module: String,
     },
     /// List the installed modules
@@ -111,11 +113,12 @@ const PAYLOAD_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
 /// Run a hook on this machine now, for example to test it
 ///
-/// Name a hook to run that hook, or name an event to run all of its hooks. To give the hooks your own event data, pass
-/// JSON on standard input.
+/// Name a hook to run that hook, or name an event to run all of its hooks. To give the hooks your
+/// own event data, pass JSON on standard input.
 ///
-/// The events are `after_start_instance`, `after_slave`, `after_mesh`, `after_assimilate`, `cluster_change`,
-/// `deployed`, `deploy_failed`, `task_failing`, `copy_late`, `user_event` and `tick`.
+/// The events are `after_start_instance`, `after_slave`, `after_mesh`, `after_assimilate`,
+/// `cluster_change`, `deployed`, `deploy_failed`, `task_failing`, `copy_late`, `user_event` and
+/// `tick`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   # Define a hook named `log`, and run it
@@ -166,7 +169,8 @@ fn exit_status(runs: &[HookRun]) -> ExitStatus {
     ExitStatus::of_failures(runs.iter().filter(has_failed).count(), runs.len())
 }
 
-/// Reads the event JSON from standard input. Returns `None` if standard input is a terminal or is empty.
+/// Reads the event JSON from standard input. Returns `None` if standard input is a terminal or is
+/// empty.
 fn read_payload() -> Result<Option<Value>, CommandError> {
     let input = std::io::stdin();
     if input.is_terminal() {

@@ -1,4 +1,5 @@
-//! `raptor net connect`: connects a local client, such as `docker`, to the server that a module runs on the members.
+//! `raptor net connect`: connects a local client, such as `docker`, to the server that a module
+//! runs on the members.
 
 use std::io::Cursor;
 
@@ -36,11 +37,11 @@ const PING_TIMEOUT_MS: u64 = 5_000;
 
 /// Connect your local `docker` or `nomad` client to Swarm or Nomad on the members
 ///
-/// raptor runs a command on this host, or your shell by default. It sets the environment variable `DOCKER_HOST` or
-/// `NOMAD_ADDR` to a socket that leads to a Swarm manager or a Nomad server.
+/// raptor runs a command on this host, or your shell by default. It sets the environment variable
+/// `DOCKER_HOST` or `NOMAD_ADDR` to a socket that leads to a Swarm manager or a Nomad server.
 ///
-/// Only you can open the socket, and you need no token. The socket is closed when the command exits, and raptor exits
-/// with the command's exit status.
+/// Only you can open the socket, and you need no token. The socket is closed when the command
+/// exits, and raptor exits with the command's exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net connect swarm                              Open a shell where `docker` uses Swarm
@@ -117,8 +118,8 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
 
 /// Returns the name of a member that runs the server of `module`.
 ///
-/// Prefers the connected member, which is the shortest route. Otherwise picks the first server that responds to a
-/// ping, because a listed server may have just failed.
+/// Prefers the connected member, which is the shortest route. Otherwise picks the first server that
+/// responds to a ping, because a listed server may have just failed.
 async fn choose_server(
     api: &ApiClient,
     status: &AgentStatus,
@@ -180,7 +181,8 @@ async fn read_headers(
         .with_hint("omit --node, or name a member that `raptor status` lists for the module"));
     }
 
-    // The headers are only added to a connection's first request, so the connection must not be reused.
+    // The headers are only added to a connection's first request, so the connection must not be
+    // reused.
     let output = String::from_utf8_lossy(&output);
     Ok(output.lines().chain(["Connection: close"]).flat_map(|line| [line, "\r\n"]).collect())
 }
@@ -198,7 +200,8 @@ async fn with_headers(
     Ok(Cursor::new(start).chain(input))
 }
 
-/// Runs `argv` on this host, and forwards its connections to the module's server on `node` until it exits.
+/// Runs `argv` on this host, and forwards its connections to the module's server on `node` until it
+/// exits.
 async fn run_program(
     api: &ApiClient,
     client: &ModuleClient,
@@ -207,8 +210,8 @@ async fn run_program(
 ) -> Result<ExitStatus, CommandError> {
     let headers = read_headers(api, node, &client.headers).await?;
 
-    // Use a private Unix socket. Every user of this host could connect to a TCP port, and so become root on the
-    // members.
+    // Use a private Unix socket. Every user of this host could connect to a TCP port, and so become
+    // root on the members.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let directory = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
     let path = directory.path().join("socket");
@@ -250,7 +253,8 @@ async fn run_program(
     Ok(status.code().map_or(ExitStatus::INTERRUPTED, ExitStatus::of_program))
 }
 
-/// Forwards one client connection to the module's server on `node`, adding `headers` to its request.
+/// Forwards one client connection to the module's server on `node`, adding `headers` to its
+/// request.
 async fn forward_connection(
     api: &ApiClient,
     node: &str,

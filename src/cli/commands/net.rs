@@ -28,7 +28,8 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::network::{format_millis, hop_table};
 use crate::cli::output::{Report, ReportText, Table, ignore_closed_pipe, print_stream_item};
 
-/// Inspect and use the mesh network (links, ping, trace, ring, simulate, forward, proxy, connect, relay, ban)
+/// Inspect and use the mesh network (links, ping, trace, ring, simulate, forward, proxy, connect,
+/// relay, ban)
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor net links                    Show how the members are connected
@@ -71,7 +72,8 @@ impl Report for MeshView {
     }
 }
 
-/// Renders a member's view of the mesh: its endpoints, a table of its links, and a table of its routes.
+/// Renders a member's view of the mesh: its endpoints, a table of its links, and a table of its
+/// routes.
 pub fn render_mesh_view(view: &MeshView, wide: bool, now: Timestamp) -> String {
     let mut text = String::new();
     let endpoints: Vec<String> = view.endpoints.iter().map(ToString::to_string).collect();
@@ -152,8 +154,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Check whether a member is reachable, and measure the round-trip time
 ///
-/// The ping travels through the mesh from agent to agent, relayed by other members if necessary. Every response is
-/// authenticated. You do not need root.
+/// The ping travels through the mesh from agent to agent, relayed by other members if necessary.
+/// Every response is authenticated. You do not need root.
 ///
 /// The exit status is 1 if no response arrived, and 130 if you pressed Ctrl-C.
 #[derive(Debug, Args)]
@@ -251,8 +253,8 @@ pub async fn ping(
 
 /// Show the route to a member, and the round-trip time to each hop
 ///
-/// This command works like `traceroute`, but inside the mesh. Every response is authenticated. The exit status is 1
-/// if the destination does not respond.
+/// This command works like `traceroute`, but inside the mesh. Every response is authenticated. The
+/// exit status is 1 if the destination does not respond.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net trace web-1                  Show the route to web-1
@@ -300,8 +302,9 @@ impl Report for Vec<TraceHop> {
 
 /// Tunnel mesh traffic to a member over SSH when UDP is blocked
 ///
-/// raptor carries the mesh's packets inside an SSH connection to `HOST`, on any port where its SSH server listens. The
-/// near end of the tunnel is the member on this machine, or any other member that this machine can reach.
+/// raptor carries the mesh's packets inside an SSH connection to `HOST`, on any port where its SSH
+/// server listens. The near end of the tunnel is the member on this machine, or any other member
+/// that this machine can reach.
 ///
 /// raptor reconnects if the connection breaks, and runs until you press Ctrl-C.
 #[derive(Debug, Args)]

@@ -22,9 +22,9 @@ use crate::cli::terminal;
 
 /// Send alerts to ntfy, Slack, Discord or a webhook
 ///
-/// The cluster sends a notification when a problem in `raptor status` has lasted for a minute, and again when the
-/// problem is resolved. It also notifies you when a rule creates or destroys a machine. If the member that sends the
-/// notifications fails, another full member takes over.
+/// The cluster sends a notification when a problem in `raptor status` has lasted for a minute, and
+/// again when the problem is resolved. It also notifies you when a rule creates or destroys a
+/// machine. If the member that sends the notifications fails, another full member takes over.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor notify add phone https://ntfy.sh/my-secret-topic    Send alerts to an ntfy topic
@@ -66,8 +66,8 @@ pub enum NotifyCommand {
 
 /// Add a notification target, or replace its URL
 ///
-/// raptor stores the URL as the secret `notify-NAME`. A full member must be able to reach the URL, but this host does
-/// not need to.
+/// raptor stores the URL as the secret `notify-NAME`. A full member must be able to reach the URL,
+/// but this host does not need to.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   # Send push notifications through ntfy
@@ -85,12 +85,13 @@ pub struct AddArguments {
     /// Webhook URL, or `-` to read it from standard input and keep it out of your shell history
     url: String,
 
-    /// Message format that the URL expects [default: detected for ntfy, Slack and Discord URLs, otherwise `json`]
+    /// Message format that the URL expects
+    /// [default: detected for ntfy, Slack and Discord URLs, otherwise `json`]
     #[arg(long)]
     format: Option<MessageFormat>,
 
-    /// Call the URL every minute instead of sending alerts, so that an external monitor notices when all machines are
-    /// down
+    /// Call the URL every minute instead of sending alerts, so that an external monitor notices
+    /// when all machines are down
     #[arg(long, conflicts_with = "format")]
     heartbeat: bool,
 }

@@ -17,8 +17,8 @@ use crate::cli::output::{Report, ReportText, Table};
 /// Manage spare hosts that can replace failed machines
 ///
 /// raptor installs nothing on a spare host until a rule needs a machine, or until you run
-/// `raptor spawn --compute-type pool`. Any full member that can reach the host then adds it to the cluster, even while
-/// your own computer is offline. `raptor destroy` returns the host to the pool.
+/// `raptor spawn --compute-type pool`. Any full member that can reach the host then adds it to the
+/// cluster, even while your own computer is offline. `raptor destroy` returns the host to the pool.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor pool add root@10.0.0.8 admin@old-desktop    Add two spare hosts
@@ -51,9 +51,9 @@ pub enum PoolCommand {
 
 /// Add spare hosts to the pool
 ///
-/// raptor logs in with your SSH settings, adds the pool's key to `authorized_keys`, and records the host key. It
-/// installs nothing. The user must be root or have passwordless sudo, so the pool's key gives every full member root
-/// access to the host.
+/// raptor logs in with your SSH settings, adds the pool's key to `authorized_keys`, and records the
+/// host key. It installs nothing. The user must be root or have passwordless sudo, so the pool's
+/// key gives every full member root access to the host.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor pool add root@10.0.0.8 admin@old-desktop           Add two hosts
@@ -79,8 +79,8 @@ pub struct AddArguments {
 
     /// Public SSH host key of the host, or a file that contains it.
     ///
-    /// With this option, the host does not need to exist yet. Put the output of `raptor pool key` into the
-    /// `authorized_keys` file of its disk image.
+    /// With this option, the host does not need to exist yet. Put the output of `raptor pool key`
+    /// into the `authorized_keys` file of its disk image.
     #[arg(long, value_name = "KEY")]
     host_key: Option<String>,
 }

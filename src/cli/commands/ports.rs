@@ -29,8 +29,9 @@ use crate::cli::tunnel::{
 
 /// Forward local ports to TCP ports of members
 ///
-/// This command works like `ssh -L`, but the traffic goes through the mesh, so it also reaches members that have no
-/// direct connection to you. Each connection arrives on the member's loopback or mesh address. You do not need root.
+/// This command works like `ssh -L`, but the traffic goes through the mesh, so it also reaches
+/// members that have no direct connection to you. Each connection arrives on the member's loopback
+/// or mesh address. You do not need root.
 ///
 /// raptor prints a line for each forwarded port, and runs until you press Ctrl-C.
 #[derive(Debug, Args)]
@@ -71,7 +72,8 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     Ok(Outcome::change_with_lazy_plan(plan, serve_forwards(globals, connection, wanted)))
 }
 
-/// Listens on the local ports and forwards their connections. `wanted` pairs each forward with its member's ID.
+/// Listens on the local ports and forwards their connections. `wanted` pairs each forward with its
+/// member's ID.
 async fn serve_forwards(
     globals: &GlobalOptions,
     connection: Connection,
@@ -127,9 +129,9 @@ const MESH_PREFIX: u8 = 0xfc;
 
 /// Run a SOCKS5 proxy that reaches any port of any member
 ///
-/// Through the proxy, a client can connect to `NODE.raptor`, `NODE.CLUSTER.raptor`, or a member's address. Let the
-/// proxy resolve host names, as `curl --socks5-hostname` does. The proxy rejects other destinations unless you pass
-/// `--direct`.
+/// Through the proxy, a client can connect to `NODE.raptor`, `NODE.CLUSTER.raptor`, or a member's
+/// address. Let the proxy resolve host names, as `curl --socks5-hostname` does. The proxy rejects
+/// other destinations unless you pass `--direct`.
 ///
 /// You do not need root. The proxy runs until you press Ctrl-C.
 #[derive(Debug, Args)]
@@ -240,8 +242,8 @@ impl Proxy {
         };
 
         let target = destination(&host, &self.cluster);
-        // Only the cluster knows whether an IPv4 address belongs to a member. If it does, the connection must go
-        // through the mesh.
+        // Only the cluster knows whether an IPv4 address belongs to a member. If it does, the
+        // connection must go through the mesh.
         if target == ProxyDestination::Outside && printable_host(&host).parse::<Ipv4Addr>().is_ok()
         {
             match self.client.connect(&printable_host(&host), port).await {

@@ -19,20 +19,22 @@ use crate::cli::output::{Report, ReportText};
 
 /// Remove a member from the cluster, but keep its machine
 ///
-/// raptor first moves the member's volumes to the remaining members, which then stop accepting its connections. If any
-/// data would be lost, the command lists that data and stops, unless you pass `--force`. To delete the machine too,
-/// use `raptor destroy`.
+/// raptor first moves the member's volumes to the remaining members, which then stop accepting its
+/// connections. If any data would be lost, the command lists that data and stops, unless you pass
+/// `--force`. To delete the machine too, use `raptor destroy`.
 ///
-/// If the machine was stolen or compromised, pass `--stolen`. raptor then evicts the member immediately and takes no
-/// data from it. It also revokes tickets and SSH keys, and replaces its own keys and certificates.
+/// If the machine was stolen or compromised, pass `--stolen`. raptor then evicts the member
+/// immediately and takes no data from it. It also revokes tickets and SSH keys, and replaces its
+/// own keys and certificates.
 ///
-/// With `--stolen`, raptor offers to remove the members, hooks, modules, artefacts and backup targets that the stolen
-/// member added or changed. `--yes` removes all of them, with one exception. If you omit `--since`, and the stolen
-/// member founded the cluster or admitted the member that you are connected to, raptor keeps the machines that it added
-/// and the settings that you trusted. Members that joined with a ticket are never kept.
+/// With `--stolen`, raptor offers to remove the members, hooks, modules, artefacts and backup
+/// targets that the stolen member added or changed. `--yes` removes all of them, with one
+/// exception. If you omit `--since`, and the stolen member founded the cluster or admitted the
+/// member that you are connected to, raptor keeps the machines that it added and the settings that
+/// you trusted. Members that joined with a ticket are never kept.
 ///
-/// The stolen member's other changes, such as deploys, stay in effect. The command lists them, and `raptor status`
-/// reports a problem until you accept them with `--acknowledge`.
+/// The stolen member's other changes, such as deploys, stay in effect. The command lists them, and
+/// `raptor status` reports a problem until you accept them with `--acknowledge`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor evict web-1                            Evict a member by name
@@ -53,7 +55,8 @@ pub struct EvictArguments {
     #[arg(long)]
     pub stolen: bool,
 
-    /// Longest time ago that the theft could have happened, such as `2d` (earlier changes are trusted)
+    /// Longest time ago that the theft could have happened, such as `2d` (earlier changes are
+    /// trusted)
     #[arg(long, value_name = "TIME", requires = "stolen", value_parser = parse_duration)]
     pub since: Option<Duration>,
 
@@ -142,14 +145,15 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 
 /// Remove machines from the cluster and destroy them
 ///
-/// raptor first moves the volumes to the remaining members. If any data would be lost, the command lists that data and
-/// stops, unless you pass `--force`. You also need `--force` for an unreachable virtual machine or cloud server that
-/// still exists, because raptor cannot check its disk for data. `--all` makes no such checks, and deletes all data on
-/// the machines that raptor created.
+/// raptor first moves the volumes to the remaining members. If any data would be lost, the command
+/// lists that data and stops, unless you pass `--force`. You also need `--force` for an unreachable
+/// virtual machine or cloud server that still exists, because raptor cannot check its disk for
+/// data. `--all` makes no such checks, and deletes all data on the machines that raptor created.
 ///
-/// A machine that you added with `raptor slave` is not deleted. Instead, raptor uninstalls itself over SSH. If SSH
-/// does not work, run `raptor clean` on that machine. The machine keeps the software that modules installed. It also
-/// keeps its volumes, its recovery keys and any last copies of snapshots, which the command lists.
+/// A machine that you added with `raptor slave` is not deleted. Instead, raptor uninstalls itself
+/// over SSH. If SSH does not work, run `raptor clean` on that machine. The machine keeps the
+/// software that modules installed. It also keeps its volumes, its recovery keys and any last
+/// copies of snapshots, which the command lists.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2        Destroy two machines
@@ -165,7 +169,8 @@ pub struct DestroyArguments {
     #[arg(long)]
     pub all: bool,
 
-    /// Continue even if data would be lost, or if a machine cannot be destroyed (it may then still cost money)
+    /// Continue even if data would be lost, or if a machine cannot be destroyed (it may then still
+    /// cost money)
     #[arg(long)]
     pub force: bool,
 }
@@ -190,12 +195,13 @@ pub async fn destroy(
 
 /// Remove dead members and leftover machines
 ///
-/// This command removes members that have failed or left, and machines that are no longer needed. A member that shut
-/// down cleanly gets ten minutes to return. The setting `fleet.replace_stopped_after_ms` changes that time.
+/// This command removes members that have failed or left, and machines that are no longer needed. A
+/// member that shut down cleanly gets ten minutes to return. The setting
+/// `fleet.replace_stopped_after_ms` changes that time.
 ///
-/// If a machine may have the only copy of some data, the command lists that data and stops, unless you pass `--force`.
-/// You also need `--force` for an unreachable virtual machine or cloud server that still exists, because raptor cannot
-/// check its disk for data.
+/// If a machine may have the only copy of some data, the command lists that data and stops, unless
+/// you pass `--force`. You also need `--force` for an unreachable virtual machine or cloud server
+/// that still exists, because raptor cannot check its disk for data.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor prune --dry-run        List what would be removed
@@ -203,7 +209,8 @@ pub async fn destroy(
   raptor prune web-1            Remove web-1 now, even if it may only be rebooting
   raptor prune --force web-1    Remove web-1 even if it may be behind a network partition")]
 pub struct PruneArguments {
-    /// Names, IDs or unique ID prefixes of the members or machines to remove [default: all that are dead]
+    /// Names, IDs or unique ID prefixes of the members or machines to remove
+    /// [default: all that are dead]
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 

@@ -17,12 +17,13 @@ use crate::cli::output::{Report, ReportText, print_report};
 
 /// Restore a cluster from a backup
 ///
-/// You need the backup and the cluster's recovery key. raptor creates one machine with the configuration and secrets
-/// from the backup, and the cluster's rules then create the other machines. Apps get their data back if a backup
-/// target in that configuration has `"volumes": true`.
+/// You need the backup and the cluster's recovery key. raptor creates one machine with the
+/// configuration and secrets from the backup, and the cluster's rules then create the other
+/// machines. Apps get their data back if a backup target in that configuration has
+/// `"volumes": true`.
 ///
-/// raptor first looks for machines of the old cluster, and stops if it finds any. The new cluster has its own ID, and
-/// never manages the machines of the old cluster.
+/// raptor first looks for machines of the old cluster, and stops if it finds any. The new cluster
+/// has its own ID, and never manages the machines of the old cluster.
 ///
 /// To test a backup while the cluster is still running, use `--drill`.
 #[derive(Debug, Args)]
@@ -44,7 +45,8 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 
-    /// Compute type of the first machine [default: as in the backup; with `--drill`, `local`, or `docker` on macOS]
+    /// Compute type of the first machine
+    /// [default: as in the backup; with `--drill`, `local`, or `docker` on macOS]
     #[arg(long, value_name = "TYPE")]
     pub compute_type: Option<String>,
 
@@ -62,9 +64,9 @@ pub struct RestoreArguments {
 
     /// Restore even if the old cluster still exists, and lose the changes made since the backup.
     ///
-    /// If this computer knows the cluster and can reach a member, raptor overwrites the running cluster's configuration
-    /// with the backup, and removes the apps that the backup does not contain. Otherwise raptor creates a new cluster,
-    /// and leaves the old machines untouched.
+    /// If this computer knows the cluster and can reach a member, raptor overwrites the running
+    /// cluster's configuration with the backup, and removes the apps that the backup does not
+    /// contain. Otherwise raptor creates a new cluster, and leaves the old machines untouched.
     #[arg(long)]
     pub force: bool,
 
@@ -74,8 +76,9 @@ pub struct RestoreArguments {
 
     /// Test the backup by restoring it into a separate cluster named `CLUSTER-drill`.
     ///
-    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are recovered. The apps do
-    /// start, with their real secrets, so they may send e-mail or write to external systems.
+    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are
+    /// recovered. The apps do start, with their real secrets, so they may send e-mail or write to
+    /// external systems.
     #[arg(long, conflicts_with = "force")]
     pub drill: bool,
 }

@@ -28,11 +28,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Pass a token round all members, and show the time of each hop
 ///
-/// While this command runs, a signed token travels from member to member, like a particle in an accelerator. Each
-/// member runs its `tick` hooks when the token arrives. Unreachable members are skipped and listed.
+/// While this command runs, a signed token travels from member to member, like a particle in an
+/// accelerator. Each member runs its `tick` hooks when the token arrives. Unreachable members are
+/// skipped and listed.
 ///
-/// If several users run the command at once, they all see the same token, at the shortest interval that any of them
-/// chose.
+/// If several users run the command at once, they all see the same token, at the shortest interval
+/// that any of them chose.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net ring                     Show laps until you press Ctrl-C
@@ -126,7 +127,8 @@ async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult
     }
 }
 
-/// Prints laps until the stream finishes or the agent disconnects. Decrements `request.laps` for each printed lap.
+/// Prints laps until the stream finishes or the agent disconnects. Decrements `request.laps` for
+/// each printed lap.
 async fn print_laps(
     globals: &GlobalOptions,
     client: &ApiClient,

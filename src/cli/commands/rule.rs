@@ -18,8 +18,9 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage self-healing rules, which keep a number of machines running
 ///
-/// A rule sets the minimum, and optionally the maximum, number of machines that match a selector. The cluster creates
-/// and removes machines to satisfy its rules, and so replaces machines that fail.
+/// A rule sets the minimum, and optionally the maximum, number of machines that match a selector.
+/// The cluster creates and removes machines to satisfy its rules, and so replaces machines that
+/// fail.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor rule add default --min 3 --max 5    Keep three to five machines running
@@ -55,7 +56,8 @@ pub struct RuleAddArguments {
     /// Name of the rule
     pub name: Name,
 
-    /// Count only machines that match this comma-separated list of `KEY=VALUE` or `KEY!=VALUE` [default: all machines]
+    /// Count only machines that match this comma-separated list of `KEY=VALUE` or `KEY!=VALUE`
+    /// [default: all machines]
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 
@@ -73,7 +75,8 @@ pub struct RuleAddArguments {
 
     /// Compute types for new machines, in order of preference [default: auto].
     ///
-    /// `auto` tries the default compute type, then spare hosts, and finally Vagrant or Docker inside existing members.
+    /// `auto` tries the default compute type, then spare hosts, and finally Vagrant or Docker
+    /// inside existing members.
     #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
     pub compute_types: Vec<String>,
 
@@ -176,12 +179,13 @@ fn table(rules: &ScalingRules) -> String {
 
 /// Set the number of machines in the cluster
 ///
-/// The cluster creates missing machines, replaces dead machines, and removes the newest machines if there are too
-/// many. This command sets both the minimum and the maximum of a rule. To change the number of replicas of a service,
-/// use `raptor service scale` instead.
+/// The cluster creates missing machines, replaces dead machines, and removes the newest machines if
+/// there are too many. This command sets both the minimum and the maximum of a rule. To change the
+/// number of replicas of a service, use `raptor service scale` instead.
 ///
-/// New machines come from the default compute type if a member can use it, and otherwise from the spare hosts in
-/// `raptor pool`. As a last resort, members that have Vagrant or Docker host the new machines themselves.
+/// New machines come from the default compute type if a member can use it, and otherwise from the
+/// spare hosts in `raptor pool`. As a last resort, members that have Vagrant or Docker host the new
+/// machines themselves.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor scale 5                                Keep five machines running
@@ -197,7 +201,8 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "NAME")]
     pub rule: Option<Name>,
 
-    /// Compute types for new machines, in order of preference [default: the rule's current types, or `auto`]
+    /// Compute types for new machines, in order of preference
+    /// [default: the rule's current types, or `auto`]
     #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
     pub compute_types: Vec<String>,
 }

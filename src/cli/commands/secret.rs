@@ -22,12 +22,14 @@ use crate::cli::terminal;
 
 /// Manage secrets, such as passwords, API tokens and keys
 ///
-/// raptor stores secrets in the cluster, encrypted for the members that you select and for the recovery key. It reads
-/// the value from standard input or a prompt, so that the value never appears on a command line.
+/// raptor stores secrets in the cluster, encrypted for the members that you select and for the
+/// recovery key. It reads the value from standard input or a prompt, so that the value never
+/// appears on a command line.
 ///
-/// To use a secret in a Compose file, set an environment variable to `secret://NAME`, or declare the secret with
-/// `external: true`. To use a secret as the API token of a cloud, put its name in the setting
-/// `compute_types.TYPE.token_secret`. A script on a member can run `raptor secret get NAME` as root.
+/// To use a secret in a Compose file, set an environment variable to `secret://NAME`, or declare
+/// the secret with `external: true`. To use a secret as the API token of a cloud, put its name in
+/// the setting `compute_types.TYPE.token_secret`. A script on a member can run
+/// `raptor secret get NAME` as root.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor secret set hetzner < token.txt           Store a secret from a file
@@ -39,8 +41,8 @@ use crate::cli::terminal;
 pub enum SecretCommand {
     /// Store a secret, reading its value from standard input or a prompt
     ///
-    /// If the secret already exists, this command also replaces its selector and its note. To change only the value,
-    /// use `raptor secret rotate`.
+    /// If the secret already exists, this command also replaces its selector and its note. To
+    /// change only the value, use `raptor secret rotate`.
     #[command(after_long_help = "Examples:
   raptor secret set hetzner < token.txt            Read the value from a file
   raptor secret set do-token --select zone=home    Let only members with this label read it")]
@@ -51,7 +53,8 @@ pub enum SecretCommand {
     Ls,
     /// Print the value of a secret
     ///
-    /// Run this command as root on a member that may read the secret, or on any host that has the recovery key.
+    /// Run this command as root on a member that may read the secret, or on any host that has the
+    /// recovery key.
     #[command(after_long_help = "Examples:
   raptor secret get db-password
   DB_PASSWORD=$(raptor secret get db-password) ./my-program
@@ -69,8 +72,8 @@ pub enum SecretCommand {
     },
     /// Replace the value of a secret, without changing who can read it
     ///
-    /// raptor reads the new value from standard input or a prompt. For `cluster-ssh`, the cluster's own SSH key, raptor
-    /// generates the new value itself.
+    /// raptor reads the new value from standard input or a prompt. For `cluster-ssh`, the cluster's
+    /// own SSH key, raptor generates the new value itself.
     #[command(after_long_help = "Examples:
   raptor secret rotate hetzner < new-token.txt    Replace an API token
   raptor secret rotate cluster-ssh                Generate a new SSH key for the cluster")]
@@ -80,7 +83,8 @@ pub enum SecretCommand {
     },
     /// Locate or replace the recovery key
     ///
-    /// The recovery key decrypts the cluster's backups and all of its secrets. Keep a private copy somewhere safe.
+    /// The recovery key decrypts the cluster's backups and all of its secrets. Keep a private copy
+    /// somewhere safe.
     #[command(after_long_help = "Examples:
   raptor secret recovery            Print the path of the recovery key
   raptor secret recovery --saved    Confirm that you have saved a copy
@@ -89,7 +93,8 @@ pub enum SecretCommand {
         /// Generate a new recovery key (the old key cannot decrypt later secrets and backups)
         #[arg(long)]
         new: bool,
-        /// Confirm that you have saved a copy of the key, so that `raptor doctor` stops warning about it
+        /// Confirm that you have saved a copy of the key, so that `raptor doctor` stops warning
+        /// about it
         #[arg(long, conflicts_with = "new")]
         saved: bool,
     },
@@ -100,8 +105,8 @@ pub struct SecretSetArguments {
     /// Name of the secret
     pub name: Name,
 
-    /// Let only the full members that match this comma-separated list of `KEY=VALUE` or `KEY!=VALUE` read the secret
-    /// [default: all full members]
+    /// Let only the full members that match this comma-separated list of `KEY=VALUE` or
+    /// `KEY!=VALUE` read the secret [default: all full members]
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 

@@ -37,8 +37,8 @@ use crate::cli::output::{AlwaysJson, Report, ReportText, Table, print};
 
 /// Inspect and control services
 ///
-/// A service is written as `APP/SERVICE`, such as `shop/web`. In the app's project directory, `web` is enough. A task
-/// is one running replica of a service, usually a container.
+/// A service is written as `APP/SERVICE`, such as `shop/web`. In the app's project directory, `web`
+/// is enough. A task is one running replica of a service, usually a container.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor service tasks shop/web                      List the tasks of a service
@@ -66,14 +66,15 @@ pub enum ServiceCommand {
     Logs(LogsArguments),
     /// Show the deployment history of an app
     ///
-    /// For each revision, the list shows when and by whom it was deployed, what changed, and whether it succeeded.
+    /// For each revision, the list shows when and by whom it was deployed, what changed, and
+    /// whether it succeeded.
     #[command(after_long_help = "Examples:
   raptor service history shop")]
     History(ServiceArgument),
     /// Print the merged Compose file, with its variables interpolated
     ///
-    /// This command is the equivalent of `docker compose config`. It shows what `raptor deploy` would read, and works
-    /// without a cluster. Paths stay relative to the project directory.
+    /// This command is the equivalent of `docker compose config`. It shows what `raptor deploy`
+    /// would read, and works without a cluster. Paths stay relative to the project directory.
     #[command(after_long_help = "Examples:
   raptor service config                                 Print `compose.yaml` as raptor reads it
   raptor service config -f compose.yaml -f prod.yaml    Merge two files
@@ -81,33 +82,35 @@ pub enum ServiceCommand {
     Config(ConfigArguments),
     /// Run a command in a running task of a service
     ///
-    /// Do not pass secrets with `--env`, because the member's process list shows the values while the command runs.
+    /// Do not pass secrets with `--env`, because the member's process list shows the values while
+    /// the command runs.
     #[command(mut_arg("argv", |argv| argv.required(true)), after_long_help = "Examples:
   raptor service exec shop/db psql -U postgres          Open a database prompt
   raptor service exec -u root -w /app shop/web -- sh    Open a root shell in `/app`")]
     Exec(SessionArguments),
     /// Run a one-off command in a new task of a service
     ///
-    /// The task has the image, environment variables, secrets and volumes of the deployed service, and can reach the
-    /// other services. It publishes no ports, and is removed when the command exits. This also works while the service
-    /// is crashing or stopped.
+    /// The task has the image, environment variables, secrets and volumes of the deployed service,
+    /// and can reach the other services. It publishes no ports, and is removed when the command
+    /// exits. This also works while the service is crashing or stopped.
     ///
-    /// If you are in the project directory and the service has not been deployed yet, raptor first deploys the
-    /// service's dependencies.
+    /// If you are in the project directory and the service has not been deployed yet, raptor first
+    /// deploys the service's dependencies.
     #[command(after_long_help = "Examples:
   raptor service run shop/web ./manage.py migrate    Run a database migration
   raptor service run --entrypoint sh shop/db         Open a shell to debug a crashing service")]
     Run(OneOffArguments),
     /// Restart a service with a rolling update
     ///
-    /// raptor replaces the tasks one at a time. The new tasks are new containers, so files outside volumes are lost.
+    /// raptor replaces the tasks one at a time. The new tasks are new containers, so files outside
+    /// volumes are lost.
     #[command(after_long_help = "Examples:
   raptor service restart shop/web")]
     Restart(ServiceArgument),
     /// Stop a service
     ///
-    /// The service stays stopped until you run `raptor service start`. The exit status is 3 if the service may still
-    /// be running on an unreachable member.
+    /// The service stays stopped until you run `raptor service start`. The exit status is 3 if the
+    /// service may still be running on an unreachable member.
     #[command(after_long_help = "Examples:
   raptor service stop shop/cron")]
     Stop(ServiceArgument),
@@ -117,22 +120,25 @@ pub enum ServiceCommand {
     Start(ServiceArgument),
     /// Set the number of replicas of a service
     ///
-    /// The number stays in effect across later deploys, unless the Compose file sets `replicas` for the service.
+    /// The number stays in effect across later deploys, unless the Compose file sets `replicas` for
+    /// the service.
     #[command(after_long_help = "Examples:
   raptor service scale shop/web=3")]
     Scale(ScaleArguments),
     /// Move a service and its volumes to another member
     ///
-    /// A stateless service moves with zero downtime. A service with volumes takes them along, together with all
-    /// services that share those volumes. raptor copies the data while the services are running, then stops them for a
-    /// few seconds and starts them on the other member. No writes are lost.
+    /// A stateless service moves with zero downtime. A service with volumes takes them along,
+    /// together with all services that share those volumes. raptor copies the data while the
+    /// services are running, then stops them for a few seconds and starts them on the other member.
+    /// No writes are lost.
     #[command(after_long_help = "Examples:
   raptor service move shop/web web-2            Move a service to web-2
   raptor service move shop/db db-2 --dry-run    Show what would move, and how much data")]
     Move(MoveArguments),
     /// Roll an app back to an earlier revision
     ///
-    /// A rollback does not change the data in volumes. `raptor service history` lists the revisions.
+    /// A rollback does not change the data in volumes. `raptor service history` lists the
+    /// revisions.
     #[command(after_long_help = "Examples:
   raptor service rollback shop                 Return to the previous revision
   raptor service rollback shop 9f3c1ab27d05    Return to a specific revision")]
@@ -145,8 +151,9 @@ pub enum ServiceCommand {
     Certificates(CertificatesArguments),
     /// Stop and remove an app with all its services
     ///
-    /// This command is the equivalent of `docker compose down`. The app's volumes are kept unless you pass
-    /// `--volumes`. If the command is interrupted before it has deleted the volumes, run it again.
+    /// This command is the equivalent of `docker compose down`. The app's volumes are kept unless
+    /// you pass `--volumes`. If the command is interrupted before it has deleted the volumes, run
+    /// it again.
     ///
     /// The exit status is 3 if a service may still be running on an unreachable member.
     #[command(after_long_help = "Examples:
@@ -183,7 +190,8 @@ impl ServiceCommand {
 /// The argument that selects a service or an app.
 #[derive(Debug, Args)]
 pub struct ServiceArgument {
-    /// Service, such as `shop/web`, or just `web` in the project directory [default: the app in the current directory]
+    /// Service, such as `shop/web`, or just `web` in the project directory
+    /// [default: the app in the current directory]
     #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
     pub target: ServiceSelector,
 }
@@ -415,7 +423,8 @@ impl Report for AppRemoved {
     }
 }
 
-/// Applies a change to a service or an app, and waits until the change takes effect or the user interrupts.
+/// Applies a change to a service or an app, and waits until the change takes effect or the user
+/// interrupts.
 struct ChangeRunner {
     client: ApiClient,
     interrupt: Interrupt,
@@ -451,7 +460,8 @@ pub struct CertificatesArguments {
     #[arg(long, value_name = "HOST")]
     pub renew: Option<String>,
 
-    /// Print the root certificate of the cluster's own certificate authority, which clients must trust
+    /// Print the root certificate of the cluster's own certificate authority, which clients must
+    /// trust
     #[arg(long, conflicts_with = "renew")]
     pub root: bool,
 }

@@ -24,9 +24,9 @@ use crate::cli::output::{Report, ReportText, Table, print_stream_item};
 
 /// List the services of all apps
 ///
-/// The `Kind` column says what happens when a member fails. A `stateless` service restarts on another member. A
-/// `stateful` service waits for the member, because its data is there. An `exclusive` service also waits, because it
-/// must never run twice.
+/// The `Kind` column says what happens when a member fails. A `stateless` service restarts on
+/// another member. A `stateful` service waits for the member, because its data is there. An
+/// `exclusive` service also waits, because it must never run twice.
 ///
 /// `raptor ps` is an alias for this command.
 #[derive(Debug, Args)]
@@ -51,7 +51,8 @@ struct Services {
 struct ServiceRow<'a> {
     app: &'a str,
     service: &'a str,
-    /// The number of ready tasks. This and `replicas` are `None` while the coordinator is unreachable.
+    /// The number of ready tasks. This and `replicas` are `None` while the coordinator is
+    /// unreachable.
     ready: Option<u32>,
     replicas: Option<u32>,
     kind: ServiceKind,
@@ -158,11 +159,13 @@ fn nodes(service: &ServiceReport) -> BTreeSet<&Name> {
 
 /// Returns the `Note` column for `service`, which lists its problems.
 ///
-/// The error of the last deploy is shown for the service that caused it, or else for the app's first service.
+/// The error of the last deploy is shown for the service that caused it, or else for the app's
+/// first service.
 fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let blamed = app.blamed_service().or(app.services.first());
     let is_blamed = blamed.is_some_and(|blamed| blamed.service == service.service);
-    // After a rollback, a healthy service is not to blame for the failed deploy. `raptor status` still warns of it.
+    // After a rollback, a healthy service is not to blame for the failed deploy. `raptor status`
+    // still warns of it.
     let is_over = app.state == AppState::RolledBack && service.is_ready();
     let error = if is_blamed && !is_over { app.error.as_ref() } else { None };
 
@@ -198,7 +201,8 @@ fn old_tasks_note(service: &ServiceReport) -> Option<String> {
     }
 }
 
-/// Returns a note that explains a count such as `4/2`, where more tasks are ready than were requested.
+/// Returns a note that explains a count such as `4/2`, where more tasks are ready than were
+/// requested.
 ///
 /// This happens when a member returns and still runs tasks that were replaced in the meantime.
 fn extra_tasks_note(service: &ServiceReport) -> Option<String> {
@@ -210,7 +214,8 @@ fn extra_tasks_note(service: &ServiceReport) -> Option<String> {
     }
 }
 
-/// Returns the `Ready` column, such as `2/3`. A job shows its state, because `1/1` would suggest that it is running.
+/// Returns the `Ready` column, such as `2/3`. A job shows its state, because `1/1` would suggest
+/// that it is running.
 fn readiness(service: &ServiceReport) -> String {
     if let Some(job) = &service.job {
         let idle = if job.schedule.is_some() { "scheduled" } else { "not run" };
@@ -259,8 +264,8 @@ fn table(apps: &[AppStatus]) -> String {
 
 /// Show the logs of an app or a service
 ///
-/// raptor merges the output of all tasks, on all members, in chronological order. With `--follow`, it keeps printing
-/// new lines, including those of the tasks that replace the current ones.
+/// raptor merges the output of all tasks, on all members, in chronological order. With `--follow`,
+/// it keeps printing new lines, including those of the tasks that replace the current ones.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor logs                               Show the logs of the app in the current directory
@@ -339,7 +344,8 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     Ok(Outcome::ENDED)
 }
 
-/// Explains why there are no log lines. Returns `None` if the tasks have no problem and have simply written nothing.
+/// Explains why there are no log lines. Returns `None` if the tasks have no problem and have simply
+/// written nothing.
 fn explain_empty_log(
     app: &AppStatus,
     service: Option<&ServiceReport>,
@@ -351,7 +357,8 @@ fn explain_empty_log(
     };
     let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
 
-    // Hints about a failing service lead to its logs, which are empty if its command could not even start.
+    // Hints about a failing service lead to its logs, which are empty if its command could not even
+    // start.
     let mut tasks = services.iter().flat_map(|service| &service.tasks);
     if let Some(task) = tasks.find(|task| !task.problem.is_empty()) {
         return Some(format!(

@@ -9,21 +9,25 @@ use serde::Serialize;
 
 use crate::cli::output::{Report, ReportText, Style, Table, print_report};
 
-/// The number of rows in the table of path lengths without `-o wide`. All longer paths share the last row.
+/// The number of rows in the table of path lengths without `-o wide`. All longer paths share the
+/// last row.
 const HOP_ROWS_MAX: usize = 12;
 
 /// Simulate a mesh, and compare raptor's topology with others
 ///
-/// This command needs no cluster. It compares three rules for choosing neighbours. `raptor` is the code that real
-/// members run, where each host links to its neighbours on `K` rings. With `ring`, each host links to its `K` nearest
-/// neighbours on both sides. `small-world` (Watts-Newman) is a ring in which each host has one extra random link with
-/// probability `P`. The random links are chosen again after each change.
+/// This command needs no cluster. It compares three rules for choosing neighbours. `raptor` is the
+/// code that real members run, where each host links to its neighbours on `K` rings. With `ring`,
+/// each host links to its `K` nearest neighbours on both sides. `small-world` (Watts-Newman) is a
+/// ring in which each host has one extra random link with probability `P`. The random links are
+/// chosen again after each change.
 ///
-/// Without `--rule`, the other two rules get the same number of links as `raptor`. If you pass `--p`, the small world
-/// determines the number of links, and `raptor` gets the number of rings that comes closest.
+/// Without `--rule`, the other two rules get the same number of links as `raptor`. If you pass
+/// `--p`, the small world determines the number of links, and `raptor` gets the number of rings
+/// that comes closest.
 ///
-/// The spectral gap in the output is the second-smallest eigenvalue of the normalised Laplacian. It is 0 for a
-/// partitioned network, and a larger value means that the network is harder to partition.
+/// The spectral gap in the output is the second-smallest eigenvalue of the normalised Laplacian. It
+/// is 0 for a partitioned network, and a larger value means that the network is harder to
+/// partition.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net simulate --hosts 100                          Compare the three rules
@@ -36,8 +40,8 @@ pub struct SimulateArguments {
     #[arg(long, value_name = "N")]
     pub hosts: usize,
 
-    /// Add this many public machines, named `hub1`, `hub2` and so on, and put the hosts behind routers that block
-    /// incoming connections
+    /// Add this many public machines, named `hub1`, `hub2` and so on, and put the hosts behind
+    /// routers that block incoming connections
     #[arg(long, value_name = "M", default_value_t = 0)]
     pub hubs: usize,
 
@@ -45,8 +49,8 @@ pub struct SimulateArguments {
     #[arg(long, value_parser = PossibleValuesParser::new(NeighbourRule::ALL.map(NeighbourRule::name)).map(|name| rule(&name)))]
     pub rule: Option<NeighbourRule>,
 
-    /// Number of rings for the `raptor` rule (3 by default), or of neighbours on each side for the other rules (1 by
-    /// default)
+    /// Number of rings for the `raptor` rule (3 by default), or of neighbours on each side for the
+    /// other rules (1 by default)
     #[arg(long)]
     pub k: Option<u8>,
 
@@ -124,7 +128,8 @@ impl Report for SimulationReport {
     }
 }
 
-/// Builds a table row that has `heading` in the first column, followed by one cell for each simulation.
+/// Builds a table row that has `heading` in the first column, followed by one cell for each
+/// simulation.
 fn row(heading: &str, all: &[Simulation], cell: impl Fn(&Simulation) -> String) -> Vec<String> {
     std::iter::once(heading.to_owned()).chain(all.iter().map(cell)).collect()
 }
@@ -200,7 +205,8 @@ fn distribution(all: &[Simulation], rows_max: usize) -> String {
     table.render()
 }
 
-/// Formats how many pairs of hosts are `first` to `last` hops apart, with their percentage of all pairs.
+/// Formats how many pairs of hosts are `first` to `last` hops apart, with their percentage of all
+/// pairs.
 fn share(distribution: &[HopCount], first: usize, last: usize) -> String {
     let total: usize = distribution.iter().map(|entry| entry.pairs).sum();
     let within = distribution.iter().filter(|entry| (first..=last).contains(&entry.hops));

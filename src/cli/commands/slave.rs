@@ -16,14 +16,15 @@ use crate::cli::outcome::CommandResult;
 
 /// Add existing machines to the cluster over SSH
 ///
-/// raptor logs in with your usual SSH settings, keys and jump hosts, and installs its agent. To repair a machine, run
-/// the command again. `raptor add` is an alias for this command.
+/// raptor logs in with your usual SSH settings, keys and jump hosts, and installs its agent. To
+/// repair a machine, run the command again. `raptor add` is an alias for this command.
 ///
-/// If a machine has a different CPU architecture, such as a Raspberry Pi, raptor offers to download the matching
-/// binary from the signed release. Without a terminal, it downloads the binary without asking.
+/// If a machine has a different CPU architecture, such as a Raspberry Pi, raptor offers to download
+/// the matching binary from the signed release. Without a terminal, it downloads the binary without
+/// asking.
 ///
-/// If sudo needs a password, raptor asks for it, and offers to give that user permanent access to the agent. Such
-/// access is equivalent to root on every member. `--yes` accepts the offer.
+/// If sudo needs a password, raptor asks for it, and offers to give that user permanent access to
+/// the agent. Such access is equivalent to root on every member. `--yes` accepts the offer.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor slave root@10.0.0.7                            Add one machine

@@ -15,9 +15,9 @@ use crate::cli::outcome::CommandResult;
 
 /// Create machines and add them to the cluster
 ///
-/// If there is no cluster yet, the first machine creates it. The compute type determines where the machines come from,
-/// such as Docker, Vagrant or a cloud provider. The compute type `local` runs members as processes on this host, and
-/// needs neither root nor a network.
+/// If there is no cluster yet, the first machine creates it. The compute type determines where the
+/// machines come from, such as Docker, Vagrant or a cloud provider. The compute type `local` runs
+/// members as processes on this host, and needs neither root nor a network.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor spawn --count 3                               Create three machines
@@ -51,8 +51,8 @@ pub struct SpawnArguments {
 
     /// Also add a self-healing rule that keeps `N` machines running, and wait for those machines.
     ///
-    /// With Vagrant or Docker, and with `--server-type docker`, the additional machines are containers inside the
-    /// first machine.
+    /// With Vagrant or Docker, and with `--server-type docker`, the additional machines are
+    /// containers inside the first machine.
     #[arg(
         long,
         value_name = "N",
@@ -70,7 +70,8 @@ pub struct SpawnArguments {
 
     /// Destroy the machines and their data after this time, such as `2h`.
     ///
-    /// The machines expire even if this command is killed. A Docker machine is also removed as soon as it stops.
+    /// The machines expire even if this command is killed. A Docker machine is also removed as soon
+    /// as it stops.
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
 
@@ -112,7 +113,8 @@ pub async fn run(
 /// The options for setting up machines, which `spawn` and `slave` share.
 #[derive(Debug, Args)]
 pub struct MachineSetupOptions {
-    /// Server type, which defines the software to install [default: the setting `default_server_type`]
+    /// Server type, which defines the software to install
+    /// [default: the setting `default_server_type`]
     #[arg(long, value_name = "TYPE")]
     pub server_type: Option<String>,
 
@@ -122,8 +124,8 @@ pub struct MachineSetupOptions {
 
     /// Role of the machines: `full` or `worker` [default: `full`, or the machine's current role].
     ///
-    /// A full member can control every other member. A worker cannot control other members, and runs only the apps that
-    /// ask for it.
+    /// A full member can control every other member. A worker cannot control other members, and
+    /// runs only the apps that ask for it.
     #[arg(long, value_name = "ROLE")]
     pub role: Option<Role>,
 

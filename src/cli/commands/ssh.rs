@@ -17,11 +17,12 @@ use crate::cli::terminal::{self, SshResult};
 
 /// Open a shell on a member
 ///
-/// raptor runs your own `ssh` client, and routes the connection through other members if necessary. If the member has
-/// no SSH server, or if the server rejects the login, raptor opens a terminal through the agent instead.
+/// raptor runs your own `ssh` client, and routes the connection through other members if necessary.
+/// If the member has no SSH server, or if the server rejects the login, raptor opens a terminal
+/// through the agent instead.
 ///
-/// As with `ssh`, any arguments after the member are joined with spaces and run by the remote shell. raptor exits with
-/// the exit status of the shell or the command.
+/// As with `ssh`, any arguments after the member are joined with spaces and run by the remote
+/// shell. raptor exits with the exit status of the shell or the command.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor ssh                           Open a shell on the first reachable member
@@ -101,7 +102,8 @@ async fn open_session(
             .map_err(|error| ssh_start_error(&error))?
         {
             SshResult::Ended(status) => return Ok(status),
-            // A different machine may be at this address, so do not fall back. `ssh` has already warned the user.
+            // A different machine may be at this address, so do not fall back. `ssh` has already
+            // warned the user.
             SshResult::Refused if terminal::is_host_key_refused(&ssh.words, &ssh.options).await => {
                 return Ok(ExitStatus::of_program(255));
             }
@@ -131,7 +133,8 @@ pub struct ConnectStreamArguments {
     pub port: u16,
 }
 
-/// Connects standard input and output to a TCP port of a member, until the member closes the connection.
+/// Connects standard input and output to a TCP port of a member, until the member closes the
+/// connection.
 pub async fn connect_stream(
     globals: &GlobalOptions,
     arguments: ConnectStreamArguments,
@@ -145,9 +148,11 @@ pub async fn connect_stream(
     Ok(Outcome::ENDED)
 }
 
-/// Copies data between `stream` and standard input and output until the remote side closes the stream.
+/// Copies data between `stream` and standard input and output until the remote side closes the
+/// stream.
 ///
-/// If standard input finishes first, the stream is shut down for writing, and the remaining output is still printed.
+/// If standard input finishes first, the stream is shut down for writing, and the remaining output
+/// is still printed.
 pub async fn bridge_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CommandError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let upstream = async {

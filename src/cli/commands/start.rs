@@ -13,9 +13,9 @@ use crate::cli::output::{Report, ReportText};
 
 /// Start stopped agents and machines, for example after a reboot
 ///
-/// raptor starts this machine's agent and its `local` members, followed by the cluster's stopped Docker and Vagrant
-/// machines. If no member is reachable after that, raptor also starts the agents on the members that it can reach over
-/// SSH. Agents that are already running are not affected.
+/// raptor starts this machine's agent and its `local` members, followed by the cluster's stopped
+/// Docker and Vagrant machines. If no member is reachable after that, raptor also starts the agents
+/// on the members that it can reach over SSH. Agents that are already running are not affected.
 ///
 /// The exit status is 3 if some members are still unreachable.
 #[derive(Debug, Args)]

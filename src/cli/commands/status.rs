@@ -1,4 +1,5 @@
-//! `raptor status`, `raptor members` and `raptor plan`, which show the cluster's state and its planned changes.
+//! `raptor status`, `raptor members` and `raptor plan`, which show the cluster's state and its
+//! planned changes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -29,15 +30,17 @@ use crate::cli::output::{self, Report, ReportText, Table, print_stream_item};
 
 /// Show the health of the cluster
 ///
-/// raptor lists each problem and warning with a hint on how to fix it. The exit status is 1 if there is a problem, or
-/// if something could not be checked. Warnings are not urgent, and do not affect the exit status.
+/// raptor lists each problem and warning with a hint on how to fix it. The exit status is 1 if
+/// there is a problem, or if something could not be checked. Warnings are not urgent, and do not
+/// affect the exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor status                                    Check the current cluster
   raptor status --watch                            Print the status whenever it changes
   raptor status --connect root@10.0.0.7 -o json    Query a specific member, and print JSON")]
 pub struct StatusArguments {
-    /// Print the status again whenever the problems or warnings change (with `-o json`, one object per line)
+    /// Print the status again whenever the problems or warnings change (with `-o json`, one object
+    /// per line)
     #[arg(long)]
     pub watch: bool,
 }
@@ -82,7 +85,8 @@ fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatu
     status
 }
 
-/// Prints the cluster's status whenever its problems or warnings change, until the user interrupts the command.
+/// Prints the cluster's status whenever its problems or warnings change, until the user interrupts
+/// the command.
 async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult<'_> {
     let mut agent = connection.status.clone();
     let request = WatchRequest { status: true, apps: true, ..WatchRequest::default() };
@@ -194,7 +198,8 @@ fn links(status: &AgentStatus) -> String {
 
 /// Show which machines the cluster will create or remove
 ///
-/// The output also includes the problems that `raptor status` reports. This command changes nothing.
+/// The output also includes the problems that `raptor status` reports. This command changes
+/// nothing.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor plan                          Show what the cluster will do next
@@ -202,8 +207,8 @@ fn links(status: &AgentStatus) -> String {
 pub struct PlanArguments {
     /// Simulate the failure of these members.
     ///
-    /// raptor shows which machines it would create, which services would move, and which volumes would wait for
-    /// recovery.
+    /// raptor shows which machines it would create, which services would move, and which volumes
+    /// would wait for recovery.
     #[arg(long, value_name = "NODE", num_args = 1.., value_delimiter = ',')]
     pub without: Vec<String>,
 }
@@ -263,12 +268,13 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
 
 /// List the members of the cluster
 ///
-/// `Address` is the member's address inside the cluster. It is shortened on a narrow terminal, but never in a pipe or
-/// with `-o json`. `Type` is the server type that the machine was set up with, and the default, `headless`, is a plain
-/// server. `DC` is the name of the cluster.
+/// `Address` is the member's address inside the cluster. It is shortened on a narrow terminal, but
+/// never in a pipe or with `-o json`. `Type` is the server type that the machine was set up with,
+/// and the default, `headless`, is a plain server. `DC` is the name of the cluster.
 ///
-/// `SSH` is the address that you gave to `raptor slave`, or that the compute type chose. `Inside` names the member whose
-/// machine hosts this member. `Last seen` appears while a member is unreachable.
+/// `SSH` is the address that you gave to `raptor slave`, or that the compute type chose. `Inside`
+/// names the member whose machine hosts this member. `Last seen` appears while a member is
+/// unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor members             List the members and their status

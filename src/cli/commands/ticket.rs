@@ -18,8 +18,8 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage tickets, which let machines join without SSH
 ///
-/// A ticket is a join token that is valid for a limited time. Create a ticket, and then pass it to `raptor join` on the
-/// new machine.
+/// A ticket is a join token that is valid for a limited time. Create a ticket, and then pass it to
+/// `raptor join` on the new machine.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor ticket create > ticket.txt    Create a ticket for one machine
@@ -64,8 +64,8 @@ pub struct TicketCreateArguments {
 
     /// Role of the machines that join: `full` or `worker`.
     ///
-    /// A full member can control every other member. A worker cannot control other members, and runs only the apps that
-    /// ask for it.
+    /// A full member can control every other member. A worker cannot control other members, and
+    /// runs only the apps that ask for it.
     #[arg(long, value_name = "ROLE", default_value = "full")]
     pub role: Role,
 }

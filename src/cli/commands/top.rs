@@ -17,17 +17,19 @@ use crate::cli::{output, terminal};
 /// The pause between two measurements of the live view. Each measurement takes another second.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 
-/// The timeout for one measurement. The agent waits 8 seconds for other members, so a longer delay means that it hangs.
+/// The timeout for one measurement. The agent waits 8 seconds for other members, so a longer delay
+/// means that it hangs.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(12);
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// Show the CPU, memory, disk and network usage of members and tasks
 ///
-/// On a terminal, the tables refresh until you press Ctrl-C. In a pipe, or with `-o json`, raptor prints one sample.
+/// On a terminal, the tables refresh until you press Ctrl-C. In a pipe, or with `-o json`, raptor
+/// prints one sample.
 ///
-/// One busy core counts as 100% CPU. A value after a slash is the limit, and a dash means that the value is unknown.
-/// The exit status is 3 if some members are unreachable.
+/// One busy core counts as 100% CPU. A value after a slash is the limit, and a dash means that the
+/// value is unknown. The exit status is 3 if some members are unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor top                       Watch all members and tasks
@@ -64,7 +66,8 @@ pub async fn run(globals: &GlobalOptions, arguments: TopArguments) -> CommandRes
     Ok(CurrentUsage { usage, shows_members }.into())
 }
 
-/// Redraws the screen until the user interrupts the command. Reconnects if the agent exits or hangs.
+/// Redraws the screen until the user interrupts the command. Reconnects if the agent exits or
+/// hangs.
 async fn refresh<'a>(
     globals: &'a GlobalOptions,
     mut connection: Connection,

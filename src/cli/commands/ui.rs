@@ -20,15 +20,17 @@ use crate::cli::output::{Report, ReportText, ignore_closed_pipe, print_stream_it
 use crate::cli::web::login::LINK_LIFETIME;
 use crate::cli::web::{Server, browser, listener};
 
-/// How often the command checks whether it is in the foreground again, while it runs as a background job.
+/// How often the command checks whether it is in the foreground again, while it runs as a
+/// background job.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Open the web UI in your browser
 ///
-/// This command serves the web UI on this host only, until you press Ctrl-C. The members open no port for it.
+/// This command serves the web UI on this host only, until you press Ctrl-C. The members open no
+/// port for it.
 ///
-/// raptor prints a login link that works once and expires after five minutes. Press Enter to get another link. If
-/// there is no cluster, the web UI shows the network simulator.
+/// raptor prints a login link that works once and expires after five minutes. Press Enter to get
+/// another link. If there is no cluster, the web UI shows the network simulator.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor ui                             Open the web UI for the current cluster
@@ -88,7 +90,8 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
 
     let opening = async {
         match browser::program() {
-            // The browser gets its own link, so that the printed link still works if the browser cannot read the file.
+            // The browser gets its own link, so that the printed link still works if the browser
+            // cannot read the file.
             Some(program) if !arguments.no_browser => {
                 Ok(browser::open(globals, program, &server.create_login_link()?).await)
             }
@@ -115,7 +118,8 @@ fn print_link(globals: &GlobalOptions, server: &Server) -> Result<(), CommandErr
     ignore_closed_pipe(print_stream_item(&link, globals.style()))
 }
 
-/// Returns a channel that receives a message whenever the user presses Enter. It closes when standard input does.
+/// Returns a channel that receives a message whenever the user presses Enter. It closes when
+/// standard input does.
 fn watch_enter_key() -> mpsc::Receiver<()> {
     let (sender, presses) = mpsc::channel(1);
     let _detached = spawn_blocking(move || {
@@ -125,7 +129,8 @@ fn watch_enter_key() -> mpsc::Receiver<()> {
             if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], None) == Err(Errno::INTR) {
                 continue;
             }
-            // A background job that reads from its terminal is suspended, which would freeze the web UI.
+            // A background job that reads from its terminal is suspended, which would freeze the
+            // web UI.
             let foreground = rustix::termios::tcgetpgrp(&stdin);
             if foreground.is_ok_and(|group| group != rustix::process::getpgrp()) {
                 std::thread::sleep(BACKGROUND_INTERVAL);

@@ -20,11 +20,12 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Upgrade raptor on all members, without stopping their tasks
 ///
-/// Without `--to`, raptor installs the binary that you are running, or resumes an interrupted upgrade.
+/// Without `--to`, raptor installs the binary that you are running, or resumes an interrupted
+/// upgrade.
 ///
-/// One member of each CPU architecture is upgraded first, and the others follow in batches. If a new agent does not
-/// become healthy, its member rolls back automatically and the upgrade stops. Unreachable members catch up when they
-/// return.
+/// One member of each CPU architecture is upgraded first, and the others follow in batches. If a
+/// new agent does not become healthy, its member rolls back automatically and the upgrade stops.
+/// Unreachable members catch up when they return.
 ///
 /// The exit status is 1 if the upgrade stopped, and 3 if members were skipped.
 #[derive(Debug, Args)]
@@ -36,10 +37,12 @@ use crate::cli::output::{Report, ReportText, Table};
   # Upgrade to your own builds, with one file for each architecture
   raptor upgrade --to ./raptor-x86_64 --to ./raptor-aarch64-linux.tar.gz")]
 pub struct UpgradeArguments {
-    /// Version of a signed release, or a binary or release archive (repeat with one file for each architecture)
+    /// Version of a signed release, or a binary or release archive (repeat with one file for each
+    /// architecture)
     #[arg(long, value_name = "VERSION|FILE")]
     pub to: Vec<String>,
-    /// Number of members to upgrade at the same time [default: a quarter of the members, at most 10]
+    /// Number of members to upgrade at the same time
+    /// [default: a quarter of the members, at most 10]
     #[arg(long, value_name = "N")]
     pub batch: Option<NonZeroUsize>,
     /// Time that a new agent has to become healthy before its member rolls back, from `10s` to `1h`

@@ -26,8 +26,9 @@ use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage volumes and their snapshots
 ///
-/// A volume lives on one member. Every five minutes, that member replicates a snapshot of the app's volumes to another
-/// member. If a member dies, `raptor volume recover` starts its services from the latest snapshot.
+/// A volume lives on one member. Every five minutes, that member replicates a snapshot of the app's
+/// volumes to another member. If a member dies, `raptor volume recover` starts its services from
+/// the latest snapshot.
 ///
 /// Automatic failover, which you turn on with `failover` in the Compose file, is experimental.
 #[derive(Debug, Subcommand)]
@@ -45,11 +46,12 @@ pub enum VolumeCommand {
     Ls,
     /// List the snapshots and forks of a volume
     ///
-    /// raptor keeps the last six scheduled snapshots, one per hour for 24 hours, and one per day for seven days. It also
-    /// keeps the last five snapshots from before deploys. Snapshots with other names are kept until you run
-    /// `raptor volume forget`.
+    /// raptor keeps the last six scheduled snapshots, one per hour for 24 hours, and one per day
+    /// for seven days. It also keeps the last five snapshots from before deploys. Snapshots with
+    /// other names are kept until you run `raptor volume forget`.
     ///
-    /// A fork is a snapshot of the writes that a member still had when it returned after a recovery.
+    /// A fork is a snapshot of the writes that a member still had when it returned after a
+    /// recovery.
     #[command(after_long_help = "Examples:
   raptor volume history shop_db               List the snapshots on the members
   raptor volume history shop_db --from nas    List the snapshots in the backup target `nas`")]
@@ -57,14 +59,15 @@ pub enum VolumeCommand {
         /// Name of the volume
         name: String,
 
-        /// List the snapshots in this backup target from `backup.targets`, instead of those on the members
+        /// List the snapshots in this backup target from `backup.targets`, instead of those on the
+        /// members
         #[arg(long, value_name = "TARGET")]
         from: Option<String>,
     },
     /// Take a snapshot of a volume now
     ///
-    /// The snapshot captures all volumes that the app has on the same member, at the same moment. raptor keeps it until
-    /// you run `raptor volume forget`.
+    /// The snapshot captures all volumes that the app has on the same member, at the same moment.
+    /// raptor keeps it until you run `raptor volume forget`.
     #[command(after_long_help = "Examples:
   raptor volume snapshot shop_db                  Take a snapshot with a generated name
   raptor volume snapshot shop_db before-import    Take a snapshot named `before-import`")]
@@ -77,14 +80,15 @@ pub enum VolumeCommand {
     },
     /// Recover a volume from its latest snapshot after its member has died
     ///
-    /// raptor shows the age of the snapshot and asks for confirmation. It then starts the services on another member,
-    /// together with the app's other volumes from the dead member. One reachable member with a copy is enough.
+    /// raptor shows the age of the snapshot and asks for confirmation. It then starts the services
+    /// on another member, together with the app's other volumes from the dead member. One reachable
+    /// member with a copy is enough.
     ///
-    /// Anything written after the snapshot will be missing. If the old member returns, raptor saves those writes as a
-    /// separate snapshot, called a fork.
+    /// Anything written after the snapshot will be missing. If the old member returns, raptor saves
+    /// those writes as a separate snapshot, called a fork.
     ///
-    /// This command also recovers a volume that was deleted outside raptor. With automatic failover, it restarts
-    /// services that stopped because their member could not renew its lease.
+    /// This command also recovers a volume that was deleted outside raptor. With automatic
+    /// failover, it restarts services that stopped because their member could not renew its lease.
     #[command(after_long_help = "Examples:
   raptor volume recover shop_db                 Recover on the member that has the copy
   raptor volume recover shop_db --node web-2    Recover on web-2
@@ -92,12 +96,13 @@ pub enum VolumeCommand {
     Recover {
         /// Name of the volume.
         ///
-        /// With `--from`, omit the name to recover every volume whose member has left the cluster, together with
-        /// project directories and locally built images.
+        /// With `--from`, omit the name to recover every volume whose member has left the cluster,
+        /// together with project directories and locally built images.
         #[arg(required_unless_present = "from")]
         name: Option<String>,
 
-        /// Recover from this backup target in `backup.targets`, instead of from a copy on the members
+        /// Recover from this backup target in `backup.targets`, instead of from a copy on the
+        /// members
         #[arg(long, value_name = "TARGET")]
         from: Option<String>,
 
@@ -107,8 +112,8 @@ pub enum VolumeCommand {
     },
     /// Delete a snapshot or a fork
     ///
-    /// If several snapshots have the same name, use the ID. The exit status is 3 if an unreachable member may still have
-    /// the snapshot.
+    /// If several snapshots have the same name, use the ID. The exit status is 3 if an unreachable
+    /// member may still have the snapshot.
     #[command(after_long_help = "Examples:
   raptor volume forget shop_db fork-web-1-20261229-143102")]
     Forget {
@@ -134,11 +139,12 @@ pub enum VolumeCommand {
     },
     /// Create an empty volume
     ///
-    /// Use this command for a volume that a Compose file declares with `external: true`, or to replace a lost volume. A
-    /// service does not start while its volume is missing.
+    /// Use this command for a volume that a Compose file declares with `external: true`, or to
+    /// replace a lost volume. A service does not start while its volume is missing.
     ///
-    /// If the volume's member is gone, choose another member with `--node`, and the services that use the volume move
-    /// there. If that member still has old files of the volume, the services use those files.
+    /// If the volume's member is gone, choose another member with `--node`, and the services that
+    /// use the volume move there. If that member still has old files of the volume, the services
+    /// use those files.
     #[command(after_long_help = "Examples:
   raptor volume create media                       Create a Docker volume
   raptor volume create media --driver directory    Create a volume for services run as processes
@@ -148,8 +154,8 @@ pub enum VolumeCommand {
     ///
     /// The volume's snapshots are kept for 7 days.
     ///
-    /// If you name an absolute path that a removed app has left behind, raptor only stops tracking the path. The files
-    /// are not deleted, but rules are then allowed to remove their machine.
+    /// If you name an absolute path that a removed app has left behind, raptor only stops tracking
+    /// the path. The files are not deleted, but rules are then allowed to remove their machine.
     #[command(after_long_help = "Examples:
   raptor volume rm shop_db                     Delete a volume
   raptor volume rm /srv/photos --node web-2    Stop tracking a host directory on web-2")]
@@ -163,9 +169,9 @@ pub enum VolumeCommand {
     },
     /// Take a snapshot now, and upload it to the backup targets
     ///
-    /// The snapshot goes to the targets in the setting `backup.targets` that have `"volumes": true`. The members write
-    /// to these targets directly. Every cluster backup also sends them the snapshots of all apps, the project
-    /// directories and locally built images.
+    /// The snapshot goes to the targets in the setting `backup.targets` that have
+    /// `"volumes": true`. The members write to these targets directly. Every cluster backup also
+    /// sends them the snapshots of all apps, the project directories and locally built images.
     #[command(after_long_help = "Examples:
   # Configure a backup target that accepts volumes, and back up a volume to it
   raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\", \"volumes\": true}'
@@ -179,8 +185,9 @@ pub enum VolumeCommand {
     },
     /// Restore a volume from a snapshot
     ///
-    /// raptor unpacks the snapshot next to the volume, and then stops the services that use the volume. It saves the
-    /// current data as the snapshot `before-restore-TIME`, and starts the services again with the restored data.
+    /// raptor unpacks the snapshot next to the volume, and then stops the services that use the
+    /// volume. It saves the current data as the snapshot `before-restore-TIME`, and starts the
+    /// services again with the restored data.
     #[command(after_long_help = "Examples:
   raptor volume restore shop_db --at 14:04               Restore the data as of 14:04 UTC
   raptor volume restore shop_db --at before-restore      Undo the last restore
@@ -191,7 +198,8 @@ pub enum VolumeCommand {
 }
 
 impl VolumeCommand {
-    /// Returns whether the command waits for an operation that continues in the cluster after Ctrl-C.
+    /// Returns whether the command waits for an operation that continues in the cluster after
+    /// Ctrl-C.
     pub fn waits_for_cluster(&self) -> bool {
         matches!(self, Self::Recover { .. } | Self::Restore(_))
     }
@@ -204,8 +212,9 @@ pub struct RestoreArguments {
 
     /// Snapshot to restore: a name, an ID, `latest`, or a point in time.
     ///
-    /// For a point in time, give a time in UTC (`14:04`, `14:04:05` or `2026-12-29 14:04`) or an age (`2h`). raptor uses
-    /// the last snapshot up to that time, including the whole minute or second that you name.
+    /// For a point in time, give a time in UTC (`14:04`, `14:04:05` or `2026-12-29 14:04`) or an
+    /// age (`2h`). raptor uses the last snapshot up to that time, including the whole minute or
+    /// second that you name.
     #[arg(long, value_name = "TIME_OR_NAME")]
     pub at: String,
 
@@ -213,7 +222,8 @@ pub struct RestoreArguments {
     #[arg(long = "as", value_name = "NEW")]
     pub new_name: Option<String>,
 
-    /// Driver of the new volume, for moving data between a process and a container [default: the original's driver]
+    /// Driver of the new volume, for moving data between a process and a container
+    /// [default: the original's driver]
     #[arg(long, value_enum, requires = "new_name", conflicts_with = "all")]
     pub driver: Option<DriverArgument>,
 
@@ -225,7 +235,8 @@ pub struct RestoreArguments {
     #[arg(long)]
     pub node: Option<Name>,
 
-    /// Restore from this backup target in `backup.targets`, instead of from a snapshot on the members
+    /// Restore from this backup target in `backup.targets`, instead of from a snapshot on the
+    /// members
     #[arg(long, value_name = "TARGET")]
     pub from: Option<String>,
 }
@@ -239,7 +250,8 @@ pub struct CreateArguments {
     #[arg(long, value_enum)]
     pub driver: Option<DriverArgument>,
 
-    /// Member to create the volume on [default: the member where it is missing, otherwise the connected member]
+    /// Member to create the volume on
+    /// [default: the member where it is missing, otherwise the connected member]
     #[arg(long)]
     pub node: Option<Name>,
 }
@@ -353,7 +365,8 @@ pub async fn run(
     }
 }
 
-/// The cells of `raptor volume ls` that describe a volume's replication. All are empty if it is not replicated.
+/// The cells of `raptor volume ls` that describe a volume's replication. All are empty if it is not
+/// replicated.
 #[derive(Default)]
 struct ReplicationCells {
     /// The members that have a copy.

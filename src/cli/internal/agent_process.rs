@@ -1,4 +1,5 @@
-//! Runs the agent and its supervisor as processes: loads the configuration, serves the API, and shuts down.
+//! Runs the agent and its supervisor as processes: loads the configuration, serves the API, and
+//! shuts down.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,22 +37,26 @@ use crate::cli::global_options::GlobalOptions;
 /// How long requests in flight may continue after the agent stops.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// How long to wait for another process to release the home directory's lock, while no agent responds there.
+/// How long to wait for another process to release the home directory's lock, while no agent
+/// responds there.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The interval between checks that the home directory still exists. It must be missing twice in a row.
+/// The interval between checks that the home directory still exists. It must be missing twice in a
+/// row.
 const HOME_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns whether `home` has been deleted. An I/O error, or a single missing file, does not count as a deletion.
+/// Returns whether `home` has been deleted. An I/O error, or a single missing file, does not count
+/// as a deletion.
 fn is_home_deleted(home: &Home) -> bool {
     [home.identity_file(), home.socket_file()]
         .iter()
         .all(|path| matches!(path.try_exists(), Ok(false)))
 }
 
-/// Sends `SIGTERM` to this process once `home` has been deleted, because no command could find the process any more.
+/// Sends `SIGTERM` to this process once `home` has been deleted, because no command could find the
+/// process any more.
 async fn stop_when_home_is_deleted(home: Home) {
     let mut was_there = false;
     let mut was_gone = false;
@@ -68,7 +73,8 @@ async fn stop_when_home_is_deleted(home: Home) {
     }
 }
 
-/// Runs the agent and serves its API until the agent stops. The exit status tells the supervisor what to do next.
+/// Runs the agent and serves its API until the agent stops. The exit status tells the supervisor
+/// what to do next.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
     panics::exit_on_panic(&home);
@@ -107,15 +113,17 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
 
     drop(stop);
     let _ = tokio::time::timeout(STOP_GRACE, serving).await;
-    // Remove the socket before releasing the lock. The next agent waits for the lock before it creates its socket, so
-    // this never removes that agent's socket. If the removal fails, the next agent replaces the leftover socket.
+    // Remove the socket before releasing the lock. The next agent waits for the lock before it
+    // creates its socket, so this never removes that agent's socket. If the removal fails, the next
+    // agent replaces the leftover socket.
     let _ = std::fs::remove_file(&path);
     drop(lock);
 
     match ended {
         _ if has_lost_home => Ok(ExitStatus::NO_RESTART),
         Ok(ending) => {
-            // A SIGTERM may have arrived after the event loop exited for a restart. The signal takes precedence.
+            // A SIGTERM may have arrived after the event loop exited for a restart. The signal
+            // takes precedence.
             let ending = terminate.recv().now_or_never().map_or(ending, |_| ExitAction::Stop);
             tracing::info!(?ending, "the agent is stopping");
             end(&home, ending)
@@ -173,9 +181,11 @@ fn link_policy(file: &Value) -> LinkPolicy {
     }
 }
 
-/// Converts an agent failure into an error whose exit status tells the supervisor whether to restart the agent.
+/// Converts an agent failure into an error whose exit status tells the supervisor whether to
+/// restart the agent.
 ///
-/// Most failures allow a restart, because a full, read-only or broken disk may be repaired in the meantime.
+/// Most failures allow a restart, because a full, read-only or broken disk may be repaired in the
+/// meantime.
 fn failure_to_error(failure: &AgentFailure) -> Result<ExitStatus, CommandError> {
     let error = CommandError::from_error_chain(ErrorKind::User, failure);
     match failure {
@@ -206,7 +216,8 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
     let take = async || FileLock::acquire(&lock_path);
     let locked = supervisor::retry_until_success(|| async {
         match retry_while_locked(&home, take, lock_owner).await {
-            // Retry I/O errors, unless the directory is gone, which means that the machine was destroyed.
+            // Retry I/O errors, unless the directory is gone, which means that the machine was
+            // destroyed.
             Err(error @ LockError::Io { .. }) if home.agent_directory().is_dir() => Err(error),
             done => Ok(done),
         }
@@ -234,7 +245,8 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
         return Err(restart_error(&launcher::restart(&home)));
     }
 
-    // The containers of a `local` machine are removed with the machine. Containers on a real host keep running.
+    // The containers of a `local` machine are removed with the machine. Containers on a real host
+    // keep running.
     if is_home_deleted(&home) && home_for_new_machines(&home) != home {
         let removed = remove_service_containers(home.root()).await;
         removed.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
@@ -250,10 +262,11 @@ fn lock_owner(error: &LockError) -> Option<String> {
     }
 }
 
-/// Retries `start` while another process has locked `home`, and returns the result of the last attempt.
+/// Retries `start` while another process has locked `home`, and returns the result of the last
+/// attempt.
 ///
-/// `owner_of` describes the process that has the lock, or returns `None` for other errors. Stops retrying when an
-/// agent responds in `home`, or after [`LOCK_TIMEOUT`].
+/// `owner_of` describes the process that has the lock, or returns `None` for other errors. Stops
+/// retrying when an agent responds in `home`, or after [`LOCK_TIMEOUT`].
 async fn retry_while_locked<T, E>(
     home: &Home,
     start: impl AsyncFn() -> Result<T, E>,

@@ -1,9 +1,9 @@
-//! The sender and the receiver of `raptor cp`. The sender packs a file or directory as a tar archive, and the
-//! receiver unpacks it.
+//! The sender and the receiver of `raptor cp`. The sender packs a file or directory as a tar
+//! archive, and the receiver unpacks it.
 //!
-//! The receiver trusts nothing in the archive. The operator chooses the name of the top entry, and every other entry
-//! must be inside a directory that came earlier in the archive. Neither side follows a symbolic link that a task may
-//! have planted.
+//! The receiver trusts nothing in the archive. The operator chooses the name of the top entry, and
+//! every other entry must be inside a directory that came earlier in the archive. Neither side
+//! follows a symbolic link that a task may have planted.
 
 mod destination;
 
@@ -32,8 +32,8 @@ use crate::cli::internal::copy_archive::destination::{Destination, TEMPORARY_PRE
 /// The mask of the mode bits that are copied. It excludes setuid, setgid and the sticky bit.
 const PERMISSIONS: u32 = 0o777;
 
-/// Files below this size, in bytes, are read before their tar header is written, because the kernel's virtual files
-/// report a size that is zero or wrong.
+/// Files below this size, in bytes, are read before their tar header is written, because the
+/// kernel's virtual files report a size that is zero or wrong.
 const SMALL_SIZE: u64 = 1 << 20;
 
 /// The result of unpacking an archive.
@@ -44,8 +44,8 @@ struct Unpacked {
 }
 
 impl Unpacked {
-    /// Returns the totals, or an error if an entry was skipped. Call this last, because the error tells the user that
-    /// everything else has been copied.
+    /// Returns the totals, or an error if an entry was skipped. Call this last, because the error
+    /// tells the user that everything else has been copied.
     fn complete(self) -> io::Result<CopyTotals> {
         let Some(path) = self.skipped else { return Ok(self.copied) };
         fail(format!("everything was copied except devices and pipes, such as {}", path.display()))
@@ -55,13 +55,15 @@ impl Unpacked {
 /// The policy for following symbolic links in the path that the operator has named.
 #[derive(Debug, Clone, Default, Args)]
 pub struct SymlinkPolicy {
-    /// Do not follow links that a task of the member with this home directory may have planted [default: follow all]
+    /// Do not follow links that a task of the member with this home directory may have planted
+    /// [default: follow all]
     #[arg(long, value_name = "DIR")]
     pub member_home: Option<PathBuf>,
 }
 
 impl SymlinkPolicy {
-    /// Splits `path` where it enters a directory that tasks can write to. Returns `None` if the whole path is trusted.
+    /// Splits `path` where it enters a directory that tasks can write to. Returns `None` if the
+    /// whole path is trusted.
     fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
         match &self.member_home {
             Some(home) => Ok(TaskDirectories::load(home)?.resolve(path)?.untrusted),
@@ -103,7 +105,8 @@ struct CopyRoot {
 impl CopyRoot {
     /// Maps the archive entry `name` to a path relative to [`Self::directory`].
     ///
-    /// Fails unless the path's parent is in `directories`, the directories that the archive has contained so far.
+    /// Fails unless the path's parent is in `directories`, the directories that the archive has
+    /// contained so far.
     fn path_of(&self, name: &Path, directories: &BTreeSet<PathBuf>) -> io::Result<PathBuf> {
         let is_plain = |rest: &&Path| {
             rest.file_name().is_some()
@@ -117,8 +120,8 @@ impl CopyRoot {
         }
     }
 
-    /// Calls `work` with the destination for `path`, which is relative to [`Self::directory`]. Adds the path to
-    /// any error.
+    /// Calls `work` with the destination for `path`, which is relative to [`Self::directory`]. Adds
+    /// the path to any error.
     fn work_at<T>(
         &self,
         path: &Path,
@@ -155,7 +158,8 @@ fn walk_error(error: walkdir::Error) -> io::Error {
     }
 }
 
-/// Opens the file or directory that the operator has named. Returns `None` for other file types, such as a pipe.
+/// Opens the file or directory that the operator has named. Returns `None` for other file types,
+/// such as a pipe.
 fn open_source(source: &Path, links: &SymlinkPolicy) -> io::Result<Option<File>> {
     if let Some(UntrustedPath { directory, rest }) = links.split(source)? {
         return open_located(&locate_below(File::open(directory)?, &rest)?);
@@ -180,14 +184,16 @@ fn read_link_below(top: &File, path: &Path) -> io::Result<PathBuf> {
 
 /// Writes `source` to `output` as a tar archive.
 ///
-/// Like scp, skips entries that cannot be read, and fails at the end. Unlike scp, sends the symbolic links inside a
-/// directory as links. A container or member may have planted a link, to obtain this host's files when the directory
-/// is copied back.
+/// Like scp, skips entries that cannot be read, and fails at the end. Unlike scp, sends the
+/// symbolic links inside a directory as links. A container or member may have planted a link, to
+/// obtain this host's files when the directory is copied back.
 pub fn pack(source: &Path, links: &SymlinkPolicy, output: &mut impl Write) -> io::Result<()> {
-    // Everything is read through this handle, because a task may replace a path after it was listed.
+    // Everything is read through this handle, because a task may replace a path after it was
+    // listed.
     let top = require_file(open_source(source, links), source)?;
 
-    // Dropping a builder appends zeros. After an error, the receiver could mistake those for the rest of a file.
+    // Dropping a builder appends zeros. After an error, the receiver could mistake those for the
+    // rest of a file.
     let mut archive = ManuallyDrop::new(Builder::new(output));
     let mut skipped = Vec::new();
     for found in WalkDir::new(source) {
@@ -251,7 +257,8 @@ pub fn pack(source: &Path, links: &SymlinkPolicy, output: &mut impl Write) -> io
 }
 
 impl ReceiveArguments {
-    /// Unpacks the archive from `input` at the target. For a target in a container, this may `chroot` the process.
+    /// Unpacks the archive from `input` at the target. For a target in a container, this may
+    /// `chroot` the process.
     pub fn receive(&self, input: impl Read) -> io::Result<CopyTotals> {
         let Some(container) = &self.container else {
             return self.unpack(input, &expand_home(&self.target))?.complete();
@@ -260,14 +267,15 @@ impl ReceiveArguments {
             return self.unpack(input, &self.target)?.complete();
         }
 
-        // The failed attempt may have left the working directory inside the container, where a relative `PATH` entry
-        // would find the container's own `docker`.
+        // The failed attempt may have left the working directory inside the container, where a
+        // relative `PATH` entry would find the container's own `docker`.
         std::env::set_current_dir("/")?;
         let target = format!("{container}:{}", self.target.display());
         self.stage(input, |source| docker(&["cp", &source.to_string_lossy(), &target]).map(drop))
     }
 
-    /// Unpacks the archive into a temporary directory, and then calls `upload` with the path of the copy.
+    /// Unpacks the archive into a temporary directory, and then calls `upload` with the path of the
+    /// copy.
     ///
     /// Docker overwrites files in place, so it must only get files that have arrived completely.
     fn stage(
@@ -293,7 +301,8 @@ impl ReceiveArguments {
             return fail("the source is neither a file nor a directory");
         }
 
-        // `start` is trusted. `rest` leads from there to the target, and no link in `rest` may be followed.
+        // `start` is trusted. `rest` leads from there to the target, and no link in `rest` may be
+        // followed.
         let (start, rest) = match self.links.split(target).map_err(with_path(target))? {
             Some(UntrustedPath { directory, rest }) => (directory, rest),
             None if target.is_dir() => (target.to_owned(), PathBuf::new()),
@@ -391,7 +400,8 @@ impl ReceiveArguments {
         Ok(unpacked)
     }
 
-    /// Writes a regular file to `destination`. As with scp, a replaced file keeps its owner and mode.
+    /// Writes a regular file to `destination`. As with scp, a replaced file keeps its owner and
+    /// mode.
     fn write(&self, entry: &mut Entry<'_, impl Read>, destination: &Destination) -> io::Result<()> {
         let old = replaced_file(destination)?;
         let mode = match &old {
@@ -402,7 +412,8 @@ impl ReceiveArguments {
         destination.replace_with_file(mode, |file| {
             if let Some(old) = &old {
                 destination.check_writable()?;
-                // This fails unless the process is root, because only root may change a file's owner.
+                // This fails unless the process is root, because only root may change a file's
+                // owner.
                 let _ = fchown(&file, Some(old.st_uid), Some(old.st_gid));
                 fchmod(&file, mode)?;
             }
@@ -441,8 +452,8 @@ fn create_directory(destination: &Destination, header: &Header) -> io::Result<bo
     Ok(true)
 }
 
-/// Returns the metadata of the regular file at `destination`, or `None` if there is nothing or a symbolic link.
-/// Fails for any other file type.
+/// Returns the metadata of the regular file at `destination`, or `None` if there is nothing or a
+/// symbolic link. Fails for any other file type.
 fn replaced_file(destination: &Destination) -> io::Result<Option<Stat>> {
     let Some(old) = destination.existing_metadata() else { return Ok(None) };
     match FileType::from_raw_mode(old.st_mode) {
@@ -460,7 +471,8 @@ fn preserve(file: &File, header: &Header) -> io::Result<()> {
 
 /// Changes this process's root directory to the file system of `container`.
 ///
-/// This needs root, and a Docker engine on this machine whose containers use the machine's user IDs.
+/// This needs root, and a Docker engine on this machine whose containers use the machine's user
+/// IDs.
 fn enter_container(container: &str) -> io::Result<()> {
     let found = docker(&["inspect", "--format={{.State.Pid}} {{.Id}}", container])?;
     let (pid, id) = found.split_once(' ').ok_or(io::ErrorKind::InvalidData)?;
@@ -472,7 +484,8 @@ fn enter_container(container: &str) -> io::Result<()> {
         return Err(io::ErrorKind::Unsupported.into());
     }
     std::env::set_current_dir("root")?;
-    // With all of root's capabilities, a link into a mounted `/proc` would lead out of the container.
+    // With all of root's capabilities, a link into a mounted `/proc` would lead out of the
+    // container.
     raptor_sys::os::keep_only_file_capabilities()?;
     chroot(".")
 }

@@ -17,7 +17,8 @@ impl Report for DataMoves {
     }
 }
 
-/// Warns that unreachable members have not confirmed a change to `subject`, which names an app or a service.
+/// Warns that unreachable members have not confirmed a change to `subject`, which names an app or a
+/// service.
 pub fn describe_unconfirmed(
     unconfirmed: &UnconfirmedMembers,
     subject: &str,

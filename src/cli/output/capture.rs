@@ -29,7 +29,8 @@ pub(crate) fn is_active() -> bool {
     EMBEDDING.try_with(|_| ()).is_ok()
 }
 
-/// Calls `write` with the captured output of the current command. Returns `false` if the command is not embedded.
+/// Calls `write` with the captured output of the current command. Returns `false` if the command is
+/// not embedded.
 pub(crate) fn write_if_embedded(write: impl FnOnce(&mut Output)) -> bool {
     EMBEDDING.try_with(|embedding| write(&mut embedding.output.borrow_mut())).is_ok()
 }

@@ -1,4 +1,5 @@
-//! Colours states and labels in the output. Colour never carries information that the text does not.
+//! Colours states and labels in the output. Colour never carries information that the text does
+//! not.
 
 use std::io;
 
@@ -33,7 +34,8 @@ impl Colour {
         if self.0 { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
-    /// Colours the state of a member, task, job or revision, or a count of ready tasks such as `1/2`.
+    /// Colours the state of a member, task, job or revision, or a count of ready tasks such as
+    /// `1/2`.
     pub fn paint_state(self, state: &str) -> String {
         let style = match (state, state.split_once('/')) {
             (_, Some((ready, wanted))) if ready == wanted => GOOD,
@@ -50,7 +52,8 @@ impl Colour {
         self.paint(style, state)
     }
 
-    /// Colours a label such as `error:`, or a mark such as `+`, at the start of each line of `text`.
+    /// Colours a label such as `error:`, or a mark such as `+`, at the start of each line of
+    /// `text`.
     pub fn paint_labels(self, text: &str) -> String {
         let paint = |line: &str| {
             let word = line.split_whitespace().next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Formats the output of `raptor exec`, either as lines prefixed with the member's name, like `consul exec`, or as one
-//! JSON object per member.
+//! Formats the output of `raptor exec`, either as lines prefixed with the member's name, like
+//! `consul exec`, or as one JSON object per member.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use crate::cli::output::escape_unsafe_characters;
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
 
-/// How many bytes of each member's stream are kept for the JSON object. The rest is dropped, and the object is marked
-/// as truncated.
+/// How many bytes of each member's stream are kept for the JSON object. The rest is dropped, and
+/// the object is marked as truncated.
 const KEPT_LENGTH_MAX: usize = 16 * 1024 * 1024;
 
 /// Bytes that are ready to be written to standard output and standard error.
@@ -95,7 +95,8 @@ impl ExecPrinter {
         Some(format!("on {failed} of {} members", self.targets.len()))
     }
 
-    /// Returns the exit status to use if standard output is closed early: 3 if the command has failed anywhere so far.
+    /// Returns the exit status to use if standard output is closed early: 3 if the command has
+    /// failed anywhere so far.
     pub fn exit_status_so_far(&self) -> ExitStatus {
         if self.targets.values().any(|target| target.success == Some(false)) {
             ExitStatus::PARTIAL
@@ -117,8 +118,8 @@ impl ExecPrinter {
                 self.targets.entry(node).or_default().acknowledged = true;
             }
             ExecEvent::Output { node, stream, data } => {
-                // The connection is authenticated, so invalid base64 is not a transmission error. Only a buggy agent
-                // sends it.
+                // The connection is authenticated, so invalid base64 is not a transmission error.
+                // Only a buggy agent sends it.
                 let data = BASE64.decode(data.as_bytes()).unwrap_or_default();
                 self.output(&node, stream, &data, &mut printed);
             }
@@ -129,7 +130,8 @@ impl ExecPrinter {
         printed
     }
 
-    /// Returns the text that follows the last event: an error for each member without a result, and a summary.
+    /// Returns the text that follows the last event: an error for each member without a result, and
+    /// a summary.
     pub fn final_summary(&mut self) -> OutputText {
         let mut printed = OutputText::default();
         let unfinished: Vec<Name> = self
@@ -232,7 +234,8 @@ fn push_line(output: &mut Vec<u8>, node: &Name, line: &[u8]) {
     output.extend_from_slice(format!("    {node}: ").as_bytes());
     let text = String::from_utf8_lossy(line);
     if text.chars().any(|character| character != '\0' && is_unsafe_to_print(character)) {
-        // Strip colour codes, which would be clutter once escaped, and carriage returns, which could overwrite the name.
+        // Strip colour codes, which would be clutter once escaped, and carriage returns, which
+        // could overwrite the name.
         output.extend_from_slice(
             escape_unsafe_characters(&strip_str(&text).to_string().replace('\r', "")).as_bytes(),
         );

@@ -1,4 +1,5 @@
-//! Shows the progress of long operations on standard error, with one line per machine, and announces long waits.
+//! Shows the progress of long operations on standard error, with one line per machine, and
+//! announces long waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
@@ -54,7 +55,8 @@ pub fn suspend<T>(ask: impl FnOnce() -> T) -> T {
 pub fn announce_waits(style: Style) {
     static ANNOUNCED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let is_terminal = std::io::stderr().is_terminal();
-    // A script that asks for JSON parses errors from standard error, so nothing else may be written there.
+    // A script that asks for JSON parses errors from standard error, so nothing else may be written
+    // there.
     if style.quiet || (style.format.is_json() && !is_terminal) {
         return;
     }
@@ -82,7 +84,8 @@ impl Drop for WaitAnnouncementGuard {
     }
 }
 
-/// Returns the progress display to use: live bars on a capable terminal, plain lines elsewhere, and none with `-q`.
+/// Returns the progress display to use: live bars on a capable terminal, plain lines elsewhere, and
+/// none with `-q`.
 pub fn choose_display(style: Style) -> Arc<dyn Progress> {
     if style.quiet || capture::is_active() {
         Arc::new(NoProgress)
@@ -126,7 +129,8 @@ impl LiveProgress {
     }
 }
 
-/// Returns the first line of an error summary. The whole error is printed after all work has finished.
+/// Returns the first line of an error summary. The whole error is printed after all work has
+/// finished.
 fn first_line(summary: &str) -> &str {
     summary.lines().next().unwrap_or_default()
 }

@@ -1,7 +1,8 @@
 //! Renders tables that fit the width of the terminal.
 //!
-//! If a table is too wide, the columns that may be shortened shrink first. The last columns then move below their row,
-//! so that names and reasons are never cut off. In a pipe, each row is always one complete line.
+//! If a table is too wide, the columns that may be shortened shrink first. The last columns then
+//! move below their row, so that names and reasons are never cut off. In a pipe, each row is always
+//! one complete line.
 
 use std::io::{self, IsTerminal as _};
 use std::net::Ipv6Addr;
@@ -17,13 +18,15 @@ const GAP: &str = "  ";
 /// The placeholder for an empty cell, so that scripts can split a row at whitespace.
 const EMPTY: &str = "-";
 
-/// The minimum width of a shortened column, which fits an abbreviated address such as `fc16:…:fd12`.
+/// The minimum width of a shortened column, which fits an abbreviated address such as
+/// `fc16:…:fd12`.
 const WIDTH_MIN: usize = 11;
 
 /// The headings of the columns whose cells are coloured by state.
 const STATE_HEADINGS: [&str; 4] = ["Status", "State", "Ready", "RESULT"];
 
-/// A table of text with a row of headings. Widths are measured in terminal columns, not in characters.
+/// A table of text with a row of headings. Widths are measured in terminal columns, not in
+/// characters.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     /// All rows, starting with the headings.
@@ -37,7 +40,8 @@ impl Table {
         Self { rows: vec![headings.into_iter().map(Into::into).collect()], shortened: &[] }
     }
 
-    /// Allows the columns with these headings to be shortened. Use this only for values that users do not need to type.
+    /// Allows the columns with these headings to be shortened. Use this only for values that users
+    /// do not need to type.
     pub fn with_shortenable_columns(self, shortened: &'static [&'static str]) -> Self {
         Self { shortened, ..self }
     }
@@ -91,7 +95,8 @@ impl Table {
         text
     }
 
-    /// Returns the widths of the leading columns that fit into `limit`. The remaining columns move below the row.
+    /// Returns the widths of the leading columns that fit into `limit`. The remaining columns move
+    /// below the row.
     fn fit(&self, headings: &[String], limit: usize) -> Vec<usize> {
         let is_too_wide = |widths: &[usize]| {
             widths.iter().map(|width| width + GAP.len()).sum::<usize>().saturating_sub(GAP.len())

@@ -26,7 +26,8 @@ pub struct CurrentUsage {
 }
 
 impl CurrentUsage {
-    /// Returns the live view for a terminal of this size. Warnings come first, so that they are never hidden.
+    /// Returns the live view for a terminal of this size. Warnings come first, so that they are
+    /// never hidden.
     pub fn render_live_view(&self, rows: usize, columns: usize) -> String {
         let tables = self.tables();
         let mut lines: Vec<String> = self.usage.unreachable.iter().map(warning).collect();
@@ -65,7 +66,8 @@ impl CurrentUsage {
         table.render()
     }
 
-    /// Renders the table of tasks, busiest first, because a terminal may be too short for all tasks.
+    /// Renders the table of tasks, busiest first, because a terminal may be too short for all
+    /// tasks.
     fn task_table(&self) -> String {
         let cpu = |task: &TaskUsage| task.usage.cpu_percent.unwrap_or(f64::NEG_INFINITY);
         let mut tasks: Vec<&TaskUsage> = self.usage.tasks.iter().collect();
@@ -97,7 +99,8 @@ impl Report for CurrentUsage {
     }
 }
 
-/// The report of `raptor top --since`. Its text shows averages and peaks, and its JSON has every value.
+/// The report of `raptor top --since`. Its text shows averages and peaks, and its JSON has every
+/// value.
 #[derive(Debug, Serialize)]
 pub struct PastUsage {
     #[serde(flatten)]

@@ -1,4 +1,5 @@
-//! The editor for the input line of `raptor chat`. It turns key presses into lines and screen output, without I/O.
+//! The editor for the input line of `raptor chat`. It turns key presses into lines and screen
+//! output, without I/O.
 
 use unicode_width::UnicodeWidthChar as _;
 
@@ -7,8 +8,8 @@ const PROMPT: &str = "> ";
 /// The escape sequence that moves the cursor to the start of the row and erases the row.
 pub const CLEAR_ROW: &str = "\r\x1b[K";
 
-/// The maximum number of characters in a line. Further input is dropped. The limit is higher than that of a note, so
-/// a truncated line is rejected instead of being sent.
+/// The maximum number of characters in a line. Further input is dropped. The limit is higher than
+/// that of a note, so a truncated line is rejected instead of being sent.
 const LENGTH_MAX: usize = 8_192;
 
 /// The maximum length of an escape sequence, in bytes.
@@ -17,7 +18,8 @@ const SEQUENCE_SIZE_MAX: usize = 16;
 /// A key press that the caller of [`LineEditor::handle_byte`] must act on.
 #[derive(Debug, PartialEq, Eq)]
 pub enum KeyAction {
-    /// The user pressed Enter. The editor keeps the line until [`LineEditor::clear`], so a rejected line can be edited.
+    /// The user pressed Enter. The editor keeps the line until [`LineEditor::clear`], so a rejected
+    /// line can be edited.
     Line(String),
     /// The user pressed Ctrl-D on an empty line.
     End,
@@ -39,7 +41,8 @@ impl LineEditor {
         self.cursor = 0;
     }
 
-    /// Processes one byte from the terminal, with readline's key bindings. Returns `None` if it only edits the line.
+    /// Processes one byte from the terminal, with readline's key bindings. Returns `None` if it
+    /// only edits the line.
     pub fn handle_byte(&mut self, byte: u8) -> Option<KeyAction> {
         // A control key discards an incomplete sequence, so that Ctrl-C always works.
         if byte.is_ascii_control() {
@@ -96,8 +99,8 @@ impl LineEditor {
         self.cursor = start;
     }
 
-    /// Returns the output that redraws the input row. A long line scrolls sideways, because only one row can be erased
-    /// safely.
+    /// Returns the output that redraws the input row. A long line scrolls sideways, because only
+    /// one row can be erased safely.
     pub fn draw(&self, columns: usize) -> String {
         let mut free_columns = columns.saturating_sub(PROMPT.len() + 1);
         let mut fits = |character: &&char| {

@@ -13,7 +13,8 @@ use crate::cli::terminal;
 
 static WAS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Returns whether the user pressed Ctrl-C at a sudo prompt. The login may fail before the signal is handled.
+/// Returns whether the user pressed Ctrl-C at a sudo prompt. The login may fail before the signal
+/// is handled.
 pub fn was_interrupted() -> bool {
     WAS_INTERRUPTED.load(Ordering::Relaxed)
 }
@@ -25,7 +26,8 @@ pub fn ask_shared_password() -> Result<SudoAuth, CommandError> {
     Ok(SudoAuth::with_password(password))
 }
 
-/// Returns a [`SudoAuth`] that prompts for the password when a host needs one, if there is a terminal.
+/// Returns a [`SudoAuth`] that prompts for the password when a host needs one, if there is a
+/// terminal.
 pub fn ask_when_needed() -> SudoAuth {
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         SudoAuth::with_prompt(prompt)
@@ -43,7 +45,8 @@ fn prompt(question: &SudoQuestion<'_>) -> Option<SudoPassword> {
         Ok(typed) if typed.is_empty() => question.previous.cloned(),
         Ok(typed) => SudoPassword::new(typed).ok(),
         Err(error) => {
-            // Hidden input delivers Ctrl-C as a key, but the command listens for the signal, so raise that signal.
+            // Hidden input delivers Ctrl-C as a key, but the command listens for the signal, so
+            // raise that signal.
             if error.exit_status() == ExitStatus::INTERRUPTED {
                 WAS_INTERRUPTED.store(true, Ordering::Relaxed);
                 let _ = kill_process(getpid(), Signal::INT);

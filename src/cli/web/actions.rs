@@ -1,4 +1,5 @@
-//! The actions behind the buttons of the web UI. Each action does the same as the corresponding command.
+//! The actions behind the buttons of the web UI. Each action does the same as the corresponding
+//! command.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,8 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::network::hop_table;
 use crate::cli::web::dialog_ui::{DialogContent, DialogUi};
 
-// These match the defaults of `raptor net ping` and `raptor net trace`, but the web UI does not pause between pings.
+// These match the defaults of `raptor net ping` and `raptor net trace`, but the web UI does not
+// pause between pings.
 const PINGS: u64 = 4;
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const TRACE_HOPS_MAX: u8 = 32;
@@ -136,8 +138,8 @@ impl ActionContext {
 ///
 /// # Errors
 ///
-/// Returns the errors of the command that the action stands for. Also fails if the user has agreed to another plan
-/// than the current plan.
+/// Returns the errors of the command that the action stands for. Also fails if the user has agreed
+/// to another plan than the current plan.
 pub async fn perform(
     globals: &GlobalOptions,
     connection: &Connection,
@@ -245,7 +247,8 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
     rollback.write(session, &connection.client).await?;
     let response = in_progress_response(&rollback.request);
 
-    // The web UI shows the progress by itself, but the outcome must still be recorded in the journal.
+    // The web UI shows the progress by itself, but the outcome must still be recorded in the
+    // journal.
     let client = connection.client.clone();
     let session = session.clone();
     spawn(async move {

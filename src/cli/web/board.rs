@@ -10,7 +10,8 @@ use serde_json::json;
 
 pub const EVENTS_KEPT: usize = 500;
 
-/// A kind of update that is streamed to the browser. A tab receives the topics in the order of the variants.
+/// A kind of update that is streamed to the browser. A tab receives the topics in the order of the
+/// variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Topic {
@@ -25,7 +26,8 @@ pub enum Topic {
     Lap,
 }
 
-/// The latest value of each topic, and the recent events, each tagged with the version at which it changed.
+/// The latest value of each topic, and the recent events, each tagged with the version at which it
+/// changed.
 #[derive(Debug, Default)]
 pub struct Board {
     /// A counter that increases with every change.
@@ -34,7 +36,8 @@ pub struct Board {
     lines: BTreeMap<Topic, (u64, String)>,
     /// The recent events, oldest first, each with the version at which it was added.
     events: VecDeque<(u64, Event)>,
-    /// The version at which events were last added. It is zero until the history, even an empty one, has arrived.
+    /// The version at which events were last added. It is zero until the history, even an empty
+    /// one, has arrived.
     events_version: u64,
 }
 
@@ -64,7 +67,8 @@ impl Board {
         self.events_version = 0;
     }
 
-    /// Returns the JSON lines that have changed since the version `seen`, and advances `seen` to the current version.
+    /// Returns the JSON lines that have changed since the version `seen`, and advances `seen` to
+    /// the current version.
     pub fn take_changed_lines(&self, seen: &mut u64) -> String {
         let seen = std::mem::replace(seen, self.version);
         let lines = self.lines.values().filter(|(version, _)| *version > seen);

@@ -1,6 +1,7 @@
 //! Opens the login link in the user's browser.
 //!
-//! Every user on the host can read a process's arguments, so the browser gets a private file that redirects to the link.
+//! Every user on the host can read a process's arguments, so the browser gets a private file that
+//! redirects to the link.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -19,7 +20,8 @@ fn variable(name: &str) -> Option<OsString> {
 
 /// Returns the command that opens a file in the browser.
 ///
-/// Returns `None` if there is no desktop, because the command would then start a text browser in the terminal.
+/// Returns `None` if there is no desktop, because the command would then start a text browser in
+/// the terminal.
 pub fn program() -> Option<OsString> {
     program_on(Platform::CURRENT, variable)
 }
@@ -36,7 +38,8 @@ fn program_on(platform: Platform, variable: impl Fn(&str) -> Option<OsString>) -
 
 /// Opens `link` with `program`, and returns the redirect file, or `None` if that failed.
 ///
-/// Dropping the file deletes it. The caller must keep it, because the browser may read it after `program` has exited.
+/// Dropping the file deletes it. The caller must keep it, because the browser may read it after
+/// `program` has exited.
 pub async fn open(globals: &GlobalOptions, program: OsString, link: &str) -> Option<NamedTempFile> {
     let name = program.display().to_string();
     let reason = match start(program, link) {

@@ -37,7 +37,8 @@ impl DialogUi {
     ///
     /// # Errors
     ///
-    /// Fails if the plan has changed since the dialog showed it, for example because another user has deployed.
+    /// Fails if the plan has changed since the dialog showed it, for example because another user
+    /// has deployed.
     pub(super) fn check_agreement(&self, current: &DialogContent) -> Result<(), CommandError> {
         if *current == self.agreed_plan {
             return Ok(());

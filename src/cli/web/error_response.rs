@@ -1,4 +1,5 @@
-//! The error responses of the web UI's server, which have the same JSON format as the agent's errors.
+//! The error responses of the web UI's server, which have the same JSON format as the agent's
+//! errors.
 
 use axum::Json;
 use axum::http::StatusCode;

@@ -72,7 +72,8 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Returns the request's route if its host, origin and token are acceptable, and otherwise the error to send.
+    /// Returns the request's route if its host, origin and token are acceptable, and otherwise the
+    /// error to send.
     pub fn check(&self, request: &Parts) -> Result<Route, ErrorResponse> {
         let header = |name: &str| request.headers.get(name).map(text);
         let mut hosts = request.headers.get_all(HOST).iter().map(text);
@@ -88,7 +89,8 @@ impl Guard {
         let route = Route::find(request.method.as_str(), request.uri.path());
         let is_same_origin = match header("sec-fetch-site") {
             Some("same-origin") => true,
-            // The user may navigate here from the address bar, or from the redirect file that opens the browser.
+            // The user may navigate here from the address bar, or from the redirect file that opens
+            // the browser.
             Some(_) => route == Some(Route::Page) && header("sec-fetch-dest") == Some("document"),
             // The client is not a browser, or is an old browser.
             None => header(ORIGIN.as_str())
@@ -122,7 +124,8 @@ pub fn unauthorized(message: &str) -> ErrorResponse {
         .with_hint("press Enter in the terminal where `raptor ui` is running, and open the link that it prints")
 }
 
-/// Returns a header value as text. A non-ASCII value becomes an empty string, which is present but matches nothing.
+/// Returns a header value as text. A non-ASCII value becomes an empty string, which is present but
+/// matches nothing.
 fn text(value: &HeaderValue) -> &str {
     value.to_str().unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! Accepts the web UI's connections on a loopback port.
 //!
-//! Every user of this host can connect, so the number of connections is limited. At the limit, a connection that has
-//! not presented the token is closed in favour of the new one.
+//! Every user of this host can connect, so the number of connections is limited. At the limit, a
+//! connection that has not presented the token is closed in favour of the new one.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -30,7 +30,8 @@ pub const DEFAULT_PORT: u16 = 4864;
 /// The maximum number of open connections, which is far below the usual limit of 1,024 open files.
 const CONNECTIONS_MAX: usize = 256;
 
-/// The maximum size of a request's headers, and of the output that is buffered for a slow tab, in bytes.
+/// The maximum size of a request's headers, and of the output that is buffered for a slow tab, in
+/// bytes.
 const BUFFER_SIZE_MAX: usize = 64 * 1024;
 
 /// A connection without a request is closed after this time.
@@ -98,7 +99,8 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) -> Infallible {
     }
 }
 
-/// Serves the HTTP requests on one connection, and sets `is_authenticated` once a request has a valid token.
+/// Serves the HTTP requests on one connection, and sets `is_authenticated` once a request has a
+/// valid token.
 async fn serve_connection(
     stream: TcpStream,
     server: Arc<Server>,

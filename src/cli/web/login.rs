@@ -1,4 +1,5 @@
-//! Tracks the secrets of the web UI's login links. Each link works once, and expires after a few minutes.
+//! Tracks the secrets of the web UI's login links. Each link works once, and expires after a few
+//! minutes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,7 +26,8 @@ impl UnusedLoginLinks {
         self.0.push_back((secret, now));
     }
 
-    /// Consumes the link with this secret. Returns `false` if there is no such link, or if it has expired.
+    /// Consumes the link with this secret. Returns `false` if there is no such link, or if it has
+    /// expired.
     ///
     /// A wrong secret changes nothing, so that an attacker cannot lock the user out.
     pub fn redeem(&mut self, secret: &str, now: Timestamp) -> bool {

@@ -1,4 +1,5 @@
-//! Computes the web UI's overview: a one-sentence summary, and the problems and warnings of `raptor status`.
+//! Computes the web UI's overview: a one-sentence summary, and the problems and warnings of
+//! `raptor status`.
 
 use raptor_api::problems::cluster_problems;
 use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth, ServiceReport};
@@ -71,7 +72,8 @@ fn is_ready(app: &AppStatus) -> bool {
     }
 }
 
-/// Counts the ready tasks against the desired replicas, because a dead member reports no tasks. Ignores jobs.
+/// Counts the ready tasks against the desired replicas, because a dead member reports no tasks.
+/// Ignores jobs.
 fn task_readiness(apps: &[AppStatus]) -> Option<Readiness> {
     let mut readiness = Readiness::default();
     for service in apps.iter().flat_map(|app| &app.services).filter(|service| service.job.is_none())

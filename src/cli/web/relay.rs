@@ -1,4 +1,5 @@
-//! Watches the cluster once on behalf of all browser tabs, because over SSH every stream needs its own session.
+//! Watches the cluster once on behalf of all browser tabs, because over SSH every stream needs its
+//! own session.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,10 +30,12 @@ use crate::cli::web::overview::Overview;
 const HEARTBEAT: &str = "{\"type\":\"heartbeat\"}\n";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often to check whether a cluster has been created or destroyed. The check only reads local files.
+/// How often to check whether a cluster has been created or destroyed. The check only reads local
+/// files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest backoff between attempts to connect. An SSH server may ban a client that fails to log in too often.
+/// The longest backoff between attempts to connect. An SSH server may ban a client that fails to
+/// log in too often.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// The state of the connection to the cluster, as the web UI shows it.
@@ -45,7 +48,8 @@ enum ConnectionState {
     NoCluster,
 }
 
-/// The link between the cluster and the browser tabs. It holds the connection and the latest cluster state.
+/// The link between the cluster and the browser tabs. It holds the connection and the latest
+/// cluster state.
 #[derive(Default)]
 pub struct Relay {
     board: watch::Sender<Board>,
@@ -93,7 +97,8 @@ impl Relay {
         }
     }
 
-    /// Returns the stream of JSON lines for one tab: the current state, followed by changes and heartbeats.
+    /// Returns the stream of JSON lines for one tab: the current state, followed by changes and
+    /// heartbeats.
     pub fn stream_for_tab(&self, with_laps: bool) -> BoxStream<'static, String> {
         let mut board = self.board.subscribe();
         board.mark_changed();
@@ -122,7 +127,8 @@ impl Relay {
                         biased;
                         () = self.lap.closed() => break,
                         () = self.wait_until_lost(Arc::clone(&connection)) => {}
-                        // The error can be ignored, because the cluster watch tells the tabs if the member is gone.
+                        // The error can be ignored, because the cluster watch tells the tabs if the
+                        // member is gone.
                         _ = self.relay_laps(&connection) => {}
                     }
                 }
@@ -139,7 +145,8 @@ impl Relay {
         Ok(())
     }
 
-    /// Connects to the cluster, or waits until a cluster exists, and publishes its state to the tabs.
+    /// Connects to the cluster, or waits until a cluster exists, and publishes its state to the
+    /// tabs.
     pub async fn connect_and_publish(&self, globals: &GlobalOptions) -> Infallible {
         let mut failures = 0;
         loop {
@@ -162,7 +169,8 @@ impl Relay {
         }
     }
 
-    /// Publishes the cluster's updates, reconnecting as needed. Returns when the cluster has been destroyed.
+    /// Publishes the cluster's updates, reconnecting as needed. Returns when the cluster has been
+    /// destroyed.
     async fn follow_cluster(&self, globals: &GlobalOptions, connection: Connection) {
         let mut connection = Arc::new(connection);
         let request = WatchRequest {
@@ -241,7 +249,8 @@ impl Relay {
         }
     }
 
-    /// Tells the tabs why no member is reachable, and prints the reason on the terminal if it has changed.
+    /// Tells the tabs why no member is reachable, and prints the reason on the terminal if it has
+    /// changed.
     fn report(
         &self,
         globals: &GlobalOptions,
@@ -274,7 +283,8 @@ impl Relay {
     }
 }
 
-/// Returns a stream that yields `read(value)` whenever the watched value changes. A slow consumer skips values.
+/// Returns a stream that yields `read(value)` whenever the watched value changes. A slow consumer
+/// skips values.
 fn changes<T: Send + Sync>(
     receiver: watch::Receiver<T>,
     read: impl FnMut(&T) -> String + Send,
@@ -286,7 +296,8 @@ fn changes<T: Send + Sync>(
     })
 }
 
-/// Waits until the home directory no longer knows the cluster. With `--connect`, this never completes.
+/// Waits until the home directory no longer knows the cluster. With `--connect`, this never
+/// completes.
 async fn wait_until_destroyed(globals: &GlobalOptions, status: &AgentStatus) {
     loop {
         sleep(POLL_INTERVAL).await;

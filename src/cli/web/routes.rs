@@ -42,8 +42,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request may wait for a permit from its [`ConcurrencyLimit`].
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for fetching a member's routes. It is shorter than [`PERMIT_TIMEOUT`], so that a hanging member does not
-/// make requests about other members fail.
+/// The timeout for fetching a member's routes. It is shorter than [`PERMIT_TIMEOUT`], so that a
+/// hanging member does not make requests about other members fail.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How many past lines of each task a log view starts with.
@@ -198,8 +198,8 @@ pub async fn respond(
             let request = read(body).await?;
             let permit = server.limits.actions.acquire().await?;
             let connection = server.relay.connection()?;
-            // Run the action on its own task, so that closing the tab cannot cancel it between making a change and
-            // recording the change in the journal.
+            // Run the action on its own task, so that closing the tab cannot cancel it between
+            // making a change and recording the change in the journal.
             let running = spawn(async move {
                 (actions::perform(&server.globals, &connection, request).await, permit)
             });

@@ -1,8 +1,8 @@
-//! The values that a deploy stores encrypted: the secrets of the Compose file, the sensitive settings of each
-//! service, and the key of the app's project files.
+//! The values that a deploy stores encrypted: the secrets of the Compose file, the sensitive
+//! settings of each service, and the key of the app's project files.
 //!
-//! The name of each secret depends on its value. A new value therefore makes a new revision, and every
-//! revision finds its own values after a rollback or a merge.
+//! The name of each secret depends on its value. A new value therefore makes a new revision, and
+//! every revision finds its own values after a rollback or a merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,8 @@ use crate::session::Session;
 /// full member, and this many keys take up half of the deploy's single write.
 const MAX_RECIPIENT_KEYS: usize = 1000;
 
-/// The secrets of one app during a deploy: those that the cluster has, and those that the deploy will add.
+/// The secrets of one app during a deploy: those that the cluster has, and those that the deploy
+/// will add.
 pub struct AppSecrets {
     app: String,
     /// The number of full members, each of which can decrypt every secret.
@@ -45,14 +46,16 @@ pub struct AppSecrets {
     records: SecretRecords,
     /// The revisions that the document still has, with the current revisions first.
     kept: Vec<AppSpec>,
-    /// The decrypted values of the app's existing secrets, by name. Secrets that cannot be decrypted are missing.
+    /// The decrypted values of the app's existing secrets, by name. Secrets that cannot be
+    /// decrypted are missing.
     stored: BTreeMap<String, Zeroizing<String>>,
     /// The values that this deploy needs, by secret name. Some of them may already be stored.
     new: BTreeMap<Name, Zeroizing<String>>,
 }
 
 impl AppSecrets {
-    /// Fetches the key and the existing secrets of `app`. Fails if the connected member is a worker.
+    /// Fetches the key and the existing secrets of `app`. Fails if the connected member is a
+    /// worker.
     pub async fn load(
         session: &Session,
         connection: &Connection,
@@ -100,8 +103,8 @@ impl AppSecrets {
         })
     }
 
-    /// Chooses a value-dependent name for each secret of the Compose file, and makes the services and routes in
-    /// `reading` refer to those names.
+    /// Chooses a value-dependent name for each secret of the Compose file, and makes the services
+    /// and routes in `reading` refer to those names.
     pub fn name_compose_secrets(
         &mut self,
         reading: &mut ParsedProject,
@@ -129,8 +132,9 @@ impl AppSecrets {
         Ok(())
     }
 
-    /// Returns the key that encrypts the app's project files, and records the name of its secret in `spec`. The key
-    /// of an earlier revision is reused, so that unchanged files need no new upload.
+    /// Returns the key that encrypts the app's project files, and records the name of its secret in
+    /// `spec`. The key of an earlier revision is reused, so that unchanged files need no new
+    /// upload.
     pub fn ensure_project_files_key(&mut self, spec: &mut AppSpec) -> AppKey {
         let mut kept =
             self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
@@ -222,8 +226,8 @@ impl AppSecrets {
         }
     }
 
-    /// Returns the name of the secret in which an earlier revision has the same `values` for `service`. Using a
-    /// different secret would replace the tasks of the service.
+    /// Returns the name of the secret in which an earlier revision has the same `values` for
+    /// `service`. Using a different secret would replace the tasks of the service.
     fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
         let own_prefix = format!("service {service} ");
         let is_same = |secret: &&String| {
@@ -247,7 +251,8 @@ impl AppSecrets {
         name.to_string()
     }
 
-    /// Returns the document changes that store the secrets which `spec` needs and the cluster does not have yet.
+    /// Returns the document changes that store the secrets which `spec` needs and the cluster does
+    /// not have yet.
     pub async fn changes_to_store_new(
         &self,
         session: &Session,
@@ -275,8 +280,8 @@ impl AppSecrets {
         Ok(changes)
     }
 
-    /// Returns the document changes that delete the app's secrets which neither `spec` nor an earlier revision
-    /// uses.
+    /// Returns the document changes that delete the app's secrets which neither `spec` nor an
+    /// earlier revision uses.
     pub fn changes_to_delete_unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
         let needed: BTreeSet<&str> =
             self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
@@ -285,7 +290,8 @@ impl AppSecrets {
         unused.map(|(name, _)| fields::secret(name.as_str()).unset()).collect()
     }
 
-    /// Returns the names of all existing and new secrets, except those that raptor generated for `spec`.
+    /// Returns the names of all existing and new secrets, except those that raptor generated for
+    /// `spec`.
     pub fn user_visible_names(&self, spec: &AppSpec) -> BTreeSet<String> {
         let mut names: BTreeSet<String> =
             self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
@@ -301,7 +307,8 @@ impl AppSecrets {
     }
 }
 
-/// Rejects basic-auth passwords and TLS certificates from the user's files that the gateway could not use.
+/// Rejects basic-auth passwords and TLS certificates from the user's files that the gateway could
+/// not use.
 fn check_route_secrets(reading: &ParsedProject) -> Result<(), CommandError> {
     let value = |name: &str| {
         reading.secrets.iter().find(|secret| secret.name == name).map(|secret| &secret.value)

@@ -1,7 +1,8 @@
-//! Changes an app that is deployed: restarts, stops, starts or scales a service, or rolls the app back.
+//! Changes an app that is deployed: restarts, stops, starts or scales a service, or rolls the app
+//! back.
 //!
-//! Each change is first built as a value, whose `request` field serves as its plan, and is performed afterwards.
-//! Nothing in this module prints or prompts.
+//! Each change is first built as a value, whose `request` field serves as its plan, and is
+//! performed afterwards. Nothing in this module prints or prompts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,17 +51,19 @@ pub(crate) struct ChangeWording<'a> {
     pub(crate) suffix: &'a str,
 }
 
-/// A change of one service: a write to the document, and the condition under which the write has taken effect.
+/// A change of one service: a write to the document, and the condition under which the write has
+/// taken effect.
 pub struct ServiceWrite {
     app: String,
     service: String,
     /// The write to the document, which a dry run shows as the plan.
     pub request: WriteRequest,
     event: AuditEvent,
-    /// The timestamp of the job run that this change requests. `None` if the change does not run a job.
+    /// The timestamp of the job run that this change requests. `None` if the change does not run a
+    /// job.
     trigger: Option<Timestamp>,
-    /// The report of the service before the change, if it is a job with zero replicas. Such a job disappears from
-    /// the app's status when its run finishes.
+    /// The report of the service before the change, if it is a job with zero replicas. Such a job
+    /// disappears from the app's status when its run finishes.
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
@@ -69,7 +72,8 @@ pub struct ServiceWrite {
 }
 
 impl ServiceWrite {
-    /// Prepares to write `change`, which has taken effect as soon as a report of the service passes `is_done`.
+    /// Prepares to write `change`, which has taken effect as soon as a report of the service passes
+    /// `is_done`.
     pub(crate) fn new(
         target: AppService<'_>,
         wording: ChangeWording<'_>,
@@ -118,8 +122,8 @@ impl ServiceWrite {
     ///
     /// # Errors
     ///
-    /// Fails if the write fails, if the user interrupts, if the service is removed or the job fails, or if the
-    /// change has no effect within five minutes.
+    /// Fails if the write fails, if the user interrupts, if the service is removed or the job
+    /// fails, or if the change has no effect within five minutes.
     pub async fn perform(
         &self,
         session: &Session,
@@ -149,8 +153,8 @@ impl ServiceWrite {
         }
     }
 
-    /// Polls the document until the move to `destination` is abandoned or replaced, and returns the error for that.
-    /// Never returns if the move succeeds.
+    /// Polls the document until the move to `destination` is abandoned or replaced, and returns the
+    /// error for that. Never returns if the move succeeds.
     async fn failure_of_move(&self, client: &ApiClient, destination: NodeId) -> CommandError {
         loop {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
@@ -313,7 +317,8 @@ pub fn prepare_stop(target: AppService<'_>) -> ServiceWrite {
         report.desired_replicas() == Some(0) && report.tasks.is_empty()
     });
 
-    // Otherwise a run that was skipped before the pause would be reported as missed after the pause.
+    // Otherwise a run that was skipped before the pause would be reported as missed after the
+    // pause.
     if service.job.as_ref().is_some_and(|job| job.schedule.is_some()) {
         let trigger = IntentFields(&app.app).job_triggers().entry(&service.service);
         write.request.changes.push(trigger.unset());
@@ -407,13 +412,13 @@ pub struct RolledBack {
 }
 
 impl Rollback {
-    /// Prepares a rollback to the revision whose id starts with `prefix`, or to the previous revision if `prefix`
-    /// is `None`.
+    /// Prepares a rollback to the revision whose id starts with `prefix`, or to the previous
+    /// revision if `prefix` is `None`.
     ///
     /// # Errors
     ///
-    /// Fails if the app was removed, if there is not exactly one such revision, or if another app now uses one of
-    /// its ports.
+    /// Fails if the app was removed, if there is not exactly one such revision, or if another app
+    /// now uses one of its ports.
     pub async fn prepare(
         client: &ApiClient,
         app: String,
@@ -502,7 +507,8 @@ impl Rollback {
     ///
     /// # Errors
     ///
-    /// Fails if the revision does not become ready, if the user interrupts, or if the agent stays unreachable.
+    /// Fails if the revision does not become ready, if the user interrupts, or if the agent stays
+    /// unreachable.
     pub async fn wait_and_record(
         self,
         session: &Session,
@@ -529,8 +535,8 @@ impl Rollback {
     }
 }
 
-/// Returns the default target of a rollback: the revision that still runs during a deploy, and otherwise the one
-/// that ran before the current revision.
+/// Returns the default target of a rollback: the revision that still runs during a deploy, and
+/// otherwise the one that ran before the current revision.
 pub(super) fn default_rollback_target(record: &AppRecord) -> Option<&Revision> {
     let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
         && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());

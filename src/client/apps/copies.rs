@@ -1,4 +1,5 @@
-//! Snapshots an app's volumes before a deploy, and describes how the deploy changes their replication.
+//! Snapshots an app's volumes before a deploy, and describes how the deploy changes their
+//! replication.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use tokio::time::timeout;
 use crate::display::format_duration;
 use crate::error::CommandError;
 
-/// How long a command waits for an optional snapshot. A volume's first snapshot may take hours, and must not hold
-/// up a deploy.
+/// How long a command waits for an optional snapshot. A volume's first snapshot may take hours, and
+/// must not hold up a deploy.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A snapshot of an app's volumes that was taken just before a deploy.
@@ -34,8 +35,8 @@ pub struct PreDeploySnapshot {
     pub commands: Vec<String>,
 }
 
-/// Returns the lines of a deploy plan that describe new data, and changes to replication and failover, when `spec`
-/// replaces the running revision of `record`.
+/// Returns the lines of a deploy plan that describe new data, and changes to replication and
+/// failover, when `spec` replaces the running revision of `record`.
 pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
     let before = running.map(copy_exclusions_by_name).unwrap_or_default();
@@ -72,8 +73,8 @@ pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec
     lines
 }
 
-/// Takes a snapshot of all replicated volumes if `spec` changes an image of the app. Returns `None` if no snapshot
-/// was needed or none succeeded. A failure is only a warning.
+/// Takes a snapshot of all replicated volumes if `spec` changes an image of the app. Returns `None`
+/// if no snapshot was needed or none succeeded. A failure is only a warning.
 pub(crate) async fn snapshot_before_deploy(
     client: &ApiClient,
     record: Option<&AppRecord>,
@@ -120,8 +121,8 @@ pub(crate) async fn snapshot_before_deploy(
     Some(PreDeploySnapshot { name, volumes, commands })
 }
 
-/// Returns sentences for the user that say where newly replicated volumes are copied to, and what a changed
-/// `failover` setting does. `before` is the record of the app before the deploy.
+/// Returns sentences for the user that say where newly replicated volumes are copied to, and what a
+/// changed `failover` setting does. `before` is the record of the app before the deploy.
 pub async fn describe_new_replication(
     client: &ApiClient,
     app: &str,
@@ -226,7 +227,8 @@ pub enum SnapshotError {
 /// Takes a snapshot as one step of a larger command.
 ///
 /// # Errors
-/// Fails if the owner cannot take it. Unless the request names a volume, it times out after a minute.
+/// Fails if the owner cannot take it. Unless the request names a volume, it times out after a
+/// minute.
 pub async fn take_snapshot(
     client: &ApiClient,
     request: &TakeSnapshot,

@@ -16,7 +16,8 @@ pub fn environment_variables() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the name of the app that `raptor deploy` would deploy from the current directory, if there is one.
+/// Returns the name of the app that `raptor deploy` would deploy from the current directory, if
+/// there is one.
 pub(crate) fn current_app() -> Option<String> {
     let directory = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
     find_app_name(
@@ -25,8 +26,8 @@ pub(crate) fn current_app() -> Option<String> {
     )
 }
 
-/// Returns whether `service` is part of the app's running revision. A service that was deployed with zero replicas
-/// and never scaled, as after `service run`, does not count.
+/// Returns whether `service` is part of the app's running revision. A service that was deployed
+/// with zero replicas and never scaled, as after `service run`, does not count.
 pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
     let Some(record) = record else { return false };
     let spec = running_spec(record).and_then(|spec| spec.services.get(service));

@@ -1,5 +1,5 @@
-//! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for its effect. The
-//! rules are in [`raptor_api::deploy`].
+//! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for
+//! its effect. The rules are in [`raptor_api::deploy`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -47,7 +47,8 @@ use crate::machines::machine_shell::Targets;
 use crate::network::port_check::{self, PortCheck};
 use crate::session::Session;
 
-/// A revision of an app that is prepared for deployment. Nothing has been written to the cluster yet.
+/// A revision of an app that is prepared for deployment. Nothing has been written to the cluster
+/// yet.
 pub struct PreparedDeploy {
     connection: Connection,
     started: Instant,
@@ -93,7 +94,8 @@ pub struct DeployPlan {
     pub revision: Revision,
     /// How each service will change.
     pub changes: Vec<ServiceChange>,
-    /// Descriptions of the existing volumes, directories and containers that were found on the members.
+    /// Descriptions of the existing volumes, directories and containers that were found on the
+    /// members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
     /// Sentences about changes to the replication and failover of the app's data.
@@ -107,10 +109,12 @@ pub struct DeployPlan {
     /// Descriptions of the ports that are opened to the internet only if the user agrees.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs_consent: Vec<String>,
-    /// Descriptions of the tasks, traffic and secrets that each worker will receive, keyed by the worker's name.
+    /// Descriptions of the tasks, traffic and secrets that each worker will receive, keyed by the
+    /// worker's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<Name, Vec<String>>,
-    /// The scheduler's steps, in order. Empty in the result of [`PreparedDeploy::plan_without_steps`].
+    /// The scheduler's steps, in order. Empty in the result of
+    /// [`PreparedDeploy::plan_without_steps`].
     pub steps: Vec<Step>,
 }
 
@@ -131,11 +135,11 @@ pub struct Deployed {
     pub services: Vec<ServiceReport>,
     /// The reason why the deploy failed. `None` if it did not fail.
     pub error: Option<DeployFailure>,
-    /// How many seconds each service had no ready task, keyed by service name. Services without downtime are
-    /// missing.
+    /// How many seconds each service had no ready task, keyed by service name. Services without
+    /// downtime are missing.
     pub downtime_seconds: BTreeMap<String, f64>,
-    /// The jobs and stateful services that ran a task of the failed revision, and may therefore have changed data.
-    /// Empty unless the deploy was given up.
+    /// The jobs and stateful services that ran a task of the failed revision, and may therefore
+    /// have changed data. Empty unless the deploy was given up.
     pub may_have_written: Vec<String>,
     /// The snapshot that was taken before the deploy, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,7 +147,8 @@ pub struct Deployed {
     /// Sentences that say where the app's new volumes are copied to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<String>,
-    /// Whether Compose's containers were seen running again after a failed takeover. `None` in all other cases.
+    /// Whether Compose's containers were seen running again after a failed takeover. `None` in all
+    /// other cases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_compose_back: Option<bool>,
     /// The revision that runs now. It differs from `revision` after an automatic rollback.
@@ -177,13 +182,14 @@ pub enum FailureKind {
 }
 
 impl PreparedDeploy {
-    /// Builds a revision from `reading`: locates the app's data, reads the mounted files, pins the images and
-    /// encrypts the secrets. If `only` is not empty, the services that it does not name stay as they are.
+    /// Builds a revision from `reading`: locates the app's data, reads the mounted files, pins the
+    /// images and encrypts the secrets. If `only` is not empty, the services that it does not name
+    /// stay as they are.
     ///
     /// # Errors
     ///
-    /// Fails if the cluster is unreachable, if a file or image cannot be read, or if the revision conflicts with
-    /// the cluster, for example over a port or a volume.
+    /// Fails if the cluster is unreachable, if a file or image cannot be read, or if the revision
+    /// conflicts with the cluster, for example over a port or a volume.
     pub async fn prepare(
         session: &Session,
         connection: Connection,
@@ -297,12 +303,14 @@ impl PreparedDeploy {
         })
     }
 
-    /// Determines where the ports will be open. Without this step, the deploy opens no port to the internet.
+    /// Determines where the ports will be open. Without this step, the deploy opens no port to the
+    /// internet.
     pub(crate) async fn plan_ports(&mut self, session: &Session) {
         if self.spec.services.values().all(|service| service.ports.is_empty()) {
             return;
         }
-        // If the placement of the tasks is unknown, the user is asked for consent about more members.
+        // If the placement of the tasks is unknown, the user is asked for consent about more
+        // members.
         let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
         let Self { record, spec, networks, .. } = &*self;
         self.exposure = exposure::plan(session, record.as_ref(), spec, networks, &steps);
@@ -315,8 +323,8 @@ impl PreparedDeploy {
         }
     }
 
-    /// Warns of published ports that this host cannot reach. Checks the connected member, whose address the result
-    /// shows, and the member on which a takeover happened.
+    /// Warns of published ports that this host cannot reach. Checks the connected member, whose
+    /// address the result shows, and the member on which a takeover happened.
     pub(crate) async fn warn_of_unreachable_ports(&self, session: &Session, deployed: &Deployed) {
         if deployed.error.is_some() || deployed.published.is_empty() {
             return;
@@ -345,8 +353,8 @@ impl PreparedDeploy {
         }
     }
 
-    /// Returns the result of the deploy if this revision already runs unchanged and is ready. Returns `None` if
-    /// there is something to deploy.
+    /// Returns the result of the deploy if this revision already runs unchanged and is ready.
+    /// Returns `None` if there is something to deploy.
     pub(crate) async fn result_if_unchanged(&self) -> Result<Option<Deployed>, CommandError> {
         let status = self.connection.client.apps().await?.into_iter().find(|status| {
             status.app == self.spec.name
@@ -402,7 +410,8 @@ impl PreparedDeploy {
                 .collect();
             items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
             items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
-            // The deploy has already rejected the secrets of other owners, so their records are not needed.
+            // The deploy has already rejected the secrets of other owners, so their records are not
+            // needed.
             let secrets = grant.secrets(&SecretRecords::new());
             items.extend(secrets.intersection(&self.secrets).map(|name| format!("secret {name}")));
             if !items.is_empty() {
@@ -430,7 +439,8 @@ impl PreparedDeploy {
         Ok(DeployPlan { steps, ..self.plan_without_steps() })
     }
 
-    /// Records a repeated deploy of the running revision, and which members have the app's data now.
+    /// Records a repeated deploy of the running revision, and which members have the app's data
+    /// now.
     pub(crate) async fn record_repeat(&self) -> Result<(), CommandError> {
         let mut changes = self.data_writes.clone();
         if let Some(record) = &self.record {
@@ -443,13 +453,13 @@ impl PreparedDeploy {
         Ok(())
     }
 
-    /// Copies files and images to the cluster, writes the revision, and waits for the result unless `detach` is
-    /// set.
+    /// Copies files and images to the cluster, writes the revision, and waits for the result unless
+    /// `detach` is set.
     ///
     /// # Errors
     ///
-    /// Fails if an upload or a write fails, or if the user interrupts. A revision that does not become ready is
-    /// reported in [`Deployed::error`] instead.
+    /// Fails if an upload or a write fails, or if the user interrupts. A revision that does not
+    /// become ready is reported in [`Deployed::error`] instead.
     pub async fn perform(
         &self,
         session: &Session,
@@ -497,8 +507,8 @@ impl PreparedDeploy {
             self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
         let (mut outcome, effects) =
             follow_attempt(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
-        // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow` has not waited
-        // for them.
+        // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow`
+        // has not waited for them.
         if outcome.result == DeployResult::Deployed
             && self
                 .record
@@ -525,7 +535,8 @@ impl PreparedDeploy {
             deployed.copies = copies::describe_new_replication(client, app, self.record.as_ref())
                 .await
                 .unwrap_or_default();
-            // An unreachable member may still serve an old revision, even if the app was removed in between.
+            // An unreachable member may still serve an old revision, even if the app was removed in
+            // between.
             if let Ok(unconfirmed) = UnconfirmedMembers::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
                 && !self.warnings.contains(&warning)
@@ -546,8 +557,8 @@ impl PreparedDeploy {
         Ok(deployed)
     }
 
-    /// Builds the result of the deploy from `outcome`. `has_no_member` says that no member could run one of the
-    /// tasks.
+    /// Builds the result of the deploy from `outcome`. `has_no_member` says that no member could
+    /// run one of the tasks.
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
         let DeployOutcome { result, status, error } = outcome.fail_if_port_taken();
         let mut services = Vec::new();
@@ -584,8 +595,8 @@ impl PreparedDeploy {
     }
 }
 
-/// Returns the member that the app's first deploy was connected to, if it is still a member. The host directories
-/// that the app mounts are on that member.
+/// Returns the member that the app's first deploy was connected to, if it is still a member. The
+/// host directories that the app mounts are on that member.
 fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
     record?.intent.node.filter(|node| members.iter().any(|member| member.id == *node))
 }
@@ -658,7 +669,8 @@ async fn confirm_taken_ports(
     Ok(if let WaitOutcome::Done(later) = waited.await? { later } else { outcome })
 }
 
-/// Reports the state of each service to `progress` if it has changed. `shown` has the last text for each service.
+/// Reports the state of each service to `progress` if it has changed. `shown` has the last text for
+/// each service.
 fn show_progress(
     status: &AppStatus,
     shown: &mut BTreeMap<String, String>,

@@ -1,5 +1,5 @@
-//! Tracks the side effects of a deploy, as far as the waiting command can see them: downtime, and tasks that may
-//! have written data.
+//! Tracks the side effects of a deploy, as far as the waiting command can see them: downtime, and
+//! tasks that may have written data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

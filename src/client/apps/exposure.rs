@@ -17,7 +17,8 @@ use crate::session::Session;
 /// The network situation of each member, keyed by its id.
 pub type MemberNetworks = BTreeMap<NodeId, MemberNetwork>;
 
-/// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's `steps` say.
+/// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's
+/// `steps` say.
 pub fn plan(
     session: &Session,
     record: Option<&AppRecord>,
@@ -35,8 +36,8 @@ pub fn plan(
     plan_exposure(&placed, old, spec, networks, session.yes || session.ui.can_confirm())
 }
 
-/// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose opens a port on
-/// all interfaces by default, but such a member opens it only on loopback.
+/// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose
+/// opens a port on all interfaces by default, but such a member opens it only on loopback.
 pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan: &mut DataPlan) {
     let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
     let is_local = member.is_some_and(|member| member.is_local);
@@ -53,7 +54,8 @@ pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan:
     }
 }
 
-/// Rejects `spec` if it publishes a port twice, or a port that another app already uses, as Docker does.
+/// Rejects `spec` if it publishes a port twice, or a port that another app already uses, as Docker
+/// does.
 pub(crate) fn reject_taken_port(
     apps: &AppRecords,
     old: Option<&AppSpec>,
@@ -75,7 +77,8 @@ pub(crate) fn reject_taken_port(
         .with_hint(hint))
 }
 
-/// Returns a warning for each service or port of `spec` that is limited to a member which does not exist.
+/// Returns a warning for each service or port of `spec` that is limited to a member which does not
+/// exist.
 pub(crate) fn unknown_member_warnings(
     spec: &AppSpec,
     networks: &MemberNetworks,

@@ -27,10 +27,11 @@ pub struct HistoryRow {
     pub state: &'static str,
     /// The reason why the attempt failed, if it did.
     pub error: Option<String>,
-    /// The differences from the revision that this deploy replaced. Empty if either revision has been pruned.
+    /// The differences from the revision that this deploy replaced. Empty if either revision has
+    /// been pruned.
     pub changes: Vec<ServiceChange>,
-    /// The image of each service that runs in a container, keyed by service name. Empty if the revision has been
-    /// pruned.
+    /// The image of each service that runs in a container, keyed by service name. Empty if the
+    /// revision has been pruned.
     pub images: BTreeMap<String, String>,
 }
 

@@ -54,8 +54,8 @@ struct PinnedImage {
     warning: Option<String>,
 }
 
-/// Returns every image reference of `service` with its pull policy. The images of `pre_start` commands have no
-/// policy.
+/// Returns every image reference of `service` with its pull policy. The images of `pre_start`
+/// commands have no policy.
 fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
     let mut references = Vec::new();
     if let Runtime::Docker { image, pull } = &mut service.runtime {
@@ -69,8 +69,8 @@ fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPo
     references
 }
 
-/// Returns the pinned references and pull policies of the `last` revision, keyed by the reference without its
-/// digest.
+/// Returns the pinned references and pull policies of the `last` revision, keyed by the reference
+/// without its digest.
 fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
     let mut last = last.cloned().unwrap_or_default();
     let mut pins = BTreeMap::new();
@@ -84,8 +84,9 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
     pins
 }
 
-/// Pins each image of `app` to a digest, so that all members run the same image. Returns the images that must be
-/// pushed from this host. A dry run contacts no registry, and reuses the digests of the `last` revision.
+/// Pins each image of `app` to a digest, so that all members run the same image. Returns the images
+/// that must be pushed from this host. A dry run contacts no registry, and reuses the digests of
+/// the `last` revision.
 pub(crate) async fn pin_images(
     session: &Session,
     client: &ApiClient,
@@ -147,8 +148,9 @@ pub(crate) async fn pin_images(
     Ok(images)
 }
 
-/// Restricts each service to the CPU architectures that its image supports. `found` maps pinned references to
-/// architectures. If the registry gave none, the service keeps those of the `last` revision.
+/// Restricts each service to the CPU architectures that its image supports. `found` maps pinned
+/// references to architectures. If the registry gave none, the service keeps those of the `last`
+/// revision.
 fn set_architectures(
     app: &mut AppSpec,
     last: Option<&AppSpec>,
@@ -169,8 +171,8 @@ fn set_architectures(
     }
 }
 
-/// Resolves `image` to a digest, from this host's Docker or through the agent. `last` is the pinned reference of
-/// the previous revision, which is kept if the registry is unreachable.
+/// Resolves `image` to a digest, from this host's Docker or through the agent. `last` is the pinned
+/// reference of the previous revision, which is kept if the registry is unreachable.
 async fn pin(
     client: &ApiClient,
     docker: &DockerImages,
@@ -242,8 +244,8 @@ async fn pin(
     })
 }
 
-/// Copies an image from this host to the connected member, sending only the layers that the member lacks. Returns
-/// the number of bytes sent.
+/// Copies an image from this host to the connected member, sending only the layers that the member
+/// lacks. Returns the number of bytes sent.
 ///
 /// # Errors
 ///
@@ -285,7 +287,8 @@ pub async fn push_image(
     }
 }
 
-/// The exported files of an image, in a temporary directory that is deleted when this value is dropped.
+/// The exported files of an image, in a temporary directory that is deleted when this value is
+/// dropped.
 struct SavedImage {
     files: ImageFiles,
     _directory: TempDir,
@@ -311,8 +314,8 @@ async fn save(
 }
 
 impl SavedImage {
-    /// Uploads the files that the member lacks, and has it load the image. Returns their uncompressed size in
-    /// bytes.
+    /// Uploads the files that the member lacks, and has it load the image. Returns their
+    /// uncompressed size in bytes.
     async fn send(
         &self,
         Connection { client, endpoint, .. }: &Connection,
@@ -358,7 +361,8 @@ impl SavedImage {
 /// The number of hex digits of an image's id that go into its content tag.
 const TAG_DIGITS: usize = 12;
 
-/// Returns `image` with its tag replaced by the first digits of `id`, so that the tag identifies the content.
+/// Returns `image` with its tag replaced by the first digits of `id`, so that the tag identifies
+/// the content.
 fn content_tag(image: &str, id: &str) -> String {
     let repository = match image.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => repository,
@@ -368,8 +372,9 @@ fn content_tag(image: &str, id: &str) -> String {
     format!("{repository}:{digits}")
 }
 
-/// Removes the builds of services that have both `image` and `build` if the image exists locally or can be pulled,
-/// as Compose does. An image that raptor built earlier is built again, because its files may have changed.
+/// Removes the builds of services that have both `image` and `build` if the image exists locally or
+/// can be pulled, as Compose does. An image that raptor built earlier is built again, because its
+/// files may have changed.
 pub(crate) async fn drop_needless_builds(
     session: &Session,
     client: &ApiClient,
@@ -402,7 +407,8 @@ pub(crate) async fn drop_needless_builds(
     }
 }
 
-/// Builds all images. Each gets a tag that names its content, so that a changed image is a changed revision.
+/// Builds all images. Each gets a tag that names its content, so that a changed image is a changed
+/// revision.
 pub(crate) async fn build_images(
     session: &Session,
     client: &ApiClient,
@@ -423,8 +429,8 @@ pub(crate) async fn build_images(
     Ok(())
 }
 
-/// Chooses a `--platform` for each build that needs one to run on the members, keyed by service name. Skips builds
-/// for which the user has chosen a platform.
+/// Chooses a `--platform` for each build that needs one to run on the members, keyed by service
+/// name. Skips builds for which the user has chosen a platform.
 async fn build_platforms(
     session: &Session,
     client: &ApiClient,

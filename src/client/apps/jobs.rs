@@ -30,7 +30,8 @@ pub(crate) enum JobFailure {
     Ended { job: String, state: JobState },
 }
 
-/// Returns the result of the run that was requested `at`, or of a later run. Returns `None` until that run has ended.
+/// Returns the result of the run that was requested `at`, or of a later run. Returns `None` until
+/// that run has ended.
 pub(crate) fn requested_run_outcome(
     service: &ServiceReport,
     at: Timestamp,
@@ -49,7 +50,8 @@ pub(crate) fn requested_run_outcome(
     })
 }
 
-/// Waits for the requested `jobs` of a successful deploy. Returns a failed outcome if one of them does not succeed.
+/// Waits for the requested `jobs` of a successful deploy. Returns a failed outcome if one of them
+/// does not succeed.
 pub(crate) async fn wait_for_jobs(
     client: &ApiClient,
     app: &str,
@@ -77,8 +79,8 @@ pub(crate) async fn wait_for_jobs(
     }
 }
 
-/// Returns a warning for each of `jobs` whose last run has an unknown outcome, and may have done some or all of its
-/// work.
+/// Returns a warning for each of `jobs` whose last run has an unknown outcome, and may have done
+/// some or all of its work.
 pub(crate) fn unknown_outcome_warnings(
     record: Option<&AppRecord>,
     jobs: &BTreeSet<String>,

@@ -29,14 +29,15 @@ pub struct DataMoves {
     pub drain: DrainForecast,
 }
 
-/// A planned move of services with their volumes, with the size of the data and, once performed, the result.
+/// A planned move of services with their volumes, with the size of the data and, once performed,
+/// the result.
 #[derive(Debug, Clone, Serialize)]
 pub struct SizedMove {
     /// The services and volumes that move, and their source and target members.
     #[serde(flatten)]
     pub plan: DataMove,
-    /// The total size of the volumes. `None` if it is unknown, for example because a volume has too many files to
-    /// count.
+    /// The total size of the volumes. `None` if it is unknown, for example because a volume has too
+    /// many files to count.
     size_bytes: Option<u64>,
     /// The result of the move. `None` until the move has been performed.
     #[serde(flatten)]
@@ -99,8 +100,8 @@ impl SizedMove {
         )
     }
 
-    /// Describes the result of the move, including the data left on the source. Returns `None` if the move has not
-    /// been performed.
+    /// Describes the result of the move, including the data left on the source. Returns `None` if
+    /// the move has not been performed.
     pub fn describe_result(&self) -> Option<String> {
         let moved = self.moved.as_ref()?;
         let DataMove { source_name, target_name, volumes, .. } = &self.plan;

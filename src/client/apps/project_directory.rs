@@ -1,7 +1,9 @@
-//! Builds the file manifest of a new revision from the project directory and the manifests of earlier revisions.
+//! Builds the file manifest of a new revision from the project directory and the manifests of
+//! earlier revisions.
 //!
-//! A manifest lists the project files that services mount. A *written* path is one that a service may write to, so
-//! a deploy merges its changes into the member's data. Every other mount is a read-only copy.
+//! A manifest lists the project files that services mount. A *written* path is one that a service
+//! may write to, so a deploy merges its changes into the member's data. Every other mount is a
+//! read-only copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -58,7 +60,8 @@ impl FileChanges {
         *self == Self::default()
     }
 
-    /// Returns whether the deploy may delete files on the member, which needs the user's confirmation.
+    /// Returns whether the deploy may delete files on the member, which needs the user's
+    /// confirmation.
     pub fn removes_data(&self) -> bool {
         !self.deleted.is_empty() || !self.unknown.is_empty()
     }
@@ -94,8 +97,8 @@ impl FileChanges {
 }
 
 impl MountedFiles {
-    /// Reads the files that the services in `only` (all services if it is empty) mount from `directory`. Sets the
-    /// digests of their mounts and the manifest in `spec`.
+    /// Reads the files that the services in `only` (all services if it is empty) mount from
+    /// `directory`. Sets the digests of their mounts and the manifest in `spec`.
     pub async fn prepare(
         client: &ApiClient,
         directory: &str,
@@ -139,7 +142,8 @@ impl MountedFiles {
         Ok(files)
     }
 
-    /// Does the blocking part of [`Self::prepare`]: scans and hashes the files, and builds the manifest.
+    /// Does the blocking part of [`Self::prepare`]: scans and hashes the files, and builds the
+    /// manifest.
     fn read(
         directory: &Path,
         spec: &mut AppSpec,
@@ -204,8 +208,8 @@ impl MountedFiles {
 struct DeployedFiles {
     /// The key that encrypts the app's project files.
     key: AppKey,
-    /// The revisions that the document still has. Later entries are more likely to match the files on the member's
-    /// disk.
+    /// The revisions that the document still has. Later entries are more likely to match the files
+    /// on the member's disk.
     specs: Vec<AppSpec>,
     /// The manifests of those revisions that the member still has, keyed by digest.
     manifests: BTreeMap<String, Manifest>,
@@ -216,7 +220,8 @@ struct DeployedFiles {
 }
 
 impl DeployedFiles {
-    /// Collects the revisions and data paths of `record`. The caller fills in `manifests` and `stored`.
+    /// Collects the revisions and data paths of `record`. The caller fills in `manifests` and
+    /// `stored`.
     fn from_record(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
             revision == record.intent.desired.revision()
@@ -254,7 +259,8 @@ impl DeployedFiles {
         self.key.keyed_hash::<32>(subtree_digest(tree, top).as_bytes())
     }
 
-    /// Returns the writable mounts of all earlier revisions, each with its manifest if the member has it.
+    /// Returns the writable mounts of all earlier revisions, each with its manifest if the member
+    /// has it.
     fn mounts(&self) -> impl Iterator<Item = (ProjectPath<'_>, Option<&Manifest>)> {
         self.specs.iter().flat_map(move |spec| {
             let manifest = spec.manifest.as_ref().and_then(|digest| self.manifests.get(digest));
@@ -274,8 +280,8 @@ impl DeployedFiles {
         tree
     }
 
-    /// Finds the file content with the hash `sha256` in an existing pack. Returns its position and the pack's size
-    /// in bytes.
+    /// Finds the file content with the hash `sha256` in an existing pack. Returns its position and
+    /// the pack's size in bytes.
     fn piece(&self, sha256: &str) -> Option<(&PackLocation, u64)> {
         let digests = self.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref());
         digests.filter_map(|digest| self.manifests.get(digest)).find_map(|manifest| {
@@ -304,8 +310,8 @@ fn replace_subtree(tree: &mut Tree, top: &str, from: &Tree) {
     tree.extend(subtree(from, top).map(|(path, entry)| (path.clone(), entry.clone())));
 }
 
-/// Copies into `manifest` the deployed files of `mounts`, which belong to services that `--service` leaves
-/// unchanged.
+/// Copies into `manifest` the deployed files of `mounts`, which belong to services that `--service`
+/// leaves unchanged.
 fn keep_files_of_other_services(
     manifest: &mut Manifest,
     mounts: &[ProjectPath<'_>],
@@ -327,8 +333,8 @@ fn keep_files_of_other_services(
     Ok(())
 }
 
-/// Adds the scanned files of the writable `mounts` to `manifest`. Returns warnings about mounted paths that do not
-/// exist on this host.
+/// Adds the scanned files of the writable `mounts` to `manifest`. Returns warnings about mounted
+/// paths that do not exist on this host.
 fn add_written_paths(
     manifest: &mut Manifest,
     mounts: &[ProjectPath<'_>],
@@ -423,8 +429,8 @@ fn find_file_changes(
     FileChanges { changed: touched.len(), offered: offered.difference(&touched).count(), ..changes }
 }
 
-/// Assigns each file of `manifest` to an existing or a new pack. Returns the digest of the manifest, and what must
-/// be uploaded.
+/// Assigns each file of `manifest` to an existing or a new pack. Returns the digest of the
+/// manifest, and what must be uploaded.
 fn prepare_upload(
     mut manifest: Manifest,
     scan: &Scan,

@@ -55,8 +55,8 @@ impl Scan {
         local
     }
 
-    /// Resolves the symbolic links in the path of a mount, as Docker would. Fails if they lead out of the project
-    /// directory.
+    /// Resolves the symbolic links in the path of a mount, as Docker would. Fails if they lead out
+    /// of the project directory.
     pub fn resolve(&self, path: &str) -> Result<String, CommandError> {
         let local = self.local(path);
         let existing = local.ancestors().find(|above| above.symlink_metadata().is_ok());
@@ -76,8 +76,8 @@ impl Scan {
         Ok(format!("./{}", utf8_name(inside, &local)?).trim_end_matches('/').to_owned())
     }
 
-    /// Scans everything at and below `path`, which must come from [`Self::resolve`]. Does nothing if the path does
-    /// not exist.
+    /// Scans everything at and below `path`, which must come from [`Self::resolve`]. Does nothing
+    /// if the path does not exist.
     pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
         let local = self.local(path);
         let top = path_in_app_directory(path);
@@ -117,8 +117,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the manifest entry for `path`, and remembers a regular file in `files`. Returns `None` for a socket,
-    /// pipe or device.
+    /// Returns the manifest entry for `path`, and remembers a regular file in `files`. Returns
+    /// `None` for a socket, pipe or device.
     fn entry(&mut self, path: &Path) -> Result<Option<Entry>, CommandError> {
         let failed = |error: io::Error| unreadable_file_error(path, &error);
         let metadata = path.symlink_metadata().map_err(failed)?;
@@ -153,8 +153,8 @@ impl Scan {
     }
 }
 
-/// Fails if a symbolic link inside `directory` or its Git repository leads `path` out of `directory`. Other links,
-/// such as those in `/etc`, belong to the host and are trusted.
+/// Fails if a symbolic link inside `directory` or its Git repository leads `path` out of
+/// `directory`. Other links, such as those in `/etc`, belong to the host and are trusted.
 pub(crate) fn reject_escaping_symlinks(
     directory: &Path,
     path: &Path,

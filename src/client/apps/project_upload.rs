@@ -1,5 +1,5 @@
-//! Groups the contents of project files into encrypted packs, and uploads those to the connected member. On this
-//! host, a pack exists only as a list of files.
+//! Groups the contents of project files into encrypted packs, and uploads those to the connected
+//! member. On this host, a pack exists only as a list of files.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -57,14 +57,15 @@ pub struct Pack {
     pub files: Vec<LocalFile>,
 }
 
-/// Groups `files` into packs, and records the position of each file in `manifest`. Reads the files again to compute
-/// the digests of the packs.
+/// Groups `files` into packs, and records the position of each file in `manifest`. Reads the files
+/// again to compute the digests of the packs.
 pub fn group_into_packs(
     mut files: Vec<LocalFile>,
     manifest: &mut Manifest,
     key: &AppKey,
 ) -> Result<Vec<Pack>, CommandError> {
-    // Keep neighbouring files together, because a task waits only for the packs that contain its own files.
+    // Keep neighbouring files together, because a task waits only for the packs that contain its
+    // own files.
     files.sort_by(|left, right| left.path.cmp(&right.path));
     let mut packs: Vec<Pack> = Vec::new();
     for file in files {
@@ -128,8 +129,8 @@ impl Upload {
         self.packs.is_empty() && self.manifest.is_none()
     }
 
-    /// Uploads the missing packs and the manifest. Fails if the member has meanwhile deleted a pack that the
-    /// revision needs.
+    /// Uploads the missing packs and the manifest. Fails if the member has meanwhile deleted a pack
+    /// that the revision needs.
     pub async fn send(
         &self,
         client: &ApiClient,
@@ -172,8 +173,8 @@ impl Upload {
 }
 
 impl Pack {
-    /// Encrypts and uploads the pack. If a file has changed, the member computes a different digest and stores
-    /// nothing.
+    /// Encrypts and uploads the pack. If a file has changed, the member computes a different digest
+    /// and stores nothing.
     async fn send(&self, client: &ApiClient, transfer: &Transfer) -> Result<(), CommandError> {
         let (sender, mut chunks) = mpsc::channel::<io::Result<Vec<u8>>>(CHUNK_QUEUE);
         let files = self.files.clone();

@@ -19,8 +19,8 @@ pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
     task.state != TaskStateSummary::Ready && task.restarts > RESTARTS_MAX
 }
 
-/// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns a message for
-/// each service that does not.
+/// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns
+/// a message for each service that does not.
 pub(crate) async fn wait_and_report_unready(
     client: &ApiClient,
     services: &[(String, String)],
@@ -66,7 +66,8 @@ pub(crate) async fn wait_and_report_unready(
     Ok(unready)
 }
 
-/// Polls until the member `node` has failed, and returns the error for that. Never returns otherwise.
+/// Polls until the member `node` has failed, and returns the error for that. Never returns
+/// otherwise.
 async fn failure_of(client: &ApiClient, node: &Name) -> CommandError {
     loop {
         sleep(MEMBER_POLL_INTERVAL).await;

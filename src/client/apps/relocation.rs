@@ -28,8 +28,8 @@ pub enum Relocation<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the member is unknown or drained, if the service is a job or its state is unknown, or if its data
-/// cannot move.
+/// Fails if the member is unknown or drained, if the service is a job or its state is unknown, or
+/// if its data cannot move.
 pub async fn plan<'a>(
     session: &'a Session,
     client: ApiClient,

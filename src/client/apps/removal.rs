@@ -75,7 +75,8 @@ pub struct AppRemoved {
     pub unconfirmed: UnconfirmedMembers,
 }
 
-/// Plans the removal of an app that has passed [`check_removable`]. Performing it waits until the tasks have stopped.
+/// Plans the removal of an app that has passed [`check_removable`]. Performing it waits until the
+/// tasks have stopped.
 ///
 /// # Errors
 ///
@@ -200,8 +201,8 @@ async fn check_owners_unchanged(
     Ok(())
 }
 
-/// Checks that `service rm` has something to do for `app`: the app exists, or some of its volumes still await
-/// deletion.
+/// Checks that `service rm` has something to do for `app`: the app exists, or some of its volumes
+/// still await deletion.
 ///
 /// # Errors
 ///
@@ -220,7 +221,8 @@ pub async fn check_removable(
         return check_app_exists(apps, app);
     }
 
-    // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
+    // An app is still listed while its last tasks stop, but its file no longer tells which volumes
+    // are its own.
     if all_apps
         .get(app)
         .is_some_and(|record| record.is_removed() && !record.ownership.volumes.is_empty())
@@ -254,8 +256,8 @@ async fn delete_volumes(
     }
 }
 
-/// Adds to `error` the volumes that `service rm --volumes` has left behind. The user must know, because members
-/// never delete data by themselves.
+/// Adds to `error` the volumes that `service rm --volumes` has left behind. The user must know,
+/// because members never delete data by themselves.
 fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
     if left.is_empty() {
         return error;

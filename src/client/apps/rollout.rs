@@ -1,4 +1,5 @@
-//! The steps of a deploy around [`PreparedDeploy`]: builds, the user's consent, and the check of the published ports.
+//! The steps of a deploy around [`PreparedDeploy`]: builds, the user's consent, and the check of
+//! the published ports.
 
 use raptor_api::deploy::deployed_app_records;
 use raptor_compose::ParsedProject;
@@ -21,8 +22,8 @@ pub enum Rollout {
     Needed(Box<PreparedDeploy>),
 }
 
-/// Builds the images of `reading`, and compares the app with the cluster. If `only` names services, the others stay
-/// as they are.
+/// Builds the images of `reading`, and compares the app with the cluster. If `only` names services,
+/// the others stay as they are.
 ///
 /// # Errors
 ///
@@ -65,7 +66,8 @@ pub async fn prepare(
 ///
 /// # Errors
 ///
-/// Fails if the user declines or interrupts, or if the cluster does not respond. A failed deploy is a [`Deployed`].
+/// Fails if the user declines or interrupts, or if the cluster does not respond. A failed deploy is
+/// a [`Deployed`].
 pub async fn perform(
     session: &Session,
     deployment: &PreparedDeploy,

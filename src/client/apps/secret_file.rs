@@ -12,8 +12,8 @@ use zeroize::Zeroizing;
 
 use crate::error::CommandError;
 
-/// The maximum size of a secret in bytes. A larger value does not fit into one document write once it is encoded as
-/// base64.
+/// The maximum size of a secret in bytes. A larger value does not fit into one document write once
+/// it is encoded as base64.
 const SIZE_MAX: u64 = BATCH_SIZE_MAX as u64 / 4 * 3;
 
 /// Reads the content, mode and owner of a secret's file. Returns `None` if the file does not exist.
@@ -32,8 +32,8 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
     Ok(Some(SecretFile { content, mode, owner }))
 }
 
-/// Rejects encrypted secrets that together do not fit into the single write of a deploy, before anything is
-/// uploaded.
+/// Rejects encrypted secrets that together do not fit into the single write of a deploy, before
+/// anything is uploaded.
 pub(crate) fn check_total_size(secrets: &[FieldChange]) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());

@@ -25,8 +25,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The interval between two checks for Compose's containers.
 const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finds out which members have the data of `spec`, and changes `spec` to mount the data that it takes over from
-/// Docker Compose. If the deploy is not possible, the error lists every reason.
+/// Finds out which members have the data of `spec`, and changes `spec` to mount the data that it
+/// takes over from Docker Compose. If the deploy is not possible, the error lists every reason.
 pub(crate) async fn locate_and_adopt_data(
     connection: &Connection,
     apps: &AppRecords,
@@ -54,7 +54,8 @@ pub(crate) async fn locate_and_adopt_data(
 
     let mut in_place = BTreeSet::new();
     if let Some(takeover) = &takeover {
-        // Treat an unreadable path as existing, so that the scan of the directory reports the error.
+        // Treat an unreadable path as existing, so that the scan of the directory reports the
+        // error.
         let is_here = |path: &str| directory.join(path).try_exists().unwrap_or(true);
         in_place = mount_existing_data(spec, &record, takeover, &is_here);
     }
@@ -85,7 +86,8 @@ pub(crate) async fn locate_and_adopt_data(
     Ok(plan)
 }
 
-/// Asks the members which of the app's data they have. The app's home member comes first in the result.
+/// Asks the members which of the app's data they have. The app's home member comes first in the
+/// result.
 async fn survey_members(
     connection: &Connection,
     reading: &ParsedProject,
@@ -114,7 +116,8 @@ fn rejection(spec: &AppSpec, reasons: &[String]) -> CommandError {
     reasons.iter().fold(error, CommandError::with_detail)
 }
 
-/// Returns whether `directory` on this host is the very project directory that `takeover` takes over.
+/// Returns whether `directory` on this host is the very project directory that `takeover` takes
+/// over.
 fn is_takeover_directory(
     directory: &Path,
     takeover: &Takeover,
@@ -127,7 +130,8 @@ fn is_takeover_directory(
     host == file_id(Path::new("/")) && file_id(Path::new(&takeover.directory)) == file_id(directory)
 }
 
-/// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an interrupt.
+/// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an
+/// interrupt.
 pub(crate) async fn wait_for_takeover_undo(
     client: &ApiClient,
     app: &str,

@@ -1,7 +1,8 @@
-//! Confirms changes with each member, so that a command makes no claims about members that it cannot reach.
+//! Confirms changes with each member, so that a command makes no claims about members that it
+//! cannot reach.
 //!
-//! The state of an app lists only the tasks of reachable members. Tasks outlive their agent, so a task that is missing
-//! from that list may well be running.
+//! The state of an app lists only the tasks of reachable members. Tasks outlive their agent, so a
+//! task that is missing from that list may well be running.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::session::Session;
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Asks the members themselves until none has a task for which `must_stop` is true, or until a timeout. Returns the
-/// members that still have such tasks, and those that do not respond.
+/// Asks the members themselves until none has a task for which `must_stop` is true, or until a
+/// timeout. Returns the members that still have such tasks, and those that do not respond.
 ///
 /// # Errors
 ///
@@ -35,7 +36,8 @@ pub(crate) async fn await_stop(
     poll_tasks(client, |_, member, task| must_stop(member, task)).await
 }
 
-/// Polls the members like [`await_stop`], but also passes the responses of all members to `must_stop`.
+/// Polls the members like [`await_stop`], but also passes the responses of all members to
+/// `must_stop`.
 async fn poll_tasks(
     client: &ApiClient,
     must_stop: impl Fn(&[PolledMember], &Name, &TaskReport) -> bool,
@@ -85,7 +87,8 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
             continue;
         }
 
-        // Reaching the owner is not enough, because `volume recover` ends its lease without a release.
+        // Reaching the owner is not enough, because `volume recover` ends its lease without a
+        // release.
         if !grantors.all().any(|node| responds(&node)) {
             let names = join_member_names(&names);
             let message = format!(
@@ -105,8 +108,8 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
     Ok(())
 }
 
-/// Asks each of `nodes` in turn to release the volume lease, until one succeeds. Returns the last error if none
-/// does.
+/// Asks each of `nodes` in turn to release the volume lease, until one succeeds. Returns the last
+/// error if none does.
 async fn release_lease(
     client: &ApiClient,
     repository: RepositoryId,
@@ -155,8 +158,8 @@ impl UnconfirmedMembers {
         }
     }
 
-    /// Finds the members that are unreachable now, and warns of them. Every command that lists tasks calls this,
-    /// because the list lacks the tasks of those members.
+    /// Finds the members that are unreachable now, and warns of them. Every command that lists
+    /// tasks calls this, because the list lacks the tasks of those members.
     ///
     /// # Errors
     ///
@@ -215,8 +218,8 @@ impl UnconfirmedMembers {
         Ok(unconfirmed)
     }
 
-    /// Confirms with each member that services of `app` have stopped. `stopped` contains the reports of those
-    /// services, from before or after the change.
+    /// Confirms with each member that services of `app` have stopped. `stopped` contains the
+    /// reports of those services, from before or after the change.
     ///
     /// # Errors
     ///
@@ -226,7 +229,8 @@ impl UnconfirmedMembers {
         app: &str,
         stopped: &[ServiceReport],
     ) -> Result<Self, CommandError> {
-        // A worker could invent tasks, so it is believed only about the services that it was known to run.
+        // A worker could invent tasks, so it is believed only about the services that it was known
+        // to run.
         let members = client.members().await?;
         let is_worker = |name: &Name| {
             members.iter().any(|member| member.name == *name && member.role.is_worker())
@@ -252,8 +256,8 @@ impl UnconfirmedMembers {
         Ok(unconfirmed)
     }
 
-    /// Returns a warning that names the unreachable members and those with surplus tasks, or `None` if there are
-    /// none.
+    /// Returns a warning that names the unreachable members and those with surplus tasks, or `None`
+    /// if there are none.
     pub fn warning(&self) -> Option<String> {
         let mut parts = Vec::new();
         if !self.unreachable.is_empty() {
@@ -276,7 +280,8 @@ impl UnconfirmedMembers {
         !self.may_still_run_on.is_subset(&self.unreachable)
     }
 
-    /// Returns the exit status of the command: partial success if a stopped service may still be running.
+    /// Returns the exit status of the command: partial success if a stopped service may still be
+    /// running.
     pub fn exit_status(&self) -> ExitStatus {
         if self.may_still_run_on.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
     }

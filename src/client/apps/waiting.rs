@@ -8,7 +8,8 @@ use raptor_sys::wait::announce_if_slow;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// How long a command waits for a change of a service. A deploy uses the timeouts in its Compose file instead.
+/// How long a command waits for a change of a service. A deploy uses the timeouts in its Compose
+/// file instead.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the agent may be unreachable during a wait, for example while it is upgraded.
@@ -24,8 +25,8 @@ pub(crate) enum WaitOutcome<T> {
     TimedOut,
 }
 
-/// Calls `check` with the state of all apps after each change, until it returns `Some`. Fails if the agent rejects
-/// the request or stays unreachable.
+/// Calls `check` with the state of all apps after each change, until it returns `Some`. Fails if
+/// the agent rejects the request or stays unreachable.
 pub(crate) async fn wait_until<T>(
     client: &ApiClient,
     interrupt: &Interrupt,
@@ -36,8 +37,9 @@ pub(crate) async fn wait_until<T>(
     interruptible(waiting, interrupt, timeout).await
 }
 
-/// Waits like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app does not exist.
-/// The caller has already written its change, so the hint of an error says that the change continues.
+/// Waits like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app
+/// does not exist. The caller has already written its change, so the hint of an error says that the
+/// change continues.
 pub(crate) async fn wait_for_app<T>(
     client: &ApiClient,
     app: &str,

@@ -1,5 +1,5 @@
-//! Stores the baseline: the settings of `mutable_config.json` that a cluster is known to have. Comparing the
-//! file with its baseline reveals later edits.
+//! Stores the baseline: the settings of `mutable_config.json` that a cluster is known to have.
+//! Comparing the file with its baseline reveals later edits.
 
 use raptor_api::ApiClient;
 use raptor_machines::config::Home;
@@ -21,7 +21,8 @@ pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient,
     }
 }
 
-/// Saves the baseline for `cluster`, except in a dry run or with `--config`. A failure is only logged.
+/// Saves the baseline for `cluster`, except in a dry run or with `--config`. A failure is only
+/// logged.
 pub(crate) fn write_baseline(session: &Session, cluster: ClusterId, baseline: &Value) {
     if session.dry_run || session.config_file.is_some() {
         return;

@@ -1,5 +1,5 @@
-//! Copies the settings in this host's `mutable_config.json` into a new cluster, except for the settings that
-//! only apply to this host.
+//! Copies the settings in this host's `mutable_config.json` into a new cluster, except for the
+//! settings that only apply to this host.
 
 use raptor_agent::backups::initial_configuration_changes;
 use raptor_api::error::format_error_chain;
@@ -34,8 +34,8 @@ const HOST_SPECIFIC: [&str; 12] = [
     "compute_types.*.program",
 ];
 
-/// The name of a home directory that is never created. It stands for a member's home, which lacks the user's
-/// modules, when settings are validated.
+/// The name of a home directory that is never created. It stands for a member's home, which lacks
+/// the user's modules, when settings are validated.
 const MEMBERS_HOME: &str = "a-member";
 
 /// The user's settings, split into those that a new cluster gets and those that stay on this host.
@@ -70,9 +70,11 @@ pub(crate) fn announce_copied_settings(session: &Session, plan: &Plan) -> Result
     Ok(())
 }
 
-/// Writes the user's settings into the document of the new cluster. A failed write is reported as a note.
+/// Writes the user's settings into the document of the new cluster. A failed write is reported as a
+/// note.
 ///
-/// Call this after the first machines are running, because the settings may contain rules that create more.
+/// Call this after the first machines are running, because the settings may contain rules that
+/// create more.
 pub(crate) async fn write_to_new_cluster(session: &Session, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(session)) else {
         return;
@@ -97,7 +99,8 @@ pub(crate) fn shared_settings(session: &Session) -> Result<Value, CommandError> 
     Ok(read(session)?.layer)
 }
 
-/// Reads the user's configuration file, and separates the settings that members can use from the rest.
+/// Reads the user's configuration file, and separates the settings that members can use from the
+/// rest.
 fn read(session: &Session) -> Result<InitialSettings, CommandError> {
     let file =
         without_comments_and_nulls(&configuration::read_layer(session, LayerName::File, None)?);
@@ -107,7 +110,8 @@ fn read(session: &Session) -> Result<InitialSettings, CommandError> {
     let home = session.home.join(MEMBERS_HOME);
     let member = Session { home, config_file: None, ..session.clone() };
     for problem in configuration::validation_problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
-        // Remove the whole server type. With only some of its modules, it would be a different server type.
+        // Remove the whole server type. With only some of its modules, it would be a different
+        // server type.
         if let ["server_types", name, ..] =
             problem.path.keys().iter().map(String::as_str).collect::<Vec<_>>()[..]
         {
@@ -134,8 +138,8 @@ fn split_settings(mut file: Value) -> InitialSettings {
     InitialSettings { layer: file, own }
 }
 
-/// Removes the values at the path `keys` from `tree`, and adds their dotted paths to `taken`. `prefix` is the
-/// path of `tree` itself.
+/// Removes the values at the path `keys` from `tree`, and adds their dotted paths to `taken`.
+/// `prefix` is the path of `tree` itself.
 fn remove_matching(tree: &mut Value, keys: &[&str], prefix: &str, taken: &mut Vec<String>) {
     let (Some(map), Some((key, below))) = (tree.as_object_mut(), keys.split_first()) else {
         return;

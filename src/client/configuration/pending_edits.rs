@@ -1,4 +1,5 @@
-//! Finds the edits in this host's `mutable_config.json` that have not been applied to a cluster yet.
+//! Finds the edits in this host's `mutable_config.json` that have not been applied to a cluster
+//! yet.
 
 use raptor_machines::config::Home;
 use raptor_machines::config::load::without_comments_and_nulls;
@@ -14,7 +15,8 @@ use crate::connect::contexts::read_contexts;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// In a member's home directory, these sections configure that member's own agent and are not shared.
+/// In a member's home directory, these sections configure that member's own agent and are not
+/// shared.
 const AGENT_SECTIONS: [&str; 2] = ["mesh", "dns"];
 
 /// Returns the settings in the user's file that can be shared with a cluster.
@@ -39,8 +41,8 @@ fn remove_agent_sections(session: &Session, layer: &mut Value) {
     }
 }
 
-/// Returns whether the file differs from its baseline for the current cluster, without contacting a member.
-/// If it does not, no edit can be pending.
+/// Returns whether the file differs from its baseline for the current cluster, without contacting a
+/// member. If it does not, no edit can be pending.
 pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     let Some(shared) = shared_keys(session)? else { return Ok(false) };
 
@@ -76,7 +78,8 @@ pub(crate) fn find_and_update_baseline(
     Ok(edits)
 }
 
-/// Returns the merged configuration, in which each shared setting has the cluster's value and not the file's.
+/// Returns the merged configuration, in which each shared setting has the cluster's value and not
+/// the file's.
 pub(crate) fn effective_config(session: &Session, document: &Value) -> Result<Value, CommandError> {
     let mut merged = configuration::load_merged_json(session, Some(document))?;
     let Some(shared) = shared_keys(session)? else { return Ok(merged) };
@@ -101,7 +104,8 @@ pub(crate) fn effective_config(session: &Session, document: &Value) -> Result<Va
     Ok(merged)
 }
 
-/// Reads the baseline for `cluster`. Returns an empty baseline if there is none, or if `--config` is given.
+/// Reads the baseline for `cluster`. Returns an empty baseline if there is none, or if `--config`
+/// is given.
 ///
 /// An empty baseline is safe, because it deletes nothing and makes each differing key a conflict.
 fn read_baseline(session: &Session, cluster: ClusterId) -> Value {

@@ -1,6 +1,8 @@
-//! Asks the user to trust settings that others have written into the document, before a command acts on them.
+//! Asks the user to trust settings that others have written into the document, before a command
+//! acts on them.
 //!
-//! [`configuration::load_trusted`] leaves out untrusted settings, so a command that forgets to ask is still safe.
+//! [`configuration::load_trusted`] leaves out untrusted settings, so a command that forgets to ask
+//! is still safe.
 
 use std::path::{Path, PathBuf};
 
@@ -23,15 +25,16 @@ use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind, format_distinct_causes};
 use crate::session::Session;
 
-/// The size of the longest value that is shown. A longer value would push the others off the screen.
+/// The size of the longest value that is shown. A longer value would push the others off the
+/// screen.
 const MAX_SHOWN_BYTES: usize = 4000;
 
 /// The hook events that run on the host from which a machine is added.
 pub(crate) const LOCAL_HOOK_EVENTS: [HookEvent; 3] =
     [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate];
 
-/// Returns the settings in the document's `layer` that were neither written nor confirmed on this host, and
-/// that differ from the local configuration.
+/// Returns the settings in the document's `layer` that were neither written nor confirmed on this
+/// host, and that differ from the local configuration.
 ///
 /// # Errors
 ///
@@ -80,12 +83,13 @@ pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) ->
             == AcceptConfig::default()
 }
 
-/// Asks the user to trust the settings of `document` that `is_used` selects, and returns the configuration.
+/// Asks the user to trust the settings of `document` that `is_used` selects, and returns the
+/// configuration.
 ///
 /// # Errors
 ///
-/// Fails if the user does not trust the settings or cannot be asked, or if a local configuration file is
-/// invalid.
+/// Fails if the user does not trust the settings or cannot be asked, or if a local configuration
+/// file is invalid.
 pub async fn confirm_and_load_config(
     session: &Session,
     document: Option<&Value>,
@@ -113,8 +117,8 @@ pub async fn confirm_and_load_config(
 ///
 /// # Errors
 ///
-/// Fails if the user declines, if there is no terminal, or if the decision cannot be stored. `--yes` does not
-/// count as consent.
+/// Fails if the user declines, if there is no terminal, or if the decision cannot be stored.
+/// `--yes` does not count as consent.
 pub(crate) async fn ask_to_trust(
     session: &Session,
     settings: Vec<Setting>,
@@ -231,8 +235,8 @@ pub(crate) fn is_for_machines(document: &Value, setting: &Setting) -> bool {
         || (is_for_drivers(setting) && setting.entry_name().is_none_or(has_machines))
 }
 
-/// Returns whether adding a machine may use `setting`. Sections that are not listed here count as used, so
-/// that future settings need trust by default.
+/// Returns whether adding a machine may use `setting`. Sections that are not listed here count as
+/// used, so that future settings need trust by default.
 pub(crate) fn is_for_adding_machines(setting: &Setting) -> bool {
     match setting.section() {
         "backup" => false,
@@ -245,7 +249,8 @@ pub(crate) fn is_for_adding_machines(setting: &Setting) -> bool {
     }
 }
 
-/// Returns a pseudo-setting which, when trusted, records that the user has logged in with the SSH key `file`.
+/// Returns a pseudo-setting which, when trusted, records that the user has logged in with the SSH
+/// key `file`.
 pub(crate) fn ssh_key_pseudo_setting(file: &Path) -> Setting {
     Setting::new(&["identity_file"], json!(file.to_string_lossy()))
 }

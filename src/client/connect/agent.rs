@@ -1,4 +1,5 @@
-//! Finds an agent for the command line to talk to, or explains for each endpoint why none was found.
+//! Finds an agent for the command line to talk to, or explains for each endpoint why none was
+//! found.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,11 +33,12 @@ use crate::session::Session;
 /// The maximum number of connection attempts that run at the same time.
 const MAX_PARALLEL_ATTEMPTS: usize = 8;
 
-/// How long the most recently used SSH endpoint is tried before any other. This is enough for most logins, so
-/// a command rarely logs in to several members.
+/// How long the most recently used SSH endpoint is tried before any other. This is enough for most
+/// logins, so a command rarely logs in to several members.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// The delay before each further connection attempt starts: the "Connection Attempt Delay" of RFC 8305.
+/// The delay before each further connection attempt starts: the "Connection Attempt Delay" of
+/// RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The maximum number of endpoints that are tried to find a member that is not being removed.
@@ -61,14 +63,14 @@ pub struct Connection {
     pub status: AgentStatus,
     /// The endpoint at which the agent was reached.
     pub endpoint: Endpoint,
-    /// Connections to the other members that this host reached while checking for a network partition. Empty
-    /// unless the first member seemed to be cut off.
+    /// Connections to the other members that this host reached while checking for a network
+    /// partition. Empty unless the first member seemed to be cut off.
     pub other_members: Vec<Self>,
 }
 
 impl Connection {
-    /// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the connected machine, so
-    /// that the user can open them.
+    /// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the
+    /// connected machine, so that the user can open them.
     pub fn fill_in_published_addresses(&self, app: &mut AppStatus) {
         let host = match &self.endpoint {
             Endpoint::Unix(_) => "127.0.0.1",
@@ -104,7 +106,8 @@ impl Connection {
         })
     }
 
-    /// Waits until the agent exits or hangs. Race this against a request that has no timeout of its own.
+    /// Waits until the agent exits or hangs. Race this against a request that has no timeout of its
+    /// own.
     pub async fn wait_until_gone(&self) -> ClientError {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -119,8 +122,8 @@ impl Connection {
 
 /// Connects to an agent of the selected cluster.
 ///
-/// With `--connect`, only that endpoint is tried. Otherwise the agent of this home directory is tried first,
-/// and then the known members.
+/// With `--connect`, only that endpoint is tried. Otherwise the agent of this home directory is
+/// tried first, and then the known members.
 ///
 /// # Errors
 ///
@@ -129,8 +132,8 @@ pub async fn open(session: &Session) -> Result<Connection, CommandError> {
     open_if_any(session).await?.ok_or_else(|| no_endpoint_error(session).into())
 }
 
-/// Returns the error that explains why there is no endpoint to try. For example, no cluster is known, or this
-/// machine is a member whose agent is not running.
+/// Returns the error that explains why there is no endpoint to try. For example, no cluster is
+/// known, or this machine is a member whose agent is not running.
 pub fn no_endpoint_error(session: &Session) -> ConnectError {
     let own = initialise::load_key_and_machine_file(&Home::new(&session.home)).ok();
     if let Some((_, machine)) = own.as_ref().filter(|(_, machine)| machine.copied) {
@@ -155,7 +158,8 @@ fn removed_current_cluster(session: &Session) -> Option<Name> {
     current.filter(|name| !contexts.contains_key(name))
 }
 
-/// Like [`open`], but returns `None` if this home directory knows no cluster and the user named none.
+/// Like [`open`], but returns `None` if this home directory knows no cluster and the user named
+/// none.
 pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>, CommandError> {
     // Whoever uses raptor on a member through SSH is an operator, and is never banned.
     logins::record_session(&Home::new(&session.home));
@@ -203,8 +207,8 @@ pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>,
     Ok(Some(connection))
 }
 
-/// Replaces the `lost` connection with a connection to the same agent, or to any known member of its cluster,
-/// even if the user named one member with `--connect`.
+/// Replaces the `lost` connection with a connection to the same agent, or to any known member of
+/// its cluster, even if the user named one member with `--connect`.
 ///
 /// Tells the user which member is used now, unless `session` is quiet.
 ///
@@ -261,7 +265,8 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
 /// Describes the agent that a search accepts.
 #[derive(Clone, Copy)]
 struct WantedAgent<'a> {
-    /// What is stored about the cluster's members, including their host keys and which of them are stolen.
+    /// What is stored about the cluster's members, including their host keys and which of them are
+    /// stolen.
     members: Option<&'a Context>,
     /// Checks an agent that has responded, and returns an error to reject it.
     check_agent: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
@@ -300,7 +305,8 @@ async fn connect_to_first(
     let mut found =
         race(&session.without_sudo_prompt(), endpoints, head_start, wanted, &mut failed).await;
 
-    // The operator should always be asked for the same login, and not for the one that happened to fail first.
+    // The operator should always be asked for the same login, and not for the one that happened to
+    // fail first.
     failed
         .sort_by_key(|attempt| endpoints.iter().position(|endpoint| *endpoint == attempt.endpoint));
     for attempt in failed {
@@ -313,11 +319,12 @@ async fn connect_to_first(
     found
 }
 
-/// Returns a connection to the first endpoint that responds for the right cluster, and adds the failures to
-/// `attempts`.
+/// Returns a connection to the first endpoint that responds for the right cluster, and adds the
+/// failures to `attempts`.
 ///
-/// The attempts start one after the other and then race, as in RFC 8305. A worker, or a member without the
-/// cluster's document, can serve few commands, so it is only used if no other member is reachable.
+/// The attempts start one after the other and then race, as in RFC 8305. A worker, or a member
+/// without the cluster's document, can serve few commands, so it is only used if no other member is
+/// reachable.
 async fn race(
     session: &Session,
     endpoints: &[Endpoint],
@@ -371,8 +378,8 @@ async fn race(
     }
 }
 
-/// Like [`open_if_any`], for commands that create a cluster. Returns `None` if the selected cluster is not
-/// known yet, even if the local agent belongs to another cluster.
+/// Like [`open_if_any`], for commands that create a cluster. Returns `None` if the selected cluster
+/// is not known yet, even if the local agent belongs to another cluster.
 pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection>, CommandError> {
     if session.connect.is_none()
         && let Some(name) = &session.cluster
@@ -391,8 +398,8 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
     }
 }
 
-/// Connects to a member of `cluster` that is not in `removed`, for use while those members are removed.
-/// Returns `None` if no such member is reachable.
+/// Connects to a member of `cluster` that is not in `removed`, for use while those members are
+/// removed. Returns `None` if no such member is reachable.
 pub(crate) async fn open_excluding(
     session: &Session,
     cluster: &Name,
@@ -411,8 +418,8 @@ pub(crate) async fn open_excluding(
     connect_to_first(session, &known, HEAD_START, wanted, &mut Vec::new()).await
 }
 
-/// Connects to a member other than that of `connection`, and makes later commands try it first. Returns
-/// `None` if no other member is reachable.
+/// Connects to a member other than that of `connection`, and makes later commands try it first.
+/// Returns `None` if no other member is reachable.
 pub(crate) async fn switch_to_other_member(
     session: &Session,
     connection: &Connection,
@@ -451,8 +458,8 @@ pub(crate) fn candidate_endpoints(session: &Session, context: Option<&Context>) 
     found
 }
 
-/// Returns the sockets of the cluster's `local` machines on this host. Members create some of these machines
-/// by themselves, so `contexts.json` may not list them.
+/// Returns the sockets of the cluster's `local` machines on this host. Members create some of these
+/// machines by themselves, so `contexts.json` may not list them.
 fn local_machine_sockets(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     let Some(genesis) = context.and_then(|context| context.genesis.as_ref()) else {
         return Vec::new();
@@ -466,8 +473,8 @@ fn local_machine_sockets(session: &Session, context: Option<&Context>) -> Vec<En
     found.into_iter().map(Endpoint::Unix).collect()
 }
 
-/// Checks that the agent with this `status` belongs to the cluster that `wanted` names and `context`
-/// describes.
+/// Checks that the agent with this `status` belongs to the cluster that `wanted` names and
+/// `context` describes.
 fn check_cluster(
     status: &AgentStatus,
     wanted: Option<&Name>,
@@ -490,7 +497,8 @@ fn check_cluster(
     }
 }
 
-/// Connects to the agent at an endpoint that is not stored, and checks that it belongs to `cluster`.
+/// Connects to the agent at an endpoint that is not stored, and checks that it belongs to
+/// `cluster`.
 pub(crate) async fn open_at(
     session: &Session,
     endpoint: &Endpoint,
@@ -503,8 +511,8 @@ pub(crate) async fn open_at(
     Ok(connection)
 }
 
-/// Connects to the agent at `endpoint`, without checking which cluster it belongs to. `members` provides the
-/// SSH host keys to accept.
+/// Connects to the agent at `endpoint`, without checking which cluster it belongs to. `members`
+/// provides the SSH host keys to accept.
 ///
 /// # Errors
 ///
@@ -567,8 +575,8 @@ async fn dial(
     }
 }
 
-/// Moves the endpoint of `connection` to the front of the stored list, and stores the endpoints of the other
-/// members. A failure to write the list is only logged.
+/// Moves the endpoint of `connection` to the front of the stored list, and stores the endpoints of
+/// the other members. A failure to write the list is only logged.
 async fn remember(session: &Session, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
     if connection.status.role.is_worker() {

@@ -3,8 +3,8 @@
 use raptor_model::Name;
 use raptor_sys::files::sha256;
 
-/// For each known CI system, the environment variables that together identify a job. The jobs of a matrix on
-/// GitHub differ only in their runner.
+/// For each known CI system, the environment variables that together identify a job. The jobs of a
+/// matrix on GitHub differ only in their runner.
 const JOB_VARIABLES: [&[&str]; 5] = [
     &["GITHUB_RUN_ID", "GITHUB_RUN_ATTEMPT", "GITHUB_JOB", "RUNNER_NAME"],
     &["CI_JOB_ID", "CI_SERVER_URL"],
@@ -13,8 +13,8 @@ const JOB_VARIABLES: [&[&str]; 5] = [
     &["CIRCLE_WORKFLOW_JOB_ID", "CIRCLE_NODE_INDEX"],
 ];
 
-/// Returns the name of the current CI job's cluster, or `None` outside CI. `variable` reads an environment
-/// variable.
+/// Returns the name of the current CI job's cluster, or `None` outside CI. `variable` reads an
+/// environment variable.
 pub fn job_cluster_name(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
     let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
     let names = JOB_VARIABLES.iter().find(|names| names.first().is_some_and(is_set))?;

@@ -1,5 +1,5 @@
-//! Streams updates from the cluster for as long as a command runs. If the connected member dies or hangs, the
-//! stream continues through another member.
+//! Streams updates from the cluster for as long as a command runs. If the connected member dies or
+//! hangs, the stream continues through another member.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,39 +21,44 @@ use crate::session::Session;
 /// A member that sends nothing for this long counts as lost.
 const IDLE_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
 
-/// The size limit for one update, in bytes. An update may contain all members, or the whole journal.
+/// The size limit for one update, in bytes. An update may contain all members, or the whole
+/// journal.
 const MAX_LINE_BYTES: usize = 64 * 1024 * 1024;
 
-/// The initial delay before searching for another member. The delay doubles while no member is reachable,
-/// because an SSH server may ban clients that fail to log in too often.
+/// The initial delay before searching for another member. The delay doubles while no member is
+/// reachable, because an SSH server may ban clients that fail to log in too often.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The minimum number of recent events to request from each member, so that a reconnection also delivers the
-/// events that happened during the outage.
+/// The minimum number of recent events to request from each member, so that a reconnection also
+/// delivers the events that happened during the outage.
 const MIN_REQUESTED_EVENTS: usize = 500;
 
-/// How many event ids are remembered for deduplication, in addition to those of the requested history.
+/// How many event ids are remembered for deduplication, in addition to those of the requested
+/// history.
 const EXTRA_REMEMBERED_IDS: usize = 10_000;
 
 /// An update from the cluster, or a change in the connection of a [`ClusterWatch`].
 #[derive(Debug)]
 pub enum WatchItem {
-    /// An update from the cluster. Heartbeats and events that were already delivered are filtered out.
+    /// An update from the cluster. Heartbeats and events that were already delivered are filtered
+    /// out.
     Update(WatchUpdate),
-    /// The watch has connected to this member, which now sends every topic again. This item is also delivered for
-    /// the first connection.
+    /// The watch has connected to this member, which now sends every topic again. This item is also
+    /// delivered for the first connection.
     Connected(Arc<Connection>),
-    /// The connection is lost, so earlier updates may be stale until the next `Connected`. The search for a
-    /// member continues, and this item is only repeated if the error changes.
+    /// The connection is lost, so earlier updates may be stale until the next `Connected`. The
+    /// search for a member continues, and this item is only repeated if the error changes.
     Lost(CommandError),
 }
 
-/// An endless stream of cluster updates that reconnects to another member when its connection is lost.
+/// An endless stream of cluster updates that reconnects to another member when its connection is
+/// lost.
 pub struct ClusterWatch(BoxStream<'static, WatchItem>);
 
 impl ClusterWatch {
-    /// Creates a watch for the topics in `request`, which starts with the member behind `connection`.
+    /// Creates a watch for the topics in `request`, which starts with the member behind
+    /// `connection`.
     pub fn new(
         session: &Session,
         connection: impl Into<Arc<Connection>>,
@@ -76,7 +81,8 @@ impl ClusterWatch {
         Self(items.boxed())
     }
 
-    /// Waits for the next item. This method is cancel-safe, because the stream keeps any work in progress.
+    /// Waits for the next item. This method is cancel-safe, because the stream keeps any work in
+    /// progress.
     pub async fn next(&mut self) -> WatchItem {
         match self.0.next().await {
             Some(item) => item,
@@ -134,7 +140,8 @@ impl Watcher {
         }
     }
 
-    /// Opens the stream of updates. If the connection was lost, first waits and finds a reachable member.
+    /// Opens the stream of updates. If the connection was lost, first waits and finds a reachable
+    /// member.
     async fn open(&mut self) -> Result<JsonLines<WatchUpdate>, CommandError> {
         if self.lost.is_some() {
             sleep(backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.searches)).await;
@@ -169,7 +176,8 @@ fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError
     }
 }
 
-/// Removes duplicate events, which occur because each newly connected member first sends its latest events.
+/// Removes duplicate events, which occur because each newly connected member first sends its latest
+/// events.
 struct EventDeduplicator {
     /// How many past events to deliver from the first batch, or `None` after that batch.
     history: Option<usize>,
@@ -187,8 +195,8 @@ impl EventDeduplicator {
         Self { history: Some(history), seen: BTreeSet::new(), order: VecDeque::new(), capacity }
     }
 
-    /// Returns the events that have not been delivered yet, or `None` if there are none. The first batch is
-    /// returned even if it is empty.
+    /// Returns the events that have not been delivered yet, or `None` if there are none. The first
+    /// batch is returned even if it is empty.
     fn unseen(&mut self, mut events: Vec<Event>) -> Option<Vec<Event>> {
         events.retain(|event| self.seen.insert(event.content.id.clone()));
         self.order.extend(events.iter().map(|event| event.content.id.clone()));

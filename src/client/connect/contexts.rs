@@ -1,6 +1,8 @@
-//! Reads and writes `contexts.json`, which lists the clusters that this user knows and how to reach them.
+//! Reads and writes `contexts.json`, which lists the clusters that this user knows and how to reach
+//! them.
 //!
-//! If the file is lost, the clusters of `local` machines are recovered from those machines' home directories.
+//! If the file is lost, the clusters of `local` machines are recovered from those machines' home
+//! directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -22,11 +24,12 @@ use crate::session::Session;
 
 const VERSION: u32 = 1;
 
-/// The maximum number of connections stored per cluster: enough to survive the loss of many machines, and few
-/// enough to try in turn.
+/// The maximum number of connections stored per cluster: enough to survive the loss of many
+/// machines, and few enough to try in turn.
 const MAX_CONNECTIONS: usize = 16;
 
-/// The content of `contexts.json`. Unknown fields from newer versions are preserved when it is written.
+/// The content of `contexts.json`. Unknown fields from newer versions are preserved when it is
+/// written.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Contexts {
     version: u32,
@@ -43,20 +46,22 @@ pub struct Contexts {
 /// What this host has stored about one cluster in order to reach it.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Context {
-    /// The identity of the cluster, for checking that an agent belongs to it. `None` if it is not known yet.
+    /// The identity of the cluster, for checking that an agent belongs to it. `None` if it is not
+    /// known yet.
     #[serde(default)]
     pub genesis: Option<Genesis>,
     /// The endpoints to try first, starting with the most recently used.
     #[serde(default)]
     pub connections: Vec<Endpoint>,
-    /// The endpoints of members as read from the cluster's document. They are tried after `connections`.
+    /// The endpoints of members as read from the cluster's document. They are tried after
+    /// `connections`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
     /// The document's update count when `endpoints` was read, or `None` if it was never read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoints_revision: Option<u64>,
-    /// Whether the cluster has workers, or a rule that creates them. If so, a machine that a driver lists is only
-    /// contacted if it is also in `endpoints`.
+    /// Whether the cluster has workers, or a rule that creates them. If so, a machine that a driver
+    /// lists is only contacted if it is also in `endpoints`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_workers: bool,
     /// The members that were reported stolen. Commands do not use their agents.
@@ -167,7 +172,8 @@ impl Contexts {
         write().map_err(|source| ContextsError::File { what: "write", path: path.clone(), source })
     }
 
-    /// Writes only the entry of `cluster`, because commands for other clusters may have changed theirs meanwhile.
+    /// Writes only the entry of `cluster`, because commands for other clusters may have changed
+    /// theirs meanwhile.
     pub(crate) fn save_cluster(&self, home: &Path, cluster: &Name) -> Result<(), ContextsError> {
         let Some(_lock) = lock(&Self::path(home)) else { return self.save(home) };
         let mut stored = Self::load(home)?;
@@ -180,8 +186,8 @@ impl Contexts {
         stored.save(home)
     }
 
-    /// Stores that `cluster` is reached at `endpoint`, which is then tried first. The first cluster that
-    /// is stored becomes the current one.
+    /// Stores that `cluster` is reached at `endpoint`, which is then tried first. The first cluster
+    /// that is stored becomes the current one.
     ///
     /// Returns whether anything changed.
     pub(crate) fn remember_as_preferred(
@@ -202,8 +208,8 @@ impl Contexts {
         before != (self.current.clone(), self.contexts.get(cluster).cloned())
     }
 
-    /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the sockets
-    /// on this host, which are faster. Returns whether it was added.
+    /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but
+    /// after the sockets on this host, which are faster. Returns whether it was added.
     pub(crate) fn add_ssh_endpoint(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
         let Some(context) = self.contexts.get_mut(cluster) else { return false };
         if context.connections.contains(endpoint) {
@@ -225,9 +231,9 @@ impl Contexts {
         }
     }
 
-    /// Forgets local sockets whose directory no longer exists, because their machine was rolled back or
-    /// destroyed. The directory of an agent that is merely stopped still exists. Returns whether any socket was
-    /// forgotten.
+    /// Forgets local sockets whose directory no longer exists, because their machine was rolled
+    /// back or destroyed. The directory of an agent that is merely stopped still exists. Returns
+    /// whether any socket was forgotten.
     pub(crate) fn forget_deleted_sockets(&mut self) -> bool {
         let exists = |endpoint: &Endpoint| match endpoint {
             Endpoint::Unix(socket) => socket.parent().is_none_or(Path::exists),
@@ -246,8 +252,8 @@ impl Contexts {
 
     /// Forgets a cluster, and returns whether it was known.
     ///
-    /// No other cluster becomes the current one, because a repeated `destroy --all` would then destroy that
-    /// cluster.
+    /// No other cluster becomes the current one, because a repeated `destroy --all` would then
+    /// destroy that cluster.
     pub fn remove_cluster(&mut self, cluster: &Name) -> bool {
         let known = self.contexts.remove(cluster).is_some();
         if self.contexts.is_empty() {
@@ -280,8 +286,8 @@ struct LocalMember {
     socket: PathBuf,
 }
 
-/// Rebuilds the content of `contexts.json` from the `local` machines in `home`. If two clusters have the same
-/// name, the running cluster wins.
+/// Rebuilds the content of `contexts.json` from the `local` machines in `home`. If two clusters
+/// have the same name, the running cluster wins.
 pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     let home = Home::new(home);
     let mut contexts = Contexts::default();
@@ -323,8 +329,8 @@ pub(crate) fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
     subdirectories(&directory).into_iter().filter(is_member).count()
 }
 
-/// Returns the identity of the machine's cluster, or `None` if the machine has none, was evicted or is a
-/// copy.
+/// Returns the identity of the machine's cluster, or `None` if the machine has none, was evicted or
+/// is a copy.
 fn read_genesis(machine: &Home) -> Option<Genesis> {
     let (_, file) = initialise::load_key_and_machine_file(machine).ok()?;
     if file.evicted || file.copied {
@@ -348,13 +354,13 @@ fn subdirectories(path: &Path) -> Vec<PathBuf> {
     directories
 }
 
-/// Reads the known clusters. If `contexts.json` is missing or damaged, recovers them from the `local`
-/// machines in the home directory.
+/// Reads the known clusters. If `contexts.json` is missing or damaged, recovers them from the
+/// `local` machines in the home directory.
 ///
 /// # Errors
 ///
-/// Fails if the file is unreadable or has an unsupported version, or if it is damaged and nothing can be
-/// recovered.
+/// Fails if the file is unreadable or has an unsupported version, or if it is damaged and nothing
+/// can be recovered.
 pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
     let home = &session.home;
     let error = match Contexts::load(home) {

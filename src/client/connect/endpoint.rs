@@ -25,7 +25,8 @@ pub enum Endpoint {
     },
 }
 
-/// The SSH login to a machine, written as `[USER@]HOST[:PORT] [--via HOST] [-i KEY]`, as for `raptor slave`.
+/// The SSH login to a machine, written as `[USER@]HOST[:PORT] [--via HOST] [-i KEY]`, as for
+/// `raptor slave`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshEndpoint {
     /// The user, host and port of the login.

@@ -1,8 +1,8 @@
 //! Caches how to reach each member, and finds members that the cache lacks.
 //!
-//! The cache is refreshed when a command finds that the document has changed. If no cached endpoint is
-//! reachable, the drivers list their machines: a container may have another address after its engine
-//! restarts, and members create machines by themselves.
+//! The cache is refreshed when a command finds that the document has changed. If no cached endpoint
+//! is reachable, the drivers list their machines: a container may have another address after its
+//! engine restarts, and members create machines by themselves.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ use crate::session::Session;
 /// The maximum number of cached endpoints, not counting those that commands have already used.
 const MAX_ENDPOINTS: usize = 64;
 
-/// Returns the endpoint of a machine. `spawn_request` is the id of the machine request, if a driver created
-/// the machine.
+/// Returns the endpoint of a machine. `spawn_request` is the id of the machine request, if a driver
+/// created the machine.
 pub(crate) fn endpoint_for(access: &MachineAccess, spawn_request: Option<RequestId>) -> Endpoint {
     match access {
         MachineAccess::Local { home } => Endpoint::Unix(Home::new(home).socket_file()),
@@ -44,8 +44,8 @@ pub(crate) fn endpoint_for(access: &MachineAccess, spawn_request: Option<Request
     }
 }
 
-/// Stores the SSH host keys of a machine that was not created from this host, under the id of its machine
-/// request. The cluster or the driver has known these keys since the machine was created.
+/// Stores the SSH host keys of a machine that was not created from this host, under the id of its
+/// machine request. The cluster or the driver has known these keys since the machine was created.
 fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAccess) {
     let MachineAccess::Ssh { host_keys, .. } = access else { return };
     if host_keys.is_empty() {
@@ -58,8 +58,8 @@ fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAcc
     }
 }
 
-/// The SSH host keys of a cluster's members. Machines may get each other's addresses: a machine with one
-/// of these keys is a member, whatever its address is.
+/// The SSH host keys of a cluster's members. Machines may get each other's addresses: a machine
+/// with one of these keys is a member, whatever its address is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MemberHostKeys {
     /// The name under which the keys are stored in `known_hosts`, which is the cluster's id.
@@ -97,8 +97,8 @@ pub(crate) fn stored_member_host_keys(
     if keys.is_empty() { None } else { Some(MemberHostKeys { name, keys }) }
 }
 
-/// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before are kept if
-/// `append` is true, and are replaced otherwise.
+/// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before
+/// are kept if `append` is true, and are replaced otherwise.
 pub(crate) fn store_member_host_keys<'a>(
     session: &Session,
     cluster: ClusterId,
@@ -119,8 +119,8 @@ pub(crate) fn store_member_host_keys<'a>(
     }
 }
 
-/// Refreshes the endpoints in `context` from the document of the connected member, unless the document is
-/// unchanged or cannot be read. Returns whether `context` was updated.
+/// Refreshes the endpoints in `context` from the document of the connected member, unless the
+/// document is unchanged or cannot be read. Returns whether `context` was updated.
 pub(crate) async fn remember_endpoints(
     session: &Session,
     context: &mut Context,
@@ -148,8 +148,8 @@ pub(crate) async fn remember_endpoints(
         let spawn_request =
             if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
         let endpoint = endpoint_for(access, spawn_request);
-        // Never connect to a worker or a stolen member. Commands believe everything that the connected member says,
-        // such as whom to encrypt a secret for.
+        // Never connect to a worker or a stolen member. Commands believe everything that the
+        // connected member says, such as whom to encrypt a secret for.
         if is_worker(member) || member["stolen"] == true {
             context.connections.retain(|known| *known != endpoint);
         } else {
@@ -186,7 +186,8 @@ fn is_safe_to_contact(context: &Context, machine: RequestId) -> bool {
     !context.has_workers || context.endpoints.iter().any(is_machine)
 }
 
-/// Asks the drivers for the endpoints of the cluster's running machines, leaving out those in `tried`.
+/// Asks the drivers for the endpoints of the cluster's running machines, leaving out those in
+/// `tried`.
 pub(crate) async fn endpoints_from_drivers(
     session: &Session,
     context: Option<&Context>,
@@ -208,7 +209,8 @@ pub(crate) async fn endpoints_from_drivers(
             let Some(access) = &machine.access else { continue };
             let endpoint = endpoint_for(access, Some(machine.request_id));
             if !tried.contains(&endpoint) {
-                // Keys that are stored already are newer than the first keys, which the driver knows.
+                // Keys that are stored already are newer than the first keys, which the driver
+                // knows.
                 let known = KnownHosts::new(session.known_hosts_path());
                 if known.keys(&machine.request_id.to_string()).is_ok_and(|keys| keys.is_empty()) {
                     store_host_keys(session, machine.request_id, access);

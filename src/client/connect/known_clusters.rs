@@ -50,7 +50,8 @@ pub struct ShownContext {
     pub name: Name,
     /// The id of the cluster, or `None` if it is not known yet.
     pub cluster_id: Option<ClusterId>,
-    /// The founding record from which the cluster's id is derived, or `None` if it is not known yet.
+    /// The founding record from which the cluster's id is derived, or `None` if it is not known
+    /// yet.
     pub genesis: Option<Genesis>,
     /// The endpoints of members, in the order in which they are tried.
     pub connections: Vec<Endpoint>,
@@ -94,7 +95,8 @@ pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, Comma
     })
 }
 
-/// Plans to make `name` the current cluster. The session's endpoint, if it has one, is added to that cluster.
+/// Plans to make `name` the current cluster. The session's endpoint, if it has one, is added to
+/// that cluster.
 ///
 /// # Errors
 ///
@@ -149,7 +151,8 @@ fn save(
     })
 }
 
-/// Fails if the cluster has machines on this host, because no command could find them once it is forgotten.
+/// Fails if the cluster has machines on this host, because no command could find them once it is
+/// forgotten.
 fn check_no_local_machines(
     session: &Session,
     contexts: &Contexts,

@@ -34,7 +34,8 @@ pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, 
         known,
         "run `raptor members` to list the members",
     );
-    // An address only leads to a hint, because members in different networks may have the same address.
+    // An address only leads to a hint, because members in different networks may have the same
+    // address.
     let address = name.parse::<std::net::IpAddr>().ok();
     let has_address =
         |member: &&Member| member.endpoints.iter().any(|endpoint| Some(endpoint.ip()) == address);
@@ -46,8 +47,8 @@ pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, 
     })
 }
 
-/// Fails if `user` is not the user that the agent of `node` runs as, so that a command that was meant for
-/// another user does not run as root.
+/// Fails if `user` is not the user that the agent of `node` runs as, so that a command that was
+/// meant for another user does not run as root.
 pub(crate) async fn check_agent_runs_as(
     client: &ApiClient,
     node: &str,

@@ -1,8 +1,8 @@
-//! Reconnects members that have lost each other but that this host still reaches, by telling each of them the
-//! others' endpoints.
+//! Reconnects members that have lost each other but that this host still reaches, by telling each
+//! of them the others' endpoints.
 //!
-//! This is needed when all addresses have changed and the network carries no announcements. Until the members
-//! are reconnected, commands talk to the member that reaches the most others.
+//! This is needed when all addresses have changed and the network carries no announcements. Until
+//! the members are reconnected, commands talk to the member that reaches the most others.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ const MAX_ENDPOINTS: usize = 16;
 /// The longest time to wait for the other members, which are usually powered off.
 const MAX_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shortest time to wait for the other members. A command waits four times as long as the first member
-/// took to respond, if that is longer.
+/// The shortest time to wait for the other members. A command waits four times as long as the first
+/// member took to respond, if that is longer.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long members get to find each other after they have received each other's endpoints.
@@ -36,11 +36,11 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the members have found each other.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the connection to the member that reaches the most others. `first_latency` is how long it took to
-/// connect to `first`.
+/// Returns the connection to the member that reaches the most others. `first_latency` is how long
+/// it took to connect to `first`.
 ///
-/// The members at `endpoints` are only contacted if `first` may be cut off. To a member that is cut off, a
-/// healthy cluster seems to be dead.
+/// The members at `endpoints` are only contacted if `first` may be cut off. To a member that is cut
+/// off, a healthy cluster seems to be dead.
 pub(crate) async fn best_connected(
     session: &Session,
     first: Connection,
@@ -147,11 +147,11 @@ fn cut_off_warning(status: &AgentStatus) -> Option<String> {
     ))
 }
 
-/// Tells the members each other's endpoints if the connected member has lost members that this host reaches.
-/// Returns the list of members as it is afterwards.
+/// Tells the members each other's endpoints if the connected member has lost members that this host
+/// reaches. Returns the list of members as it is afterwards.
 ///
-/// The user can name a member's new address with `--connect`. That address is saved, so that the next member
-/// that the user names can be introduced to this one.
+/// The user can name a member's new address with `--connect`. That address is saved, so that the
+/// next member that the user names can be introduced to this one.
 pub async fn introduce_lost_members(
     session: &Session,
     connection: &Connection,
@@ -255,8 +255,8 @@ async fn search(session: &Session, connection: &Connection, skip_known: bool) ->
     connect_to_all(&everywhere, connection, endpoints, context, MAX_RESPONSE_TIMEOUT).await
 }
 
-/// Connects to the members at `endpoints` in parallel. Returns one connection for each reachable member of
-/// the cluster, except for the member behind `connection`.
+/// Connects to the members at `endpoints` in parallel. Returns one connection for each reachable
+/// member of the cluster, except for the member behind `connection`.
 async fn connect_to_all(
     session: &Session,
     connection: &Connection,

@@ -1,5 +1,5 @@
-//! Opens TCP streams to members for long-running commands. If the agent that relays the streams restarts or
-//! hangs, the next stream goes through another agent.
+//! Opens TCP streams to members for long-running commands. If the agent that relays the streams
+//! restarts or hangs, the next stream goes through another agent.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::connect::agent::{self, Connection};
 use crate::session::Session;
 
-/// A client that opens TCP streams to members, and switches to another agent when its agent is unreachable.
+/// A client that opens TCP streams to members, and switches to another agent when its agent is
+/// unreachable.
 pub struct ReconnectingClient {
     session: Session,
     current: Mutex<CurrentConnection>,
@@ -25,8 +26,8 @@ struct CurrentConnection {
 }
 
 impl ReconnectingClient {
-    /// Creates a client from an open connection. Later connections lead to the same cluster, even if the user
-    /// selects another cluster in the meantime.
+    /// Creates a client from an open connection. Later connections lead to the same cluster, even
+    /// if the user selects another cluster in the meantime.
     pub fn new(session: &Session, connection: Connection) -> Self {
         let current = CurrentConnection { connection: Arc::new(connection), failed_at: None };
         Self { session: session.clone(), current: Mutex::new(current) }
@@ -50,8 +51,8 @@ impl ReconnectingClient {
         }
     }
 
-    /// Returns a connection that replaces `lost`, or `None` if no agent is reachable. All requests that lost the
-    /// same connection share one search.
+    /// Returns a connection that replaces `lost`, or `None` if no agent is reachable. All requests
+    /// that lost the same connection share one search.
     async fn replace(&self, lost: &Arc<Connection>, started: Instant) -> Option<Arc<Connection>> {
         let mut current = self.current.lock().await;
         if !Arc::ptr_eq(&current.connection, lost) {
@@ -75,8 +76,8 @@ impl ReconnectingClient {
     }
 }
 
-/// Opens a stream through an agent. The target member may take long to respond, but the request fails if the
-/// relaying agent hangs.
+/// Opens a stream through an agent. The target member may take long to respond, but the request
+/// fails if the relaying agent hangs.
 async fn open_stream(
     through: &Connection,
     node: &str,

@@ -64,8 +64,8 @@ async fn log_in(
     Ok((Arc::new(host?), sudo))
 }
 
-/// Logs in and opens a tunnel to the agent. A machine that presents the host key of one of the `members` is
-/// accepted as that member, whichever key its address had before.
+/// Logs in and opens a tunnel to the agent. A machine that presents the host key of one of the
+/// `members` is accepted as that member, whichever key its address had before.
 pub(crate) async fn open_tunnel(
     session: &Session,
     ssh: &SshEndpoint,
@@ -95,11 +95,11 @@ fn spawned_target(session: &Session, id: RequestId, destination: &SshDestination
     target
 }
 
-/// Logs in to the machine at `endpoint`, without accepting the host keys of other members. Returns the host,
-/// and whether root commands need sudo there.
+/// Logs in to the machine at `endpoint`, without accepting the host keys of other members. Returns
+/// the host, and whether root commands need sudo there.
 ///
-/// `recorded` has the id of the machine's request and its recorded host keys. If there are any keys, the
-/// machine must present one of them.
+/// `recorded` has the id of the machine's request and its recorded host keys. If there are any
+/// keys, the machine must present one of them.
 pub(crate) async fn open_machine(
     session: &Session,
     endpoint: &Endpoint,
@@ -111,8 +111,8 @@ pub(crate) async fn open_machine(
     log_in(session, target, None).await
 }
 
-/// Returns the `ssh` command line with which the user can log in as [`open_machine`] does. Returns `None` for
-/// a local socket, or if the configuration is invalid.
+/// Returns the `ssh` command line with which the user can log in as [`open_machine`] does. Returns
+/// `None` for a local socket, or if the configuration is invalid.
 pub(crate) fn login_command(
     session: &Session,
     endpoint: &Endpoint,

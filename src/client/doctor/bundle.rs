@@ -2,8 +2,8 @@
 //!
 //! Three measures keep secrets out:
 //!
-//! - Only what this module lists goes in. That excludes key files, tickets, sealed (encrypted) values,
-//!   notes and the logs of apps.
+//! - Only what this module lists goes in. That excludes key files, tickets, sealed (encrypted)
+//!   values, notes and the logs of apps.
 //! - String values in the settings are masked unless their key is known to be harmless.
 //! - All text is searched for the secrets that this host can read, and for common secret patterns.
 
@@ -34,7 +34,8 @@ const MASK: &str = "***";
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The length in bytes of the shortest secret that is masked. Shorter values are common words in a log.
+/// The length in bytes of the shortest secret that is masked. Shorter values are common words in a
+/// log.
 const MIN_SECRET_LENGTH: usize = 5;
 
 /// The length in bytes of the shortest part of a secret that is masked on its own.
@@ -45,8 +46,8 @@ const HARMLESS_KEYS: &str = "driver image modules name listen engine network lin
                         size compute_type server_type default_compute_type default_server_type enabled \
                         resolver secret token_secret token_env identity_file";
 
-/// The sections of the settings in which users choose the keys. Strings and numbers in them are always
-/// masked.
+/// The sections of the settings in which users choose the keys. Strings and numbers in them are
+/// always masked.
 const FREE_FORM_SECTIONS: [&str; 6] =
     ["user", "env", "environment", "variables", "options", "settings"];
 
@@ -59,8 +60,8 @@ const SECRET_PREFIXES: [&str; 3] = ["raptor1-", "AGE-SECRET-KEY-", "SWMTKN-"];
 
 /// Writes the support bundle to `path` as a gzipped tar archive.
 ///
-/// Returns how many of the cluster's secrets could not be read, and so could not be masked by value. Returns
-/// `None` if that number is unknown.
+/// Returns how many of the cluster's secrets could not be read, and so could not be masked by
+/// value. Returns `None` if that number is unknown.
 ///
 /// # Errors
 ///
@@ -125,7 +126,8 @@ pub async fn write(
     Ok(unread)
 }
 
-/// Returns the fields of an app that go into a bundle. The full status also has the output of failed tasks.
+/// Returns the fields of an app that go into a bundle. The full status also has the output of
+/// failed tasks.
 fn app_state(app: &AppStatus) -> Value {
     json!({
         "app": app.app,
@@ -141,8 +143,8 @@ fn app_state(app: &AppStatus) -> Value {
     })
 }
 
-/// Gives `redactor` the value of every secret that this host can read. Returns the number of unreadable
-/// secrets, or `None` if the cluster's document is unavailable.
+/// Gives `redactor` the value of every secret that this host can read. Returns the number of
+/// unreadable secrets, or `None` if the cluster's document is unavailable.
 async fn learn_secrets(
     session: &Session,
     targets: &Targets,
@@ -207,8 +209,8 @@ fn is_secret_name(name: &str) -> bool {
 /// Masks known secrets and common secret patterns in text and JSON.
 #[derive(Default)]
 struct Redactor {
-    /// The strings to mask, each with its length. Longer strings are masked first, because masking a shorter
-    /// string inside one would leave the rest visible.
+    /// The strings to mask, each with its length. Longer strings are masked first, because masking
+    /// a shorter string inside one would leave the rest visible.
     known: BTreeSet<(usize, String)>,
 }
 
@@ -226,8 +228,8 @@ impl Redactor {
         }
     }
 
-    /// Masks the settings in `value` that are not known to be harmless, and learns them as secrets. The flags
-    /// describe the key under which `value` is stored.
+    /// Masks the settings in `value` that are not known to be harmless, and learns them as secrets.
+    /// The flags describe the key under which `value` is stored.
     fn mask_settings(&mut self, value: &mut Value, is_harmless: bool, is_free_form: bool) {
         match value {
             Value::Object(fields) => {
@@ -250,7 +252,8 @@ impl Redactor {
         }
     }
 
-    /// Masks the secrets in every string inside `value`, and all strings whose key suggests a secret.
+    /// Masks the secrets in every string inside `value`, and all strings whose key suggests a
+    /// secret.
     fn redact_all(&self, value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -280,12 +283,14 @@ impl Redactor {
     }
 }
 
-/// Returns whether `key` is one of raptor's own keys that names a secret or a check, but contains no secret.
+/// Returns whether `key` is one of raptor's own keys that names a secret or a check, but contains
+/// no secret.
 fn is_own_key(key: &str) -> bool {
     ["secret", "token_secret", "token_env", "recovery_key"].contains(&key)
 }
 
-/// Masks private keys, tickets, the logins and queries of URLs, and the rest of a line after `password=`.
+/// Masks private keys, tickets, the logins and queries of URLs, and the rest of a line after
+/// `password=`.
 fn mask_secret_patterns(text: &str) -> String {
     let mut clean = String::new();
     let mut is_in_key = false;
@@ -308,8 +313,8 @@ fn mask_secret_patterns(text: &str) -> String {
     clean
 }
 
-/// Returns the byte offset in `line` of the first value that follows a secret name, such as `password=`. The
-/// end of that value cannot be known.
+/// Returns the byte offset in `line` of the first value that follows a secret name, such as
+/// `password=`. The end of that value cannot be known.
 fn secret_value_offset(line: &str) -> Option<usize> {
     let is_separator = |character: char| !character.is_alphanumeric() && !"_-".contains(character);
     line.match_indices(['=', ':', ' ']).find_map(|(offset, sign)| {

@@ -57,8 +57,8 @@ const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 const NO_AGENT: &str = "no agent is reachable";
 
-/// A check that `raptor doctor` performs. Causes are ordered before their effects. `docs/guides/troubleshooting.md`
-/// describes each check.
+/// A check that `raptor doctor` performs. Causes are ordered before their effects.
+/// `docs/guides/troubleshooting.md` describes each check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
@@ -161,8 +161,8 @@ pub struct ClusterEvidence {
     pub machines: Vec<MachineEvidence>,
     /// The name of the machine that the user selected, or `None` to report on all machines.
     pub only: Option<String>,
-    /// The connected agent's status, including the problems of the whole cluster. `None` if no agent is
-    /// reachable.
+    /// The connected agent's status, including the problems of the whole cluster. `None` if no
+    /// agent is reachable.
     pub status: Option<AgentStatus>,
     /// The replicated document, or `None` if no full member is reachable.
     pub document: Option<Value>,
@@ -170,7 +170,8 @@ pub struct ClusterEvidence {
     pub config: Result<Config, CommandError>,
     /// The path of the cluster's recovery key, if the key is on this host.
     pub key_file: Option<PathBuf>,
-    /// The start of a suggested command: `raptor`, followed by the options that select this cluster.
+    /// The start of a suggested command: `raptor`, followed by the options that select this
+    /// cluster.
     pub raptor: String,
     /// The time at which the evidence was collected.
     pub now: Timestamp,
@@ -189,10 +190,11 @@ pub struct MachineEvidence {
     pub survey: BTreeMap<String, String>,
     /// The reason why the survey is incomplete, or `None` if it finished.
     pub failure: Option<String>,
-    /// The status that the machine's own agent reported to the survey, or `None` if it did not respond.
+    /// The status that the machine's own agent reported to the survey, or `None` if it did not
+    /// respond.
     pub agent: Option<AgentStatus>,
-    /// A lower bound on how many seconds the machine's clock is ahead of this host's, or behind it if negative.
-    /// `None` if the survey lacks the time.
+    /// A lower bound on how many seconds the machine's clock is ahead of this host's, or behind it
+    /// if negative. `None` if the survey lacks the time.
     pub clock_s: Option<i64>,
     /// The member's links and routes, or `None` if they could not be read.
     pub mesh: Option<MeshView>,
@@ -220,7 +222,8 @@ impl MachineEvidence {
         self.clock_s = bounds.map(|(most, least)| if most < 0 { most } else { least.max(0) });
     }
 
-    /// Returns the text of a section of the survey, or `None` if the survey did not complete that section.
+    /// Returns the text of a section of the survey, or `None` if the survey did not complete that
+    /// section.
     pub fn survey_section(&self, name: &str) -> Option<&str> {
         self.survey.get(name).map(String::as_str)
     }
@@ -229,7 +232,8 @@ impl MachineEvidence {
         &self.target.name
     }
 
-    /// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on it.
+    /// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on
+    /// it.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.agent.is_none() || !self.target.is_alive()
     }
@@ -237,7 +241,8 @@ impl MachineEvidence {
     /// Returns the problems that this machine's agent reports and that are not among `shared`, the
     /// problems of the whole cluster.
     fn own_problems(&self, shared: &[Problem]) -> Vec<Problem> {
-        // Ignore problems about members, because a member that is cut off reports all others as failed.
+        // Ignore problems about members, because a member that is cut off reports all others as
+        // failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
         if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
@@ -250,7 +255,8 @@ impl MachineEvidence {
             return reported.filter(|problem| !is_shared(problem)).cloned().collect();
         }
 
-        // A worker is only believed about itself, and only where no full member has worded the problem.
+        // A worker is only believed about itself, and only where no full member has worded the
+        // problem.
         let name = self.name();
         let is_new = |problem: &&Problem| {
             let is_same =
@@ -286,7 +292,8 @@ impl MachineEvidence {
         listen.filter(|port| *port != 0).or(own.last().map(std::net::SocketAddr::port))
     }
 
-    /// Returns the machine's network devices with their MTUs. The device of the default route comes first.
+    /// Returns the machine's network devices with their MTUs. The device of the default route comes
+    /// first.
     fn devices(&self) -> impl Iterator<Item = (&str, usize)> {
         let lines = self.survey_section("devices").unwrap_or_default().lines();
         lines.filter_map(|line| {
@@ -295,7 +302,8 @@ impl MachineEvidence {
         })
     }
 
-    /// Returns the reason why raptor cannot use the machine's container engine, if the survey shows one.
+    /// Returns the reason why raptor cannot use the machine's container engine, if the survey shows
+    /// one.
     fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
         match self.survey_section("podman") {
             Some("no_client") => return Some(UnsupportedEngine::NoClient),
@@ -370,7 +378,8 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
     };
     let mut checks: BTreeMap<Check, Verdict> =
         all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
-    // The row must agree with `raptor status`, even if a more precise finding has replaced the problem.
+    // The row must agree with `raptor status`, even if a more precise finding has replaced the
+    // problem.
     checks.entry(Status).and_modify(|verdict| *verdict = status_verdict.min(*verdict));
 
     findings.retain(|finding| finding.result != Verdict::Ok);
@@ -384,8 +393,8 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    /// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding, so that the
-    /// caller can add a remedy.
+    /// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding,
+    /// so that the caller can add a remedy.
     fn add(
         &mut self,
         result: Verdict,
@@ -419,7 +428,8 @@ impl<'a> Checker<'a> {
         self.add(Verdict::NotChecked, check, Some(machine), reason);
     }
 
-    /// Returns the command with which the user can run `script` on the machine, as the agent's user.
+    /// Returns the command with which the user can run `script` on the machine, as the agent's
+    /// user.
     fn remote_command(&self, machine: &MachineEvidence, script: &str) -> String {
         let is_silent = machine.is_unreachable();
         let raptor = &self.cluster.raptor;
@@ -506,8 +516,8 @@ impl<'a> Checker<'a> {
         self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
     }
 
-    /// Checks the free space of a machine whose agent is down. A running agent watches its own disks, and
-    /// [`Self::check_status`] adds what it reports.
+    /// Checks the free space of a machine whose agent is down. A running agent watches its own
+    /// disks, and [`Self::check_status`] adds what it reports.
     fn check_disk(&mut self, machine: &MachineEvidence) {
         let row = machine.survey_section("disk").and_then(|text| text.lines().nth(1));
         match row.and_then(|row| row.split_whitespace().nth(3)?.parse::<u64>().ok()) {
@@ -521,8 +531,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Reports a full disk. The suggested command only lists large files, because only the operator knows what
-    /// may be deleted.
+    /// Reports a full disk. The suggested command only lists large files, because only the operator
+    /// knows what may be deleted.
     fn report_full_disk(&mut self, result: Verdict, machine: &MachineEvidence, message: &str) {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
@@ -574,7 +584,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a link.
+    /// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a
+    /// link.
     fn check_firewall(&mut self, result: Verdict, machine: &MachineEvidence) {
         let Some(port) = machine.survey_section("nft").and(machine.port()) else {
             return self.not_checked(Check::Firewall, machine);
@@ -603,8 +614,8 @@ impl<'a> Checker<'a> {
         self.add(result, Check::Firewall, Some(machine), message).command(command, effect);
     }
 
-    /// Tries to replace a `problem` that an agent reports with a finding that has a command to fix it. Returns
-    /// whether the machine now has such a finding.
+    /// Tries to replace a `problem` that an agent reports with a finding that has a command to fix
+    /// it. Returns whether the machine now has such a finding.
     fn explain(&mut self, result: Verdict, machine: &MachineEvidence, problem: &Problem) -> bool {
         match problem.reason {
             Reason::EngineUnreachable | Reason::ModuleLacksEngine => {
@@ -618,8 +629,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is no such
-    /// finding with a command.
+    /// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is
+    /// no such finding with a command.
     fn explain_engine(&mut self, result: Verdict, machine: &MachineEvidence) -> bool {
         let restarts_docker = |finding: &&mut Finding| {
             finding.check == Check::Docker
@@ -631,14 +642,16 @@ impl<'a> Checker<'a> {
         true
     }
 
-    /// Reports the firewall that drops packets from `interface`. Returns `false` if none can be identified.
+    /// Reports the firewall that drops packets from `interface`. Returns `false` if none can be
+    /// identified.
     fn explain_firewall(
         &mut self,
         result: Verdict,
         machine: &MachineEvidence,
         interface: &str,
     ) -> bool {
-        // The interface name comes from a member and goes into a shell command, so allow only plain names.
+        // The interface name comes from a member and goes into a shell command, so allow only plain
+        // names.
         if !interface
             .chars()
             .all(|character| character.is_ascii_alphanumeric() || "-_".contains(character))
@@ -711,8 +724,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns the links from or to the machine `name` whose MTU is unusually small, keyed by the name of the
-    /// member at the other end.
+    /// Returns the links from or to the machine `name` whose MTU is unusually small, keyed by the
+    /// name of the member at the other end.
     fn narrow_links(&self, name: &str) -> BTreeMap<&'a str, &'a LinkView> {
         let mut narrow = BTreeMap::new();
         for mesh in self.cluster.machines.iter().filter_map(|machine| machine.mesh.as_ref()) {
@@ -786,7 +799,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks the machine's clock. If all machines agree with each other, blames the clock of this host instead.
+    /// Checks the machine's clock. If all machines agree with each other, blames the clock of this
+    /// host instead.
     fn check_clock(&mut self, machine: &MachineEvidence) {
         let Some(offset) = machine.clock_s else { return self.not_checked(Check::Clock, machine) };
         if offset.unsigned_abs() <= CLOCK_WARNING_S {
@@ -841,7 +855,8 @@ impl<'a> Checker<'a> {
                     let command = self
                         .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
                     let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
-                    // Only nsswitch.conf needs a command, because the agent repairs resolv.conf by itself.
+                    // Only nsswitch.conf needs a command, because the agent repairs resolv.conf by
+                    // itself.
                     if machine.survey_section("nsswitch").is_some_and(lacks_dns) {
                         finding.command(command, "lets them use DNS");
                     } else {
@@ -853,8 +868,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Reports published ports that this host cannot reach. That is only a warning, because the operator may
-    /// block this host on purpose.
+    /// Reports published ports that this host cannot reach. That is only a warning, because the
+    /// operator may block this host on purpose.
     fn check_ports(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         if let Some(message) = machine.ports.warning(name) {
@@ -875,8 +890,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks the container engine. A failure is only a warning, because [`Self::check_status`] adds a problem if a
-    /// service needs the engine.
+    /// Checks the container engine. A failure is only a warning, because [`Self::check_status`]
+    /// adds a problem if a service needs the engine.
     fn check_docker(&mut self, machine: &MachineEvidence) {
         let Some(output) = machine.survey_section("docker") else {
             return self.not_checked(Check::Docker, machine);
@@ -984,9 +999,11 @@ impl<'a> Checker<'a> {
         worst
     }
 
-    /// Adds a finding for a problem that an agent reports, unless a more precise finding explains it.
+    /// Adds a finding for a problem that an agent reports, unless a more precise finding explains
+    /// it.
     fn add_reported_problem(&mut self, problem: &Problem) {
-        // A finding about a machine does not say which services suffer, so it cannot replace such a problem.
+        // A finding about a machine does not say which services suffer, so it cannot replace such a
+        // problem.
         let is_replaceable = problem.consequences.is_empty();
         if is_replaceable && self.has_found_why_unreachable(problem) {
             return;

@@ -1,7 +1,8 @@
-//! Finds the part of a machine's firewall that may drop the mesh's packets. This module performs no I/O.
+//! Finds the part of a machine's firewall that may drop the mesh's packets. This module performs no
+//! I/O.
 //!
-//! Firewall rules are too rich to be judged for certain, so they are only read when packets are known to be
-//! lost.
+//! Firewall rules are too rich to be judged for certain, so they are only read when packets are
+//! known to be lost.
 
 /// A firewall that seems to drop packets, and how to let them through.
 pub(crate) struct FirewallFix {
@@ -11,8 +12,8 @@ pub(crate) struct FirewallFix {
     pub command: String,
 }
 
-/// Finds the firewall that seems to block the UDP `port`. `listing` returns the rules that a tool, such as
-/// `ufw` or `nft`, has printed.
+/// Finds the firewall that seems to block the UDP `port`. `listing` returns the rules that a tool,
+/// such as `ufw` or `nft`, has printed.
 pub(crate) fn find_blocking_port<'a>(
     listing: impl Fn(&str) -> &'a str,
     port: u16,
@@ -37,7 +38,8 @@ pub(crate) fn find_blocking_port<'a>(
     Some(FirewallFix { firewall: "nftables", command })
 }
 
-/// Like [`find_blocking_port`], for a machine whose agent has found that packets from `interface` are dropped.
+/// Like [`find_blocking_port`], for a machine whose agent has found that packets from `interface`
+/// are dropped.
 pub(crate) fn find_blocking_interface<'a>(
     listing: impl Fn(&str) -> &'a str,
     interface: &str,
@@ -75,7 +77,8 @@ pub(crate) fn find_blocking_interface<'a>(
     Some(FirewallFix { firewall: "nftables", command: join_commands(commands)? })
 }
 
-/// Returns whether some line of ufw or firewalld names the UDP `port`, and the first such line allows it.
+/// Returns whether some line of ufw or firewalld names the UDP `port`, and the first such line
+/// allows it.
 fn allows_port<'a>(lines: impl IntoIterator<Item = &'a str>, port: u16) -> bool {
     let entry = format!("{port}/udp");
     let rule = lines.into_iter().find(|line| line.split_whitespace().any(|word| word == entry));
@@ -107,7 +110,8 @@ fn drops_udp<'a>(
     drops_by_default
 }
 
-/// Returns the command that opens the UDP `port` in ufw, or `None` if it is open in both directions.
+/// Returns the command that opens the UDP `port` in ufw, or `None` if it is open in both
+/// directions.
 fn ufw_command(listing: &str, port: u16) -> Option<String> {
     let (outgoing, incoming): (Vec<&str>, Vec<&str>) =
         listing.lines().partition(|line| line.contains(" OUT "));
@@ -123,7 +127,8 @@ fn ufw_command(listing: &str, port: u16) -> Option<String> {
     join_commands(commands)
 }
 
-/// Returns the command that opens the UDP `port` in iptables, or `None` if no rule seems to block it.
+/// Returns the command that opens the UDP `port` in iptables, or `None` if no rule seems to block
+/// it.
 fn iptables_command(listing: &str, port: u16, has_ufw: bool) -> Option<String> {
     let mut commands = Vec::new();
     for (chain, option) in [("INPUT", "dport"), ("OUTPUT", "sport")] {
@@ -138,7 +143,8 @@ fn iptables_command(listing: &str, port: u16, has_ufw: bool) -> Option<String> {
     join_commands(commands)
 }
 
-/// Returns the command that opens the UDP `port` in nftables, or `None` if no chain seems to block it.
+/// Returns the command that opens the UDP `port` in nftables, or `None` if no chain seems to block
+/// it.
 fn nftables_command(listing: &str, port: u16) -> Option<String> {
     let mut commands = Vec::new();
     for chain in parse_chains(listing) {
@@ -165,8 +171,8 @@ struct Chain<'a> {
     rules: Vec<&'a str>,
 }
 
-/// Parses the base chains in an nftables ruleset. Skips the agent's own chains, and those of firewalld and
-/// iptables, which have their own listings.
+/// Parses the base chains in an nftables ruleset. Skips the agent's own chains, and those of
+/// firewalld and iptables, which have their own listings.
 fn parse_chains(listing: &str) -> Vec<Chain<'_>> {
     let mut chains = Vec::new();
     for table in listing.split("\ntable ") {

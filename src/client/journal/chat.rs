@@ -63,7 +63,8 @@ impl NoteSender {
         self.client.send_replace(client);
     }
 
-    /// Sends `note` until a member confirms it. The journal stores the note only once, because the note has an id.
+    /// Sends `note` until a member confirms it. The journal stores the note only once, because the
+    /// note has an id.
     ///
     /// # Errors
     ///

@@ -15,7 +15,8 @@ use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// How many past events the watch repeats at its start. They cover the time between [`list`] and the watch.
+/// How many past events the watch repeats at its start. They cover the time between [`list`] and
+/// the watch.
 const OVERLAP: usize = 500;
 
 /// Returns the events that match `filter`, and warns if the member's journal may lack some.
@@ -73,8 +74,9 @@ pub struct EventFeed<'a> {
 }
 
 impl<'a> EventFeed<'a> {
-    /// Starts a feed that skips the events in `listed`, which the caller already has. If `includes_changes` is true, the
-    /// feed also reports each [`StateChange`] of a member or a service.
+    /// Starts a feed that skips the events in `listed`, which the caller already has. If
+    /// `includes_changes` is true, the feed also reports each [`StateChange`] of a member or a
+    /// service.
     pub fn new(
         session: &'a Session,
         connection: Connection,
@@ -137,8 +139,8 @@ impl<'a> EventFeed<'a> {
     }
 }
 
-/// A change in the state of a member or service that the feed has observed. It is not stored in the journal.
-/// Scripts rely on the field names.
+/// A change in the state of a member or service that the feed has observed. It is not stored in the
+/// journal. Scripts rely on the field names.
 #[derive(Debug, Serialize)]
 pub struct StateChange {
     time: Timestamp,
@@ -178,7 +180,8 @@ fn service_states(apps: &[AppStatus]) -> States {
     states
 }
 
-/// Stores `now` in `last`, and returns the differences between them. Returns no changes if `last` is `None`.
+/// Stores `now` in `last`, and returns the differences between them. Returns no changes if `last`
+/// is `None`.
 fn compare(
     kind: &'static str,
     last: &mut Option<States>,

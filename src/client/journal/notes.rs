@@ -1,7 +1,7 @@
 //! Shows each note once to each user.
 //!
-//! The home directory stores the ids of the notes that were shown. A timestamp would not do, because a note
-//! may arrive late, or come from a member whose clock is wrong.
+//! The home directory stores the ids of the notes that were shown. A timestamp would not do,
+//! because a note may arrive late, or come from a member whose clock is wrong.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -34,8 +34,8 @@ const REMEMBERED_IDS: usize = 5 * SEARCHED_NOTES;
 /// The timeout for listing notes, after which they are left for the next command.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Prints the notes that this user has not seen yet. A dry run, or a command whose output is for scripts,
-/// leaves them for the next command.
+/// Prints the notes that this user has not seen yet. A dry run, or a command whose output is for
+/// scripts, leaves them for the next command.
 pub async fn show_new(session: &Session, connection: &Connection) {
     if session.dry_run || !session.ui.shows(MessageKind::Remark) {
         return;
@@ -65,8 +65,8 @@ fn summary(new: &[Event]) -> Vec<String> {
     lines
 }
 
-/// The file that lists the ids of the notes that a user has seen, one per line. Ids are appended, so that
-/// concurrent commands lose nothing.
+/// The file that lists the ids of the notes that a user has seen, one per line. Ids are appended,
+/// so that concurrent commands lose nothing.
 pub struct ShownNotes(PathBuf);
 
 impl ShownNotes {

@@ -1,8 +1,8 @@
-//! Adds machines to a cluster, or founds a new one, for `spawn`, `slave` and the first machine of `restore`.
-//! Afterwards it saves how to reach the machines, and runs their hooks on this host.
+//! Adds machines to a cluster, or founds a new one, for `spawn`, `slave` and the first machine of
+//! `restore`. Afterwards it saves how to reach the machines, and runs their hooks on this host.
 //!
-//! A router may reassign the address of one member to another, and a member can have several addresses. `slave
-//! ADDRESS` therefore means whichever member responds at that address.
+//! A router may reassign the address of one member to another, and a member can have several
+//! addresses. `slave ADDRESS` therefore means whichever member responds at that address.
 //!
 //! If no member is running and the user adds their machines again, their agents are restarted.
 
@@ -54,15 +54,16 @@ use crate::session::Session;
 
 const SPAWN_COUNT_MAX: usize = 1000;
 
-/// The state of a command that adds machines. The cluster is read once, and used for both planning and performing.
+/// The state of a command that adds machines. The cluster is read once, and used for both planning
+/// and performing.
 pub struct Addition {
     pub snapshot: ClusterSnapshot,
     pub settings: ExecutorSettings,
     /// The first write to a new cluster's document. `None` writes this host's settings instead.
     pub first_write: Option<WriteRequest>,
-    /// The lock that serialises the founding of clusters. It is taken before the cluster is read, and held until
-    /// the new cluster is in the contexts, so that a concurrent command finds that cluster instead of founding
-    /// another.
+    /// The lock that serialises the founding of clusters. It is taken before the cluster is read,
+    /// and held until the new cluster is in the contexts, so that a concurrent command finds that
+    /// cluster instead of founding another.
     founding: Option<FileLock>,
 }
 
@@ -139,7 +140,8 @@ impl Addition {
         })
     }
 
-    /// Returns a request for a single machine. A type that is `None` defaults to the one in the configuration.
+    /// Returns a request for a single machine. A type that is `None` defaults to the one in the
+    /// configuration.
     pub fn spawn_request(
         &self,
         compute_type: Option<String>,
@@ -181,8 +183,8 @@ impl Addition {
         Ok(plan)
     }
 
-    /// Replaces the destination of `target` with the recorded SSH login, if it is just the name of a full member
-    /// that `slave` added earlier.
+    /// Replaces the destination of `target` with the recorded SSH login, if it is just the name of
+    /// a full member that `slave` added earlier.
     pub fn use_recorded_login(&self, session: &Session, target: &mut SlaveTarget) {
         if target.destination.user.is_some() || target.destination.port.is_some() {
             return;
@@ -194,7 +196,8 @@ impl Addition {
             && let Some(MachineAccess::Ssh { destination, via, .. }) = &record.access
             && *destination != target.destination
         {
-            // An untrusted machine may have named itself after another host, to get that host's sudo password.
+            // An untrusted machine may have named itself after another host, to get that host's
+            // sudo password.
             let is_member =
                 record.node.is_some_and(|node| self.snapshot.state.members.contains_key(&node));
             if record.role.is_worker() || !is_member {
@@ -248,8 +251,8 @@ impl Addition {
         Ok(requests.into_iter().map(|(request_id, _)| request_id).collect())
     }
 
-    /// In a dry run, warns if [`Self::perform`] would fail at once. It is only a warning, because the user may add
-    /// a missing token later.
+    /// In a dry run, warns if [`Self::perform`] would fail at once. It is only a warning, because
+    /// the user may add a missing token later.
     pub async fn check_dry_run(
         &self,
         session: &Session,
@@ -269,8 +272,9 @@ impl Addition {
         Ok(())
     }
 
-    /// Creates and provisions the machines of `plan`, and lets them join. The report has the failures of single
-    /// machines. Returns an error only if nothing was started, or if the user interrupts a prompt.
+    /// Creates and provisions the machines of `plan`, and lets them join. The report has the
+    /// failures of single machines. Returns an error only if nothing was started, or if the user
+    /// interrupts a prompt.
     pub async fn perform(
         self,
         session: &Session,
@@ -325,7 +329,8 @@ impl Addition {
             session.note(note);
         }
 
-        // Until the endpoints are saved, a repeated command continues the founding and writes this again.
+        // Until the endpoints are saved, a repeated command continues the founding and writes this
+        // again.
         if known.connection.is_none() {
             write_initial_settings(session, built.client.as_ref(), first_write).await;
         }
@@ -370,8 +375,8 @@ impl Addition {
     }
 }
 
-/// Warns of each added machine that has the same SSH host key as another, which is common for clones of one disk
-/// image.
+/// Warns of each added machine that has the same SSH host key as another, which is common for
+/// clones of one disk image.
 fn warn_of_shared_host_keys(
     session: &Session,
     earlier: &MachineRecords,
@@ -403,7 +408,8 @@ fn warn_of_shared_host_keys(
     }
 }
 
-/// Makes the first write to a new cluster: `request` if there is one, and otherwise this host's settings.
+/// Makes the first write to a new cluster: `request` if there is one, and otherwise this host's
+/// settings.
 async fn write_initial_settings(
     session: &Session,
     client: Option<&ApiClient>,
@@ -431,13 +437,14 @@ async fn check_drivers(
     }
 }
 
-/// Returns random ids for machine requests. The iterator ends only if the system cannot provide random numbers.
+/// Returns random ids for machine requests. The iterator ends only if the system cannot provide
+/// random numbers.
 pub(crate) fn new_request_ids() -> impl Iterator<Item = RequestId> {
     std::iter::from_fn(|| clock::random_bytes().ok().map(RequestId::from_bytes))
 }
 
-/// Locks the home directory if this command may found a cluster. Returns `None` if the cluster is already known, or
-/// in a dry run, which must not create the home directory.
+/// Locks the home directory if this command may found a cluster. Returns `None` if the cluster is
+/// already known, or in a dry run, which must not create the home directory.
 async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandError> {
     if session.dry_run {
         return Ok(None);
@@ -459,8 +466,8 @@ pub(crate) async fn lock_directory(directory: PathBuf) -> Result<FileLock, Comma
         .map_err(|error| to_user_error(&error))
 }
 
-/// Returns the cluster state of `known`, corrected for any address in `targets` that now belongs to a different
-/// member.
+/// Returns the cluster state of `known`, corrected for any address in `targets` that now belongs to
+/// a different member.
 async fn with_current_addresses(
     session: &Session,
     known: &ClusterSnapshot,
@@ -509,7 +516,8 @@ async fn with_current_addresses(
     world
 }
 
-/// Resolves the host of `place` to IP addresses. Returns none if the name exists only in the user's `ssh_config`.
+/// Resolves the host of `place` to IP addresses. Returns none if the name exists only in the user's
+/// `ssh_config`.
 async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
     let found = tokio::net::lookup_host((place.host.as_str(), 0)).await;
     found.map_or_else(
@@ -524,8 +532,8 @@ fn is_member_address(members: &[Member], addresses: &[IpAddr]) -> bool {
     endpoints.any(|endpoint| addresses.contains(&endpoint.ip().to_canonical()))
 }
 
-/// Returns whether `address` may no longer belong to `node`: the node reports only other addresses, or another
-/// member reports this one.
+/// Returns whether `address` may no longer belong to `node`: the node reports only other addresses,
+/// or another member reports this one.
 fn may_have_moved(members: &[Member], node: NodeId, address: IpAddr) -> bool {
     let has_address = |member: &Member| {
         member.endpoints.iter().any(|endpoint| endpoint.ip().to_canonical() == address)
@@ -549,7 +557,8 @@ fn set_ssh_destination(world: &mut ClusterState, node: NodeId, target: &SlaveTar
     }
 }
 
-/// Saves the endpoints of the new members in the contexts, so that later commands can connect to any of them.
+/// Saves the endpoints of the new members in the contexts, so that later commands can connect to
+/// any of them.
 fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let connected = connected.map(|connection| &connection.endpoint);
@@ -567,8 +576,8 @@ fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Con
     }
 }
 
-/// Adds the endpoints of the new full members to `contexts`. The `connected` endpoint comes first, then the
-/// founder, because these know all the other members, which may not know each other yet.
+/// Adds the endpoints of the new full members to `contexts`. The `connected` endpoint comes first,
+/// then the founder, because these know all the other members, which may not know each other yet.
 fn remember_endpoints(
     contexts: &mut Contexts,
     genesis: &Genesis,
@@ -633,8 +642,8 @@ async fn prepare_lifetimes(
     Ok(expiry)
 }
 
-/// Runs the local hooks for every machine that was created or added, and reports those that fail. `members` are the
-/// members after the change.
+/// Runs the local hooks for every machine that was created or added, and reports those that fail.
+/// `members` are the members after the change.
 async fn run_hooks(
     session: &Session,
     configured: &Hooks,
@@ -670,7 +679,8 @@ async fn run_hooks(
     }
 }
 
-/// Returns `record` updated with the name, node id and access details that the machine ended up with.
+/// Returns `record` updated with the name, node id and access details that the machine ended up
+/// with.
 fn record_with_outcome(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
     let name = outcome.machine.parse::<Name>().unwrap_or_else(|_| record.name.clone());
     MachineRecord { name, access: outcome.access.clone(), node: outcome.node, ..record.clone() }
@@ -683,15 +693,16 @@ const PROBED_TARGETS_MAX: usize = 8;
 
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Repairs and starts the agents of the `targets` that are known as members, and connects again. Returns the
-/// original `failure` if that does not help.
+/// Repairs and starts the agents of the `targets` that are known as members, and connects again.
+/// Returns the original `failure` if that does not help.
 async fn restart_agents(
     session: &Session,
     targets: &[SlaveTarget],
     identity_file: Option<&Path>,
     failure: CommandError,
 ) -> Result<Option<Connection>, CommandError> {
-    // A target must not stand in for the member that the user named, because the target may be evicted.
+    // A target must not stand in for the member that the user named, because the target may be
+    // evicted.
     if session.connect.is_none()
         && let Some(connection) = connect_to_any_target(session, targets, identity_file).await?
     {
@@ -728,7 +739,8 @@ async fn restart_agents(
     Err(failure)
 }
 
-/// Looks for a running member at the addresses in `targets`, because a known member may have a new address.
+/// Looks for a running member at the addresses in `targets`, because a known member may have a new
+/// address.
 async fn connect_to_any_target(
     session: &Session,
     targets: &[SlaveTarget],

@@ -70,7 +70,8 @@ pub struct Cleanup {
     pub remove: Vec<PathBuf>,
     /// The sockets of the agents to stop.
     pub stop: Vec<PathBuf>,
-    /// Whether this is the result instead of the plan. The user has then seen the list, so it is not printed again.
+    /// Whether this is the result instead of the plan. The user has then seen the list, so it is
+    /// not printed again.
     #[serde(skip)]
     pub is_done: bool,
 }
@@ -83,8 +84,8 @@ impl Cleanup {
     }
 }
 
-/// Plans to stop the agents of the session's home and to delete their files. If that home belongs to the installation
-/// at `layout`, the installation is removed too.
+/// Plans to stop the agents of the session's home and to delete their files. If that home belongs
+/// to the installation at `layout`, the installation is removed too.
 ///
 /// # Errors
 ///
@@ -195,8 +196,8 @@ async fn perform(
     if home == Path::new(&InstallPaths::default().home()) {
         openssh::remove_unused_control_directory();
     }
-    // A directory that still has files stays: `raptor prune` needs the records of temporary machines, and other
-    // files are not raptor's.
+    // A directory that still has files stays: `raptor prune` needs the records of temporary
+    // machines, and other files are not raptor's.
     let _ = fs::remove_dir(Home::new(home).temporary_machines_directory());
     let _ = fs::remove_dir(home);
 
@@ -209,7 +210,8 @@ async fn perform(
     Ok(())
 }
 
-/// Deletes the secrets of the tasks in a home without an installation, and reports the data that stays.
+/// Deletes the secrets of the tasks in a home without an installation, and reports the data that
+/// stays.
 fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     for home in homes(root)? {
         memory_directory::remove(&Home::new(home).secrets_directory_link());
@@ -222,8 +224,8 @@ fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     Ok(UninstallReport { left: Vec::new(), kept })
 }
 
-/// Stops the agents of `homes`, all at once so that the last ones do not replace the first. The agents announce
-/// that they are leaving, so that the other members do not wait for them.
+/// Stops the agents of `homes`, all at once so that the last ones do not replace the first. The
+/// agents announce that they are leaving, so that the other members do not wait for them.
 async fn stop_agents(homes: &[Home]) -> Result<(), CommandError> {
     let stopped = join_all(homes.iter().map(|home| stop_agent_in_home(home, true))).await;
     stopped.into_iter().collect()
@@ -248,8 +250,8 @@ fn clusters_elsewhere(home: &Path) -> Vec<Name> {
     known.map(|(name, _)| name).collect()
 }
 
-/// Lists the running agents and the files that belong to raptor in `home`, and the installed files if `home` is
-/// that of the installation.
+/// Lists the running agents and the files that belong to raptor in `home`, and the installed files
+/// if `home` is that of the installation.
 fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let is_there = |path: &PathBuf| path.symlink_metadata().is_ok();
     // Without machines, the directory has only Vagrant's own state.
@@ -277,8 +279,8 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     Ok(CleanupPlan { stop: running_homes(home)?, remove, installed })
 }
 
-/// Uninstalls raptor from this machine. All snapshot repositories stay, because only the cluster knows which are
-/// redundant.
+/// Uninstalls raptor from this machine. All snapshot repositories stay, because only the cluster
+/// knows which are redundant.
 async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CommandError> {
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", &install::uninstall_script(layout, &BTreeSet::new())]).stdin(Stdio::null());
@@ -298,7 +300,8 @@ fn local_volumes(home: &Path) -> Vec<String> {
     volumes.flatten().map(|path| path.display().to_string()).collect()
 }
 
-/// Returns `home`, followed by the home directories of its `local` machines (`machines/CLUSTER/NAME`).
+/// Returns `home`, followed by the home directories of its `local` machines
+/// (`machines/CLUSTER/NAME`).
 fn homes(home: &Path) -> io::Result<Vec<PathBuf>> {
     let homes = Home::new(home).with_local_machines()?;
     Ok(homes.iter().map(|home| home.root().to_owned()).collect())

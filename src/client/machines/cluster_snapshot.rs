@@ -33,8 +33,8 @@ use crate::session::Session;
 
 /// The configuration, machines and members of a cluster, as a command read them at its start.
 pub struct ClusterSnapshot {
-    /// The connection to one of the cluster's agents. `None` if the cluster does not exist yet or no agent is
-    /// reachable.
+    /// The connection to one of the cluster's agents. `None` if the cluster does not exist yet or
+    /// no agent is reachable.
     pub connection: Option<Connection>,
     /// The name of the cluster.
     pub cluster: Name,
@@ -95,8 +95,8 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Returns the snapshot of a cluster that does not exist yet, with only its future name and the local
-    /// configuration.
+    /// Returns the snapshot of a cluster that does not exist yet, with only its future name and the
+    /// local configuration.
     ///
     /// # Errors
     ///
@@ -121,8 +121,8 @@ impl ClusterSnapshot {
         })
     }
 
-    /// Builds a snapshot from the machines that the drivers list, for use when no agent is running. Returns `None`
-    /// if the cluster is unknown or has no machines.
+    /// Builds a snapshot from the machines that the drivers list, for use when no agent is running.
+    /// Returns `None` if the cluster is unknown or has no machines.
     pub(crate) async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
         let contexts = read_contexts(session)?;
         let LoadedConfig { config, modules, .. } = configuration::load_trusted(session, None)?;
@@ -136,8 +136,8 @@ impl ClusterSnapshot {
                 None => return Ok(None),
             },
         };
-        // Start with the requested machines, because a compute type that cannot list its machines may still have
-        // them.
+        // Start with the requested machines, because a compute type that cannot list its machines
+        // may still have them.
         let mut machines = requested;
         for compute_type in config.compute_types.keys() {
             match list_machines(session, &config, compute_type, cluster_id).await {
@@ -170,7 +170,8 @@ impl ClusterSnapshot {
         }))
     }
 
-    /// Returns the id of the member on this machine, if this command runs as root and is connected to that member.
+    /// Returns the id of the member on this machine, if this command runs as root and is connected
+    /// to that member.
     pub(crate) fn local_member(&self, session: &Session) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
         let is_here = connection.endpoint == Endpoint::Unix(session.agent_socket());
@@ -181,8 +182,8 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Returns whether the cluster has gained a machine, a member or a rule since this snapshot. Fails if the
-    /// connected member is no longer reachable.
+    /// Returns whether the cluster has gained a machine, a member or a rule since this snapshot.
+    /// Fails if the connected member is no longer reachable.
     pub(crate) async fn has_grown(&self, session: &Session) -> Result<bool, CommandError> {
         let Some(connection) = &self.connection else { return Ok(false) };
         let document = connection.client.document().await?;
@@ -195,16 +196,16 @@ impl ClusterSnapshot {
             || rules.keys().any(|name| !self.config.rules.contains_key(name)))
     }
 
-    /// Returns whether the cluster is temporary, so that its recovery key can be deleted with it. See
-    /// [`throwaway`].
+    /// Returns whether the cluster is temporary, so that its recovery key can be deleted with it.
+    /// See [`throwaway`].
     pub(crate) fn is_throwaway(&self) -> bool {
         self.document
             .as_ref()
             .is_some_and(|document| throwaway::is_throwaway(document, &self.state))
     }
 
-    /// Returns whether this is a temporary cluster that was never founded, because the first `spawn --ttl` was
-    /// killed or had `--no-join`.
+    /// Returns whether this is a temporary cluster that was never founded, because the first
+    /// `spawn --ttl` was killed or had `--no-join`.
     fn is_unfounded_throwaway(&self, session: &Session) -> bool {
         let pending = PendingCluster::load(&Home::new(&session.home), &self.cluster).ok().flatten();
         pending.is_some_and(|pending| {
@@ -220,8 +221,8 @@ impl ClusterSnapshot {
         self.state.members.keys().all(|node| evicted.contains(node))
     }
 
-    /// Connects to a member that stays, if `plan` evicts the connected member but not all members. Returns `None`
-    /// otherwise, or if no such member is reachable.
+    /// Connects to a member that stays, if `plan` evicts the connected member but not all members.
+    /// Returns `None` otherwise, or if no such member is reachable.
     pub(crate) async fn connect_to_staying_member(
         &self,
         session: &Session,
@@ -304,8 +305,8 @@ impl ClusterSnapshot {
     }
 }
 
-/// Warns of spawned machines in `context` that no driver has listed. A cloud driver lists nothing without its
-/// token, which may be a secret of the unreachable cluster.
+/// Warns of spawned machines in `context` that no driver has listed. A cloud driver lists nothing
+/// without its token, which may be a secret of the unreachable cluster.
 fn warn_of_unlisted(session: &Session, context: &Context, listed: &MachineRecords) {
     let mut seen = BTreeSet::new();
     for endpoint in context.connections.iter().chain(&context.endpoints) {
@@ -349,7 +350,8 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
         status_for: match member.status {
             // It may still be starting.
             Status::Booting => Some(now.since(member.joined_at)),
-            // The members already waited before they declared it failed, so there is no need to wait again.
+            // The members already waited before they declared it failed, so there is no need to
+            // wait again.
             _ => None,
         },
         restarting_for: member.restarting_for_ms.map(Duration::from_millis),

@@ -37,7 +37,8 @@ pub struct ComputeTypeSummary {
     pub is_default: bool,
 }
 
-/// Returns the available compute types from the configuration, including the cluster's if there is one.
+/// Returns the available compute types from the configuration, including the cluster's if there is
+/// one.
 ///
 /// # Errors
 ///
@@ -59,8 +60,8 @@ pub async fn list_configured(session: &Session) -> Result<Vec<ComputeTypeSummary
         .collect())
 }
 
-/// Checks whether a compute type, or the default one, can create machines. Returns its name, and the driver's
-/// summary of the engine or account that it would use.
+/// Checks whether a compute type, or the default one, can create machines. Returns its name, and
+/// the driver's summary of the engine or account that it would use.
 ///
 /// # Errors
 ///
@@ -103,8 +104,8 @@ async fn open_driver(
         .map_err(|error| to_error(&error))
 }
 
-/// Loads the configuration and the secrets of this home directory, combined with those of the cluster if there is
-/// one.
+/// Loads the configuration and the secrets of this home directory, combined with those of the
+/// cluster if there is one.
 async fn config_and_secrets(
     session: &Session,
     is_used: impl Fn(&Setting) -> bool,
@@ -135,13 +136,13 @@ pub struct ImageBuild {
 }
 
 impl ImageBuild {
-    /// Prepares an image build. The types default to those in the configuration, and the image name to
-    /// `raptor-SERVER_TYPE`.
+    /// Prepares an image build. The types default to those in the configuration, and the image name
+    /// to `raptor-SERVER_TYPE`.
     ///
     /// # Errors
     ///
-    /// Fails if a type is unknown, if the compute type does not support images, or if it cannot run the server
-    /// type.
+    /// Fails if a type is unknown, if the compute type does not support images, or if it cannot run
+    /// the server type.
     pub async fn prepare(
         session: &Session,
         compute_type: Option<String>,
@@ -178,7 +179,8 @@ impl ImageBuild {
     ///
     /// # Errors
     ///
-    /// Fails if the user declines or interrupts, or if creating, provisioning or saving the machine fails.
+    /// Fails if the user declines or interrupts, or if creating, provisioning or saving the machine
+    /// fails.
     pub async fn perform(
         self,
         session: &Session,

@@ -60,8 +60,8 @@ impl Cordon {
         self.write("end the drain of the removed members", clear_drain_mark_change).await;
     }
 
-    /// Writes `change` for each marked member. A failure is only a warning, because a full disk must not keep the
-    /// operator from destroying machines.
+    /// Writes `change` for each marked member. A failure is only a warning, because a full disk
+    /// must not keep the operator from destroying machines.
     async fn write(&self, note: &str, change: fn(NodeId) -> FieldChange) {
         let changes = self.nodes.iter().copied().map(change).collect();
         if let Err(error) =

@@ -80,14 +80,15 @@ pub async fn plan_member_eviction(
 pub enum DestroyWork<'a> {
     /// There is no cluster.
     Nothing,
-    /// No member is reachable, because an earlier run was interrupted. The change uninstalls raptor from the
-    /// remaining hosts.
+    /// No member is reachable, because an earlier run was interrupted. The change uninstalls raptor
+    /// from the remaining hosts.
     Remains(PlannedChange<'a, TextPlan, RunReport>),
     /// The normal case: the change destroys the requested machines.
     Machines(PlannedChange<'a, RemovalPlan, RunReport>),
 }
 
-/// Plans to destroy machines. For [`DestroyRequest::All`], it also removes what an interrupted run has left.
+/// Plans to destroy machines. For [`DestroyRequest::All`], it also removes what an interrupted run
+/// has left.
 ///
 /// # Errors
 ///
@@ -129,8 +130,9 @@ pub async fn plan_machine_destruction(
     })))
 }
 
-/// Destroys what interrupted image builds have left, and plans to remove the dead machines among `nodes`. An empty
-/// list means all dead machines. Returns `None` if there were only such leftovers, and no cluster.
+/// Destroys what interrupted image builds have left, and plans to remove the dead machines among
+/// `nodes`. An empty list means all dead machines. Returns `None` if there were only such
+/// leftovers, and no cluster.
 ///
 /// # Errors
 ///

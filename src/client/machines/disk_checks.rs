@@ -1,8 +1,8 @@
-//! Asks the compute drivers whether the machines that a command destroys have data that the document does not know
-//! of.
+//! Asks the compute drivers whether the machines that a command destroys have data that the
+//! document does not know of.
 //!
-//! A dead member looks the same as one behind a network partition, where somebody may have deployed an app
-//! (decision 45). Only the machine's disk can tell the difference.
+//! A dead member looks the same as one behind a network partition, where somebody may have deployed
+//! an app (decision 45). Only the machine's disk can tell the difference.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,8 @@ use crate::machines::DESTROY_CONCURRENT;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::session::Session;
 
-/// The drivers through which the disks of machines are checked for data before those machines are destroyed.
+/// The drivers through which the disks of machines are checked for data before those machines are
+/// destroyed.
 #[derive(Clone, Default)]
 pub struct DiskChecks {
     /// The driver of each machine to destroy, or the error from opening it on this host.
@@ -58,8 +59,8 @@ impl DiskChecks {
         self.drivers.is_empty()
     }
 
-    /// Returns a possible loss of data for each unreachable machine, unless the machine is gone or its disk has no
-    /// data.
+    /// Returns a possible loss of data for each unreachable machine, unless the machine is gone or
+    /// its disk has no data.
     ///
     /// # Errors
     /// Fails if the member behind `client` does not respond.

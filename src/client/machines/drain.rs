@@ -74,8 +74,8 @@ pub struct Drained {
     /// Whether the command ended a drain (`--undo`) instead of starting one.
     #[serde(skip)]
     pub is_undone: bool,
-    /// Whether the member's agent is unreachable. That is not a failure: the drain is stored, and applies when the
-    /// agent is back.
+    /// Whether the member's agent is unreachable. That is not a failure: the drain is stored, and
+    /// applies when the agent is back.
     #[serde(skip)]
     pub is_silent: bool,
 }
@@ -110,7 +110,8 @@ struct DrainScope {
 /// The services that have tasks on the drained members.
 #[derive(Default)]
 struct RemainingServices {
-    /// The services that the coordinator moves by itself, each with its number of ready tasks on all members.
+    /// The services that the coordinator moves by itself, each with its number of ready tasks on
+    /// all members.
     movable: BTreeMap<String, u32>,
     /// The services that are bound to the drained members by their data.
     with_data: BTreeSet<String>,
@@ -250,7 +251,8 @@ pub async fn plan_drain(
 }
 
 impl Drained {
-    /// Removes global services from `moved` and `staying`. They stop instead, and have their own list.
+    /// Removes global services from `moved` and `staying`. They stop instead, and have their own
+    /// list.
     fn omit_global_services(&mut self) {
         for service in &self.data.drain.stopping {
             self.moved.remove(service);
@@ -293,8 +295,8 @@ impl Drained {
         }
     }
 
-    /// Confirms with the drained members that their tasks have stopped. If the coordinator cannot reach a member,
-    /// its tasks only seem to be gone.
+    /// Confirms with the drained members that their tasks have stopped. If the coordinator cannot
+    /// reach a member, its tasks only seem to be gone.
     async fn confirm(
         &mut self,
         session: &Session,
@@ -376,7 +378,8 @@ impl Drained {
     }
 }
 
-/// Waits until none of the `remaining` services can move. Returns the reason for each, keyed by `APP/SERVICE`.
+/// Waits until none of the `remaining` services can move. Returns the reason for each, keyed by
+/// `APP/SERVICE`.
 async fn wait_until_stuck(
     client: &ApiClient,
     scope: &DrainScope,
@@ -420,8 +423,8 @@ fn interrupted(node: &Name) -> CommandError {
     ))
 }
 
-/// Waits until the moved services have as many ready tasks as before. This is needed because a task that stops
-/// first is gone before its successor has started.
+/// Waits until the moved services have as many ready tasks as before. This is needed because a task
+/// that stops first is gone before its successor has started.
 async fn wait_until_ready(
     client: &ApiClient,
     node: &Name,

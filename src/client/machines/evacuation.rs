@@ -1,8 +1,8 @@
-//! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web UI all go through
-//! [`Evacuation::perform`].
+//! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web UI
+//! all go through [`Evacuation::perform`].
 //!
-//! An evacuation consists only of moves and snapshots, and each either completes or changes nothing. A command that
-//! is killed therefore leaves nothing to clean up, and can be run again.
+//! An evacuation consists only of moves and snapshots, and each either completes or changes
+//! nothing. A command that is killed therefore leaves nothing to clean up, and can be run again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +33,8 @@ use crate::session::Session;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The plan for the data of members that are about to be removed: what moves, and what would be lost.
+/// The plan for the data of members that are about to be removed: what moves, and what would be
+/// lost.
 #[derive(Debug, Clone, Serialize)]
 pub struct Evacuation {
     #[serde(flatten)]
@@ -50,7 +51,8 @@ pub struct Evacuation {
 }
 
 impl Evacuation {
-    /// Asks the cluster which data must move, and which would be lost, if the members in `request` are removed.
+    /// Asks the cluster which data must move, and which would be lost, if the members in `request`
+    /// are removed.
     ///
     /// # Errors
     /// Fails if the agent cannot make the plan. With `force`, that is only a warning.
@@ -148,16 +150,16 @@ impl Evacuation {
         prune_hint(&leaving, &owners)
     }
 
-    /// Moves the data, and verifies that none is left. Returns the final plan, which names the volumes that
-    /// the operator must recover after the removal.
+    /// Moves the data, and verifies that none is left. Returns the final plan, which names the
+    /// volumes that the operator must recover after the removal.
     ///
-    /// `client` must be the member that records the eviction. Once it has done so, it rejects the changes of
-    /// the evicted member, including a move that it has not heard of yet.
+    /// `client` must be the member that records the eviction. Once it has done so, it rejects the
+    /// changes of the evicted member, including a move that it has not heard of yet.
     ///
     /// # Errors
-    /// Fails on Ctrl-C, and if the operator declines to give up more than the first plan named. Without
-    /// `--force`, also fails if a move fails or any data remains. The caller must not remove any member after
-    /// an error.
+    /// Fails on Ctrl-C, and if the operator declines to give up more than the first plan named.
+    /// Without `--force`, also fails if a move fails or any data remains. The caller must not
+    /// remove any member after an error.
     pub async fn perform(
         mut self,
         session: &Session,
@@ -193,7 +195,8 @@ impl Evacuation {
         Ok(self.plan)
     }
 
-    /// Moves the data, and copies it to a second member. Only the moves that have failed stay in the plan.
+    /// Moves the data, and copies it to a second member. Only the moves that have failed stay in
+    /// the plan.
     async fn perform_moves(
         &mut self,
         session: &Session,
@@ -227,8 +230,8 @@ impl Evacuation {
         Ok(())
     }
 
-    /// Warns of the data that `--force` gives up. Takes a last snapshot on each reachable owner, to keep the loss
-    /// small.
+    /// Warns of the data that `--force` gives up. Takes a last snapshot on each reachable owner, to
+    /// keep the loss small.
     async fn abandon_remaining_data(
         &self,
         session: &Session,
@@ -264,8 +267,8 @@ impl Evacuation {
     }
 }
 
-/// Returns a prompt about the remaining data whose loss the operator has not accepted yet, or `None` if there is no
-/// such data.
+/// Returns a prompt about the remaining data whose loss the operator has not accepted yet, or
+/// `None` if there is no such data.
 fn additional_loss_prompt(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
     let mut subjects = plan.data_at_risk();
     subjects.retain(|subject| !accepted.contains(subject));

@@ -23,12 +23,13 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Prepares to evict `node`, which is a name, an id or a unique prefix of an id. `force` accepts that data is
-    /// lost.
+    /// Prepares to evict `node`, which is a name, an id or a unique prefix of an id. `force`
+    /// accepts that data is lost.
     ///
     /// # Errors
     ///
-    /// Fails if the member is unknown or the last one, or if the cluster cannot plan the evacuation.
+    /// Fails if the member is unknown or the last one, or if the cluster cannot plan the
+    /// evacuation.
     pub async fn prepare(
         session: &Session,
         connection: &Connection,
@@ -71,12 +72,14 @@ impl Eviction {
         lines
     }
 
-    /// Returns the confirmation prompt that the command and the web UI show before [`Self::perform`].
+    /// Returns the confirmation prompt that the command and the web UI show before
+    /// [`Self::perform`].
     pub fn confirmation_prompt(&self, cluster: &Name) -> String {
         self.evacuation.extend_prompt(format!("evict {} from {cluster}", self.member_name()))
     }
 
-    /// Moves the member's data away, and evicts it. Returns the volumes that the operator must recover.
+    /// Moves the member's data away, and evicts it. Returns the volumes that the operator must
+    /// recover.
     ///
     /// # Errors
     /// Fails if the evacuation fails, or if the agent rejects the eviction.
@@ -86,14 +89,15 @@ impl Eviction {
         connection: &Connection,
     ) -> Result<Vec<OrphanedApp>, CommandError> {
         let Self { member, members, evacuation } = self;
-        // Prefer another member, because an agent that evicts itself exits soon: maybe before the others have the
-        // change, or in the middle of the next command.
+        // Prefer another member, because an agent that evicts itself exits soon: maybe before the
+        // others have the change, or in the middle of the next command.
         let other = if member.node == connection.status.node {
             agent::switch_to_other_member(session, connection).await
         } else {
             None
         };
-        // The others reject the changes of an agent that was evicted, even if it does not know that yet.
+        // The others reject the changes of an agent that was evicted, even if it does not know that
+        // yet.
         let other = other.filter(|Connection { status, .. }| {
             let is_member = members.iter().any(|member| member.id == status.node);
             is_member && status.document_updates > 0 && !status.may_be_cut_off()
@@ -122,7 +126,8 @@ impl Eviction {
     }
 }
 
-/// Returns the message for a finished eviction, which reminds the user that the machine still exists.
+/// Returns the message for a finished eviction, which reminds the user that the machine still
+/// exists.
 pub fn evicted_text(node: &str) -> String {
     format!(
         "{node} is evicted: the other members reject it. Its machine still exists (and may cost money): \

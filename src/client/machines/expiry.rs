@@ -1,8 +1,9 @@
-//! Destroys the expired machines of `spawn --ttl` from the host that created them. The members cannot do that if
-//! none of them is running or can reach the driver.
+//! Destroys the expired machines of `spawn --ttl` from the host that created them. The members
+//! cannot do that if none of them is running or can reach the driver.
 //!
-//! Each `spawn --ttl` writes an expiry file before it creates anything. A detached watcher process locks that file
-//! until the machines are gone. If the watcher was killed, the next command starts another.
+//! Each `spawn --ttl` writes an expiry file before it creates anything. A detached watcher process
+//! locks that file until the machines are gone. If the watcher was killed, the next command starts
+//! another.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
@@ -41,15 +42,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const TRIES_MAX: usize = 20;
 
-/// The content of an expiry file: the machines of one `spawn --ttl`, and when they must be destroyed.
+/// The content of an expiry file: the machines of one `spawn --ttl`, and when they must be
+/// destroyed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Expiry {
     cluster: Name,
     pub at: Timestamp,
     machines: Vec<RequestId>,
     compute_type: String,
-    /// A copy of the driver's settings, because the document may be gone by then. `None` if only members can
-    /// destroy the machines.
+    /// A copy of the driver's settings, because the document may be gone by then. `None` if only
+    /// members can destroy the machines.
     settings: Option<Value>,
 }
 
@@ -96,8 +98,8 @@ pub(crate) fn check_ttl_enforceable(
 }
 
 impl Expiry {
-    /// Returns the expiry of `jobs`, or `None` if they have no lifetime. All machines of one command share their
-    /// lifetime and compute type.
+    /// Returns the expiry of `jobs`, or `None` if they have no lifetime. All machines of one
+    /// command share their lifetime and compute type.
     pub fn of(known: &ClusterSnapshot, jobs: &[MachineToAdd]) -> Option<Self> {
         let record = &jobs.first()?.record;
         let driver = known.config.compute_types.get(&record.compute_type)?.driver.as_str();
@@ -137,8 +139,9 @@ impl Expiry {
         jobs.iter().any(|job| self.machines.contains(&job.request_id))
     }
 
-    /// Cancels the expiry if all machines were rolled back, and otherwise schedules it again. Creating the machines
-    /// may have taken longer than their lifetime, so that the watcher has already exited.
+    /// Cancels the expiry if all machines were rolled back, and otherwise schedules it again.
+    /// Creating the machines may have taken longer than their lifetime, so that the watcher has
+    /// already exited.
     pub fn update_after_creation(&self, session: &Session, outcomes: &[MachineOutcome]) {
         let is_undone = |outcome: &MachineOutcome| {
             outcome.failure.as_ref().is_some_and(|failure| failure.rollback.left.is_empty())
@@ -156,15 +159,15 @@ impl Expiry {
         let _ = fs::remove_dir(expiry_directory(home));
     }
 
-    /// Returns a quiet session that confirms everything. It drops `--connect`, which may lead to another cluster of
-    /// this name.
+    /// Returns a quiet session that confirms everything. It drops `--connect`, which may lead to
+    /// another cluster of this name.
     fn unattended_session(&self, session: &Session) -> Session {
         let cluster = Some(self.cluster.clone());
         Session { cluster, connect: None, yes: true, ..session.quiet() }
     }
 
-    /// Destroys the machines, and deletes the expiry file. `is_throwaway` is what a member last reported, for use
-    /// if no member is reachable now.
+    /// Destroys the machines, and deletes the expiry file. `is_throwaway` is what a member last
+    /// reported, for use if no member is reachable now.
     async fn destroy(&self, session: &Session, mut is_throwaway: bool) -> Result<(), CommandError> {
         let session = &self.unattended_session(session);
         if let Ok((removal, plan)) = Removal::plan_destroy_expired(session, &self.machines).await {
@@ -194,8 +197,9 @@ impl Expiry {
         Ok(())
     }
 
-    /// Removes the expired machines from the records in raptor's home directory, and the cluster too if it has no other
-    /// known machine. `is_throwaway` allows deleting the cluster's recovery key as well.
+    /// Removes the expired machines from the records in raptor's home directory, and the cluster
+    /// too if it has no other known machine. `is_throwaway` allows deleting the cluster's recovery
+    /// key as well.
     fn forget_machines(&self, session: &Session, is_throwaway: bool) -> Result<(), CommandError> {
         let home = Home::new(&session.home);
         let mut contexts = read_contexts(session)?;
@@ -281,13 +285,14 @@ pub fn restart_killed_watchers(session: &Session) {
     }
 }
 
-/// Starts a detached watcher for the expiry file at `path`, unless the file is gone or another watcher has locked
-/// it.
+/// Starts a detached watcher for the expiry file at `path`, unless the file is gone or another
+/// watcher has locked it.
 fn start_watcher(session: &Session, path: &Path) -> std::io::Result<()> {
     if !File::open(path).is_ok_and(|file| file.try_lock().is_ok()) {
         return Ok(());
     }
-    // Close inherited descriptors, because a calling script may wait for the pipes and locks that it passed on.
+    // Close inherited descriptors, because a calling script may wait for the pipes and locks that
+    // it passed on.
     let mut command = Command::new("/bin/sh");
     command.args(["-c", r#"exec "$0" "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#]);
     command.arg(std::env::current_exe()?);
@@ -297,8 +302,8 @@ fn start_watcher(session: &Session, path: &Path) -> std::io::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
 }
 
-/// Runs the watcher: waits for the time in the expiry file at `path`, and destroys its machines. Returns early if
-/// the file is deleted, or if another watcher has locked it.
+/// Runs the watcher: waits for the time in the expiry file at `path`, and destroys its machines.
+/// Returns early if the file is deleted, or if another watcher has locked it.
 ///
 /// # Errors
 ///
@@ -313,8 +318,8 @@ pub async fn run_watcher(session: &Session, path: &Path) -> Result<(), CommandEr
     for _ in 0..TRIES_MAX {
         // Use the wall clock, which keeps running while the host is suspended.
         while path.try_exists().unwrap_or(true) && wall_clock() < next {
-            // Ask shortly before the expiry, because the last member may destroy itself, and then nobody could
-            // tell.
+            // Ask shortly before the expiry, because the last member may destroy itself, and then
+            // nobody could tell.
             if wall_clock().after(2 * POLL_INTERVAL) >= expiry.at
                 && let Ok((removal, _)) =
                     Box::pin(Removal::plan_destroy_expired(session, &expiry.machines)).await

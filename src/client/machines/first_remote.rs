@@ -12,8 +12,8 @@ pub(crate) fn is_remote(compute_type: &str) -> bool {
     !ON_THIS_HOST.contains(&compute_type)
 }
 
-/// Shows the warning of [`warn_of_remote_access`] before a remote full member is added, if `members` include a `local` member and no
-/// remote full member yet.
+/// Shows the warning of [`warn_of_remote_access`] before a remote full member is added, if
+/// `members` include a `local` member and no remote full member yet.
 pub(crate) fn warn_if_first_remote(session: &Session, members: &[Member]) {
     let has_remote =
         members.iter().any(|member| is_remote(&member.compute_type) && !member.role.is_worker());
@@ -22,7 +22,8 @@ pub(crate) fn warn_if_first_remote(session: &Session, members: &[Member]) {
     }
 }
 
-/// Warns that remote full members can run commands on this host, unless its `accept` settings forbid that.
+/// Warns that remote full members can run commands on this host, unless its `accept` settings
+/// forbid that.
 pub fn warn_of_remote_access(session: &Session) {
     let Ok(loaded) = configuration::load_trusted(session, None) else { return };
     let accept = loaded.config.accept;

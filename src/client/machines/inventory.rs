@@ -45,7 +45,8 @@ struct InventoryEntry {
     role: Option<Role>,
 }
 
-/// An inventory whose machines are listed under `hosts`. TOML needs this form, because it has no top-level lists.
+/// An inventory whose machines are listed under `hosts`. TOML needs this form, because it has no
+/// top-level lists.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InventoryFile {
@@ -107,7 +108,8 @@ fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, InventoryError
     })
 }
 
-/// Returns the absolute path of an SSH key. The path is stored for later commands, which may run in another directory.
+/// Returns the absolute path of an SSH key. The path is stored for later commands, which may run in
+/// another directory.
 pub(crate) fn absolute_key_file(path: &Path) -> Result<PathBuf, CommandError> {
     let absolute = std::fs::File::open(path).and_then(|_| std::path::absolute(path));
     absolute.map_err(|error| CommandError::file_operation("read", path, &error))

@@ -1,5 +1,5 @@
-//! Adds this machine to an existing cluster, with a ticket. When run as root, it provisions the machine as `slave`
-//! provisions others, so that the agent starts at boot.
+//! Adds this machine to an existing cluster, with a ticket. When run as root, it provisions the
+//! machine as `slave` provisions others, so that the agent starts at boot.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -50,7 +50,8 @@ pub enum TicketSource {
     Ticket(Zeroizing<String>),
 }
 
-/// Returns the plan of `join` for `--dry-run`. The plan is empty if this machine is already a member.
+/// Returns the plan of `join` for `--dry-run`. The plan is empty if this machine is already a
+/// member.
 ///
 /// # Errors
 ///
@@ -100,8 +101,8 @@ fn own_name() -> Name {
 ///
 /// # Errors
 ///
-/// Fails if the ticket is invalid or rejected, if this machine belongs to another cluster, or if the agent cannot
-/// be installed or started.
+/// Fails if the ticket is invalid or rejected, if this machine belongs to another cluster, or if
+/// the agent cannot be installed or started.
 pub async fn join(
     session: &Session,
     options: &TicketSource,
@@ -139,7 +140,8 @@ pub async fn join(
     }])
 }
 
-/// Returns the id and name of this machine's cluster, or `None` if it has none or its agent is unreachable.
+/// Returns the id and name of this machine's cluster, or `None` if it has none or its agent is
+/// unreachable.
 async fn membership(home: &Home) -> Option<(ClusterId, Name)> {
     initialise::load_key_and_machine_file(home).ok()?.1.genesis?;
     let status = ApiClient::new(&home.socket_file()).ok()?.status().await.ok()?;
@@ -163,8 +165,8 @@ fn check_home(home: &Home, ticket: &Ticket) -> Result<(), CommandError> {
     }
 }
 
-/// Joins without changing the system: the agent runs as this user, from this home directory. Returns the machine's
-/// name in the cluster.
+/// Joins without changing the system: the agent runs as this user, from this home directory.
+/// Returns the machine's name in the cluster.
 async fn join_as_user(
     session: &Session,
     executor: &MachineExecutor,
@@ -214,8 +216,8 @@ async fn start(
     wait_until_joined(session, home, &bootstrap.name, log_start, progress).await
 }
 
-/// Waits until the agent of `home` has the cluster's document, and sees the member that accepted it. The
-/// agent's output begins at `log_start` in its log.
+/// Waits until the agent of `home` has the cluster's document, and sees the member that accepted
+/// it. The agent's output begins at `log_start` in its log.
 async fn wait_until_joined(
     session: &Session,
     home: &Home,
@@ -317,8 +319,8 @@ pub(crate) fn is_system_agent_home(home: &Home) -> bool {
         && home.root() == Path::new(&InstallPaths::default().home())
 }
 
-/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in the cluster,
-/// and notes for the user. A failed installation is rolled back.
+/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name
+/// in the cluster, and notes for the user. A failed installation is rolled back.
 async fn provision_and_join(
     session: &Session,
     executor: &MachineExecutor,
@@ -332,7 +334,8 @@ async fn provision_and_join(
     join::check_ticket(&ticket, newcomer).await.map_err(|error| join_error(&error))?;
     let spec = provision_spec(executor, &ticket, name)?;
     let host = LocalHost::new(name.to_string(), "/");
-    // The ticket may be that of a worker, which could uninstall itself and be taken over as a full member.
+    // The ticket may be that of a worker, which could uninstall itself and be taken over as a full
+    // member.
     if has_pool_key(&host, false).await.map_err(|error| to_user_error(&error))? {
         return Err(CommandError::user(
             "this machine is a spare host, so it cannot join by itself",

@@ -1,5 +1,5 @@
-//! Implements `spawn --keep`: creates the first machines, adds a rule that keeps their number, and waits until the
-//! rule is satisfied.
+//! Implements `spawn --keep`: creates the first machines, adds a rule that keeps their number, and
+//! waits until the rule is satisfied.
 
 mod guest_image;
 
@@ -32,7 +32,8 @@ use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long to wait while no machine is being created. A new member first has to find out what it can create.
+/// How long to wait while no machine is being created. A new member first has to find out what it
+/// can create.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long the modules may take to report that they are healthy.
@@ -40,7 +41,8 @@ const MODULE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const DOCKER_MODULE: &str = "docker";
 
-/// Plans to create the first machines of `request`, and to add a rule that keeps at least `min` machines running.
+/// Plans to create the first machines of `request`, and to add a rule that keeps at least `min`
+/// machines running.
 pub async fn spawn_and_keep(
     session: &Session,
     mut addition: Addition,
@@ -96,8 +98,8 @@ pub async fn spawn_and_keep(
 
     let config = known.config.clone();
     Ok(machines::change_from_plan(session, plan, async move |plan| {
-        // Compute the rule's expiry first, so that the rule expires before any machine does, and replaces none of
-        // them.
+        // Compute the rule's expiry first, so that the rule expires before any machine does, and
+        // replaces none of them.
         keep.rule.expires_at = ttl_ms.map(|ttl| wall_clock().after(Duration::from_millis(ttl)));
         let mut report = RunReport::from(Vec::new());
         if keep.count > 0 {
@@ -187,7 +189,8 @@ async fn choose_nesting(
     Ok(nesting)
 }
 
-/// Returns whether the machines of `compute_type` are containers or virtual machines on the host that creates them.
+/// Returns whether the machines of `compute_type` are containers or virtual machines on the host
+/// that creates them.
 fn makes_guests(config: &Config, compute_type: &str) -> bool {
     config
         .compute_types
@@ -206,8 +209,9 @@ async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     join_all(probes).await.iter().any(|status| matches!(status, Ok(Some(0))))
 }
 
-/// Waits until no module reports a problem, and warns after a timeout. Consul, Nomad and Swarm elect a leader only
-/// after their machines have joined, and the operator's next command needs that leader.
+/// Waits until no module reports a problem, and warns after a timeout. Consul, Nomad and Swarm
+/// elect a leader only after their machines have joined, and the operator's next command needs that
+/// leader.
 async fn wait_for_modules(
     session: &Session,
     client: &ApiClient,
@@ -234,7 +238,8 @@ async fn wait_for_modules(
     }
 }
 
-/// Writes the rule, and waits until it is satisfied. Fails if one of its machines fails or progress stalls.
+/// Writes the rule, and waits until it is satisfied. Fails if one of its machines fails or progress
+/// stalls.
 async fn add_rule(
     client: &ApiClient,
     config: &Config,

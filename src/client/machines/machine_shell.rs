@@ -1,5 +1,6 @@
-//! Runs a script on a member's machine, whether or not its agent is running: locally, over SSH, or through the
-//! agent. Scripts do not depend on the agent's version, so they also work in a mixed cluster.
+//! Runs a script on a member's machine, whether or not its agent is running: locally, over SSH, or
+//! through the agent. Scripts do not depend on the agent's version, so they also work in a mixed
+//! cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ use crate::session::Session;
 /// How long an agent may take to run `true`.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Shell code that sets `home` and `binary` unless the caller has set them. If an agent started the script, its
-/// open lock file reveals its home directory.
+/// Shell code that sets `home` and `binary` unless the caller has set them. If an agent started the
+/// script, its open lock file reveals its home directory.
 const FIND_HOME_SCRIPT: &str = r#"PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export LC_ALL=C
 if [ -z "$home" ]; then
@@ -41,7 +42,8 @@ fi
 [ -n "$home" ] || { home=$installed_home; binary=$installed_binary; }
 "#;
 
-/// Shell code that defines the function `agent_log COUNT [-f]`, which prints the last lines of the agent's log.
+/// Shell code that defines the function `agent_log COUNT [-f]`, which prints the last lines of the
+/// agent's log.
 const AGENT_LOG: &str = r#"agent_log() {
   log=$home/agent/agent.log
   if [ "$home" = "$installed_home" ] && [ -d /run/systemd/system ] \
@@ -62,8 +64,8 @@ pub struct Target {
     pub name: String,
     /// The member on the machine. `None` if no agent was reachable to list the members.
     pub member: Option<Member>,
-    /// How to reach the machine without another agent. `None` if it joined by itself, or is a `local` member on
-    /// another host.
+    /// How to reach the machine without another agent. `None` if it joined by itself, or is a
+    /// `local` member on another host.
     pub endpoint: Option<Endpoint>,
     /// The id of the machine's record, if that record says how to reach the machine.
     pub request_id: Option<RequestId>,
@@ -71,7 +73,8 @@ pub struct Target {
     pub host_keys: Vec<String>,
 }
 
-/// The machines of a cluster, as an agent reports them or, failing that, as this home directory remembers them.
+/// The machines of a cluster, as an agent reports them or, failing that, as this home directory
+/// remembers them.
 pub struct Targets {
     /// The connection to an agent, or the error from connecting.
     pub connection: Result<Connection, CommandError>,
@@ -79,7 +82,8 @@ pub struct Targets {
     pub document: Option<Value>,
     /// Every known machine.
     pub all: Vec<Target>,
-    /// Whether this home directory keeps logins for the cluster. The home directory of a member usually does not.
+    /// Whether this home directory keeps logins for the cluster. The home directory of a member
+    /// usually does not.
     pub has_logins: bool,
 }
 
@@ -88,7 +92,8 @@ impl Targets {
     ///
     /// # Errors
     ///
-    /// Fails if the contexts cannot be read, or if no agent is reachable and this home directory knows no machine.
+    /// Fails if the contexts cannot be read, or if no agent is reachable and this home directory
+    /// knows no machine.
     pub async fn find(session: &Session) -> Result<Self, CommandError> {
         let contexts = read_contexts(session)?;
         let search = async {
@@ -129,8 +134,9 @@ impl Targets {
     }
 }
 
-/// Fills in a missing SSH key file of `endpoint` from this host's `remembered` endpoints. The machine's record only
-/// has the key file of the host that added it last, which may be another host.
+/// Fills in a missing SSH key file of `endpoint` from this host's `remembered` endpoints. The
+/// machine's record only has the key file of the host that added it last, which may be another
+/// host.
 fn add_own_key(endpoint: &mut Endpoint, remembered: &[Endpoint]) {
     for known in remembered {
         if let (Endpoint::Ssh(ssh), Endpoint::Ssh(known)) = (&mut *endpoint, known)
@@ -174,8 +180,8 @@ fn member_targets(
     members.into_iter().map(target).collect()
 }
 
-/// Returns the index in `targets` of the machine that `word` names. If no agent is reachable, `word` may also be an
-/// address.
+/// Returns the index in `targets` of the machine that `word` names. If no agent is reachable,
+/// `word` may also be an address.
 ///
 /// # Errors
 ///
@@ -213,12 +219,14 @@ impl Target {
         matches!(self.endpoint, Some(Endpoint::Unix(_)))
     }
 
-    /// Returns the id of the machine's record with its recorded SSH host keys, if there is a record.
+    /// Returns the id of the machine's record with its recorded SSH host keys, if there is a
+    /// record.
     fn recorded(&self) -> Option<(RequestId, &[String])> {
         self.request_id.map(|id| (id, self.host_keys.as_slice()))
     }
 
-    /// Returns the `ssh` command line with which a user logs in to the machine, or `None` if no login is known.
+    /// Returns the `ssh` command line with which a user logs in to the machine, or `None` if no
+    /// login is known.
     pub(crate) fn login_command(&self, session: &Session) -> Option<Vec<String>> {
         ssh_login::login_command(session, self.endpoint.as_ref()?, self.recorded())
     }
@@ -272,7 +280,8 @@ impl Target {
         let transport = Transport::Agent { client: client.clone(), node: member.name.to_string() };
         let shell = Shell { transport, variables: "home=".to_owned() };
 
-        // The member's own configuration may reject commands. The agent then says so on standard output.
+        // The member's own configuration may reject commands. The agent then says so on standard
+        // output.
         let mut output = Vec::new();
         let result = timeout(AGENT_TIMEOUT, Box::pin(shell.run("true", &mut output))).await;
         let message = String::from_utf8_lossy(&output).trim().to_owned();
@@ -303,8 +312,8 @@ enum Transport {
 impl Shell {
     /// Runs `script` as the agent's user, and copies its standard output to `output`.
     ///
-    /// The script can use `$home`, `$binary` and the function `agent_log`. Its file descriptor 3 reaches end of
-    /// file when the caller has gone.
+    /// The script can use `$home`, `$binary` and the function `agent_log`. Its file descriptor 3
+    /// reaches end of file when the caller has gone.
     ///
     /// # Errors
     ///

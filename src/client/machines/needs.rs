@@ -1,5 +1,5 @@
-//! Rejects server types that do not fit a compute type. Also asks before containers get the privileges to run
-//! containers, because those make them root on this host.
+//! Rejects server types that do not fit a compute type. Also asks before containers get the
+//! privileges to run containers, because those make them root on this host.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use crate::session::Session;
 const WARNING: &str = "warning: these containers must be privileged to run containers themselves: anyone with root access \
      to them, which includes all members, can become root on this computer";
 
-/// Checks that machines of `compute_type` can run the modules of `server_type`. Unknown names and invalid driver
-/// settings pass, because other checks report them.
+/// Checks that machines of `compute_type` can run the modules of `server_type`. Unknown names and
+/// invalid driver settings pass, because other checks report them.
 pub async fn check_types_fit(
     session: &Session,
     config: &Config,
@@ -37,8 +37,8 @@ pub async fn check_types_fit(
     Ok(())
 }
 
-/// Asks the user before machines of these types get the privileges to run containers. Returns at once if they need
-/// none.
+/// Asks the user before machines of these types get the privileges to run containers. Returns at
+/// once if they need none.
 pub(crate) async fn confirm_nesting_privileges(
     session: &Session,
     executor: &MachineExecutor,

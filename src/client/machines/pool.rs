@@ -1,6 +1,7 @@
 //! Reads and changes the list of spare hosts, and rotates their SSH key (decision 54).
 //!
-//! Only `pool add` and `destroy` log in to a spare host from this host. All other logins are made by the members.
+//! Only `pool add` and `destroy` log in to a spare host from this host. All other logins are made
+//! by the members.
 
 pub mod add;
 pub mod spare_hosts;
@@ -89,8 +90,8 @@ impl<'g> Pool<'g> {
         self.hosts.keys().filter(|name| self.machine_on(name).is_none()).cloned().collect()
     }
 
-    /// Returns whether a member runs on `host`. A machine that has only been requested does not count, because its
-    /// host may still be off.
+    /// Returns whether a member runs on `host`. A machine that has only been requested does not
+    /// count, because its host may still be off.
     pub(crate) fn has_member(&self, host: &str) -> bool {
         self.machine_on(host).is_some_and(|machine| machine.node.is_some())
     }
@@ -99,8 +100,8 @@ impl<'g> Pool<'g> {
         self.hosts.keys().filter(|name| !self.has_member(name)).cloned().collect()
     }
 
-    /// Asks the agent to create, rotate or forget keys of the pool. Returns the public key that is current
-    /// afterwards.
+    /// Asks the agent to create, rotate or forget keys of the pool. Returns the public key that is
+    /// current afterwards.
     pub(crate) async fn change_key(
         &mut self,
         change: &ChangePoolKey,
@@ -110,8 +111,8 @@ impl<'g> Pool<'g> {
         Ok(key)
     }
 
-    /// Has the members log in to `hosts` for `purpose`, and returns a report for each host. A host is missing from
-    /// the result if no member could try it.
+    /// Has the members log in to `hosts` for `purpose`, and returns a report for each host. A host
+    /// is missing from the result if no member could try it.
     pub(crate) async fn visit_hosts(
         &self,
         hosts: BTreeSet<String>,
@@ -123,8 +124,8 @@ impl<'g> Pool<'g> {
             .await?)
     }
 
-    /// Sets each configuration path in `values`, or removes it if its value is `None`. `event` describes the change
-    /// for the journal.
+    /// Sets each configuration path in `values`, or removes it if its value is `None`. `event`
+    /// describes the change for the journal.
     pub(crate) async fn write_config(
         &self,
         event: &str,
@@ -151,7 +152,8 @@ impl<'g> Pool<'g> {
             .await?)
     }
 
-    /// Replaces the pool's key. Returns the hosts that still have an old key, which is kept for them.
+    /// Replaces the pool's key. Returns the hosts that still have an old key, which is kept for
+    /// them.
     pub(crate) async fn rotate_key(&mut self) -> Result<BTreeSet<String>, CommandError> {
         let current = self.change_key(&ChangePoolKey::Rotate { after_theft: false }).await?;
         let reports =
@@ -167,13 +169,14 @@ impl<'g> Pool<'g> {
         Ok(pending)
     }
 
-    /// Replaces a stolen pool key, and returns the hosts that stay quarantined. A host for which `is_suspect` is
-    /// true gets the new key, but stays quarantined.
+    /// Replaces a stolen pool key, and returns the hosts that stay quarantined. A host for which
+    /// `is_suspect` is true gets the new key, but stays quarantined.
     pub(crate) async fn replace_stolen_key(
         &mut self,
         is_suspect: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, CommandError> {
-        // All hosts are quarantined first, so that an interruption leaves none usable with the stolen key on it.
+        // All hosts are quarantined first, so that an interruption leaves none usable with the
+        // stolen key on it.
         let flags = self.hosts.keys().map(|name| (quarantine_path(name), Some(json!(true))));
         self.write_config("quarantined the spare hosts", flags.collect()).await?;
         self.change_key(&ChangePoolKey::Rotate { after_theft: true }).await?;
@@ -202,8 +205,8 @@ impl<'g> Pool<'g> {
         Ok(quarantined)
     }
 
-    /// Quarantines the hosts on which the `stolen` members run or have run, and returns their names. They are
-    /// removed from [`Self::hosts`], so that they get no new key.
+    /// Quarantines the hosts on which the `stolen` members run or have run, and returns their
+    /// names. They are removed from [`Self::hosts`], so that they get no new key.
     pub(crate) async fn quarantine_hosts_of(
         &mut self,
         stolen: &BTreeSet<NodeId>,
@@ -263,7 +266,8 @@ pub(crate) async fn reject_as_workers(
     Ok(())
 }
 
-/// Removes the pool's SSH key from the spare hosts of a destroyed cluster, which has no member left to do that.
+/// Removes the pool's SSH key from the spare hosts of a destroyed cluster, which has no member left
+/// to do that.
 pub(crate) async fn remove_all_keys(
     session: &Session,
     driver: &PoolDriver,
@@ -304,8 +308,8 @@ pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
     document
 }
 
-/// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since the backup was
-/// made, and it would still accept the backup's key.
+/// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since
+/// the backup was made, and it would still accept the backup's key.
 pub(crate) fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
     let mut document = backup.clone();
     let hosts =

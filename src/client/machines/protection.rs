@@ -19,8 +19,8 @@ use crate::session::Session;
 
 const NAMES_MAX: usize = 5;
 
-/// Copies the volumes that came from the leaving members to a member that stays. A failed copy is only a
-/// warning. With `force`, each attempt times out after a minute.
+/// Copies the volumes that came from the leaving members to a member that stays. A failed copy is
+/// only a warning. With `force`, each attempt times out after a minute.
 ///
 /// # Errors
 /// Fails if the agent does not tell which copies exist.
@@ -99,8 +99,9 @@ async fn find_missing_copies(
     Ok(missing)
 }
 
-/// Warns about the named snapshots of `volumes` that are only on the host with the live data. `moved_to` is the new
-/// owner after a move, which the member behind `client` may not have heard of yet.
+/// Warns about the named snapshots of `volumes` that are only on the host with the live data.
+/// `moved_to` is the new owner after a move, which the member behind `client` may not have heard of
+/// yet.
 pub async fn warn_of_unprotected_snapshots(
     session: &Session,
     client: &ApiClient,

@@ -1,7 +1,7 @@
 //! Plans and performs `destroy` and `prune`.
 //!
-//! `prune` checks missing members independently of the other members, so that it never removes a healthy one. If no
-//! member is reachable for `destroy --all`, raptor is uninstalled over SSH.
+//! `prune` checks missing members independently of the other members, so that it never removes a
+//! healthy one. If no member is reachable for `destroy --all`, raptor is uninstalled over SSH.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,19 +55,19 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long `destroy --all` waits to learn which snapshot repositories are redundant.
 const REPOSITORIES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The state of a command that removes machines. The cluster is read once, and used for both planning and
-/// performing.
+/// The state of a command that removes machines. The cluster is read once, and used for both
+/// planning and performing.
 pub(crate) struct Removal {
     known: ClusterSnapshot,
-    /// Whether raptor is uninstalled from machines that cannot be destroyed. `destroy` does that, but `prune`
-    /// expects its machines to be unreachable.
+    /// Whether raptor is uninstalled from machines that cannot be destroyed. `destroy` does that,
+    /// but `prune` expects its machines to be unreachable.
     uninstalls: bool,
     /// Whether the command is `destroy --all`.
     is_all: bool,
     /// Whether to forget the machines that cannot be destroyed.
     force: bool,
-    /// The plan for the data. `None` if no member leaves, or if the data is meant to be deleted too, as with
-    /// `destroy --all` and `--ttl`.
+    /// The plan for the data. `None` if no member leaves, or if the data is meant to be deleted
+    /// too, as with `destroy --all` and `--ttl`.
     evacuation: Option<Evacuation>,
 }
 
@@ -129,8 +129,8 @@ impl Removal {
         Ok((Self { known, uninstalls: true, is_all, force, evacuation }, plan))
     }
 
-    /// Plans to destroy those of the expired `machines` that the cluster still has. Fails if no member is
-    /// reachable.
+    /// Plans to destroy those of the expired `machines` that the cluster still has. Fails if no
+    /// member is reachable.
     pub async fn plan_destroy_expired(
         session: &Session,
         machines: &[RequestId],
@@ -149,8 +149,8 @@ impl Removal {
         self.known.is_throwaway()
     }
 
-    /// Plans `prune` for the members in `names`, or for all dead members if it is empty. Tells the user which
-    /// members are kept because they may return.
+    /// Plans `prune` for the members in `names`, or for all dead members if it is empty. Tells the
+    /// user which members are kept because they may return.
     pub async fn plan_prune(
         session: &Session,
         names: Vec<String>,
@@ -298,8 +298,9 @@ impl Removal {
             None => add_data_loss_to_prompt(question, &self.known.state.describe_lost_data(plan)),
         };
         confirm(session, &question).await?;
-        // The user may have taken hours to confirm. A machine that the plan lacks would be forgotten with its
-        // cluster, and a member that has died meanwhile could not record what is destroyed.
+        // The user may have taken hours to confirm. A machine that the plan lacks would be
+        // forgotten with its cluster, and a member that has died meanwhile could not record what is
+        // destroyed.
         if self.known.has_grown(session).await? && self.known.is_ended_by(plan) {
             return Err(CommandError::user(
                 "a machine or rule was added to the cluster in the meantime; nothing was changed",
@@ -310,8 +311,8 @@ impl Removal {
     }
 }
 
-/// Plans what happens to the data of the members that `plan` removes. Returns `None` if `plan` removes no member
-/// and destroys no machine.
+/// Plans what happens to the data of the members that `plan` removes. Returns `None` if `plan`
+/// removes no member and destroys no machine.
 async fn plan_evacuation(
     session: &Session,
     known: &ClusterSnapshot,
@@ -335,8 +336,8 @@ async fn plan_evacuation(
     }
 }
 
-/// Finds the redundant snapshot repositories for a removal that moves no data. If the cluster cannot tell, all
-/// repositories stay.
+/// Finds the redundant snapshot repositories for a removal that moves no data. If the cluster
+/// cannot tell, all repositories stay.
 async fn plan_repositories_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
     let request = evacuation_request(known, plan);
     let has_added_machines = request.leaving.len() > request.destroyed.len();
@@ -402,8 +403,8 @@ fn prune_hint(error: &remove::PruneError) -> String {
     )
 }
 
-/// Returns the failure to report for a host that may still be a member of a cluster that was destroyed while no
-/// member was reachable.
+/// Returns the failure to report for a host that may still be a member of a cluster that was
+/// destroyed while no member was reachable.
 fn unreached_host_result(endpoint: &Endpoint) -> MachineResult {
     MachineResult {
         machine: endpoint.to_string(),
@@ -460,8 +461,8 @@ struct DriverListing {
     running: BTreeSet<RequestId>,
 }
 
-/// Checks each member that has failed or left, and notes in `known` whether it is reachable after all or its
-/// machine is not running.
+/// Checks each member that has failed or left, and notes in `known` whether it is reachable after
+/// all or its machine is not running.
 async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let is_gone = |node: &NodeId| {
         let member = known.state.members.get(node);
@@ -488,7 +489,8 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     }
 }
 
-/// Returns the members in `gone` whose machines meet `condition`, according to the listing of their driver.
+/// Returns the members in `gone` whose machines meet `condition`, according to the listing of their
+/// driver.
 async fn ask_drivers(
     session: &Session,
     known: &ClusterSnapshot,
@@ -520,14 +522,15 @@ async fn ask_drivers(
     matching.filter_map(|(_, record)| record.node).collect()
 }
 
-/// Returns whether the driver has looked in the scope where the machine was created, and found it not running.
+/// Returns whether the driver has looked in the scope where the machine was created, and found it
+/// not running.
 fn is_stopped(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
     record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
         && !listed.running.contains(&request_id)
 }
 
-/// Returns whether the driver has looked in the scope where the machine was created, and found that it no longer
-/// exists.
+/// Returns whether the driver has looked in the scope where the machine was created, and found that
+/// it no longer exists.
 fn has_vanished(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
     is_stopped(listed, request_id, record) && !listed.existing.contains(&request_id)
 }
@@ -567,8 +570,8 @@ enum HostMembership {
     Unknown(String),
 }
 
-/// Plans to complete a `destroy --all` for which no member is reachable, by uninstalling raptor from the known
-/// hosts over SSH. Returns `failure` if no host can be checked.
+/// Plans to complete a `destroy --all` for which no member is reachable, by uninstalling raptor
+/// from the known hosts over SSH. Returns `failure` if no host can be checked.
 pub(crate) async fn plan_uninstall_over_ssh(
     session: &Session,
     failure: CommandError,
@@ -619,8 +622,9 @@ pub(crate) async fn plan_uninstall_over_ssh(
     }))
 }
 
-/// Returns whether this home directory knows nothing of the cluster, or only machines that have expired or were
-/// never created. Call it only after neither a member nor a driver has listed a machine.
+/// Returns whether this home directory knows nothing of the cluster, or only machines that have
+/// expired or were never created. Call it only after neither a member nor a driver has listed a
+/// machine.
 pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
     if !agent::means_listed_cluster(session) {
         return Ok(false);
@@ -643,8 +647,8 @@ pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandEr
     Ok(!read_contexts(session)?.contexts.contains_key(&name))
 }
 
-/// Returns the genesis of the cluster in `context`, and the SSH endpoints of its members. Returns `None` if the
-/// genesis is unknown.
+/// Returns the genesis of the cluster in `context`, and the SSH endpoints of its members. Returns
+/// `None` if the genesis is unknown.
 fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
     let known = context.connections.iter().chain(&context.endpoints);
     let endpoints = known.filter_map(|endpoint| match endpoint {

@@ -1,4 +1,5 @@
-//! Tells the author of a rule who could replace its machines, and asks before it may use privileged containers.
+//! Tells the author of a rule who could replace its machines, and asks before it may use privileged
+//! containers.
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PRIVILEGED: &str = "this rule may create members as containers inside other members. To run Docker apps, those \
      containers must be privileged: root in one of them is root on the member that hosts it";
 
-/// Returns the value for [`ScalingRule::privileged`]. Prompts the user only if the rule has no value yet and may
-/// need privileged containers.
+/// Returns the value for [`ScalingRule::privileged`]. Prompts the user only if the rule has no
+/// value yet and may need privileged containers.
 pub(crate) async fn ask_for_privileges(
     session: &Session,
     client: &ApiClient,
@@ -68,8 +69,8 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
     rule.server_type().is_none() && !all_are_local && sources.iter().skip(1).any(makes_guests)
 }
 
-/// Tells the user which sources could replace the machines of the rule `name`, which has just been written, and
-/// warns of obstacles.
+/// Tells the user which sources could replace the machines of the rule `name`, which has just been
+/// written, and warns of obstacles.
 pub async fn report_replacement_sources(session: &Session, client: &ApiClient, name: &str) {
     // The members check their drivers only once there is a rule.
     let checked = retry_until(SOURCE_CHECK_TIMEOUT * 2, POLL_INTERVAL, || async {

@@ -32,7 +32,8 @@ pub struct SlaveOptions {
 ///
 /// # Errors
 ///
-/// Fails if the key cannot be read, if the cluster does not respond, or if the planner rejects a machine.
+/// Fails if the key cannot be read, if the cluster does not respond, or if the planner rejects a
+/// machine.
 pub async fn plan(
     session: &Session,
     mut targets: Vec<SlaveTarget>,

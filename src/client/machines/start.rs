@@ -135,8 +135,8 @@ pub struct Started {
     pub down: Vec<Name>,
 }
 
-/// Lists everything that may have to be started. [`perform`] skips the remote agents if an earlier step makes a
-/// member reachable.
+/// Lists everything that may have to be started. [`perform`] skips the remote agents if an earlier
+/// step makes a member reachable.
 ///
 /// # Errors
 ///
@@ -150,8 +150,8 @@ pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPl
     Ok(StartPlan { start: stopped.iter().map(StoppedAgent::label).collect() })
 }
 
-/// Starts the stopped agents on this host, then the powered-off machines, and finally the remote agents if no
-/// member is reachable yet. The result reports each failure to start.
+/// Starts the stopped agents on this host, then the powered-off machines, and finally the remote
+/// agents if no member is reachable yet. The result reports each failure to start.
 ///
 /// # Errors
 ///
@@ -268,8 +268,8 @@ fn stopped_local_agents(session: &Session, context: Option<&Context>) -> Vec<Sto
     stopped
 }
 
-/// Returns whether an agent listens on the socket of `home`. This also detects an agent without a supervisor, as
-/// with `raptor agent run`.
+/// Returns whether an agent listens on the socket of `home`. This also detects an agent without a
+/// supervisor, as with `raptor agent run`.
 fn accepts_connections(home: &Home) -> bool {
     std::os::unix::net::UnixStream::connect(home.socket_file()).is_ok()
 }
@@ -320,8 +320,8 @@ async fn start_remote(session: &Session, ssh: &SshEndpoint) -> Result<(), StartE
     Err(StartError::Script { stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
 }
 
-/// Waits until the agent of `home` responds. If the agent exits, the error is the reason in its log, which is read
-/// from the offset `log_start`.
+/// Waits until the agent of `home` responds. If the agent exits, the error is the reason in its
+/// log, which is read from the offset `log_start`.
 async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), StartError> {
     let client = ApiClient::new(&home.socket_file()).map_err(StartError::Socket)?;
     let deadline = Instant::now() + START_TIMEOUT;
@@ -346,7 +346,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETURN_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The compute type whose machines are just processes. Their agents are started instead of powering them on.
+/// The compute type whose machines are just processes. Their agents are started instead of powering
+/// them on.
 const LOCAL: &str = "local";
 
 #[derive(Clone)]
@@ -372,8 +373,8 @@ impl StoppedMachine {
     }
 }
 
-/// Returns the cluster's powered-off machines. With a `connection`, the cluster's document says which machines to
-/// look for.
+/// Returns the cluster's powered-off machines. With a `connection`, the cluster's document says
+/// which machines to look for.
 async fn stopped_machines(
     session: &Session,
     context: Option<&Context>,
@@ -393,7 +394,8 @@ async fn stopped_machines(
             .client
             .sections(&[CLUSTER_SECTION, CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION])
             .await?;
-        // Include members that still count as alive, because the others notice a stop only after some seconds.
+        // Include members that still count as alive, because the others notice a stop only after
+        // some seconds.
         let mut wanted = machines(&current);
         wanted.retain(|_, record| {
             record.lifecycle.pending_removal().is_none() && record.node.is_some()
@@ -455,8 +457,8 @@ async fn stopped_of_compute_type(
     off.map(|machine| StoppedMachine { driver: Arc::clone(&driver), machine }).collect()
 }
 
-/// Waits until the machines in `names` are alive members again, or until a timeout. Returns the result of the last
-/// attempt to connect.
+/// Waits until the machines in `names` are alive members again, or until a timeout. Returns the
+/// result of the last attempt to connect.
 async fn wait_for_members(
     session: &Session,
     names: &BTreeSet<Name>,

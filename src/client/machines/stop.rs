@@ -92,8 +92,9 @@ fn still_runs() -> CommandError {
     CommandError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
 }
 
-/// Stops the agent of `home`, and waits until it and its supervisor have exited. This also works while the agent is
-/// starting or stopping, or its supervisor is about to restart it. Succeeds if no agent is running.
+/// Stops the agent of `home`, and waits until it and its supervisor have exited. This also works
+/// while the agent is starting or stopping, or its supervisor is about to restart it. Succeeds if
+/// no agent is running.
 pub(crate) async fn stop_agent_in_home(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
@@ -121,8 +122,8 @@ pub(crate) async fn stop_agent_in_home(home: &Home, leave: bool) -> Result<(), C
         .map_err(|_| still_runs())
 }
 
-/// Removes this machine's firewall rules: the bans, and the block on the members' addresses. If the block must
-/// stay, tells the user why. Does nothing for a home directory without a machine.
+/// Removes this machine's firewall rules: the bans, and the block on the members' addresses. If the
+/// block must stay, tells the user why. Does nothing for a home directory without a machine.
 ///
 /// # Errors
 ///

@@ -16,7 +16,8 @@ use crate::session::Session;
 /// the agent without the password.
 ///
 /// # Errors
-/// Fails only if the operator interrupts it. The machines have joined, so other failures are warnings.
+/// Fails only if the operator interrupts it. The machines have joined, so other failures are
+/// warnings.
 pub(crate) async fn offer_agent_access(
     session: &Session,
     outcomes: &[MachineOutcome],

@@ -1,8 +1,9 @@
-//! Tracks whether a cluster is a throwaway: it has only ever had machines with a lifetime, and has made no backup.
-//! The recovery key of such a cluster is useless once the cluster is gone, and is deleted with it.
+//! Tracks whether a cluster is a throwaway: it has only ever had machines with a lifetime, and has
+//! made no backup. The recovery key of such a cluster is useless once the cluster is gone, and is
+//! deleted with it.
 //!
-//! The throwaway mark is in the document, so that a backup on any member removes it. Without the mark, the key is
-//! kept.
+//! The throwaway mark is in the document, so that a backup on any member removes it. Without the
+//! mark, the key is kept.
 
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::config::Home;
@@ -14,7 +15,8 @@ use serde_json::Value;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// Returns whether the cluster has the throwaway mark, no backups or backup targets, and only machines that expire.
+/// Returns whether the cluster has the throwaway mark, no backups or backup targets, and only
+/// machines that expire.
 pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
     let expires = |record: &MachineRecord| record.lifecycle.expires_at.is_some();
     let has_record = |node| world.machines.values().any(|record| record.node == Some(node));
@@ -28,8 +30,8 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
         && world.members.keys().copied().all(has_record)
 }
 
-/// Removes the throwaway mark, so that the recovery key outlives the cluster. Call this before creating anything
-/// that needs the key.
+/// Removes the throwaway mark, so that the recovery key outlives the cluster. Call this before
+/// creating anything that needs the key.
 pub(crate) async fn remove_throwaway_mark(
     session: &Session,
     client: &ApiClient,

@@ -22,8 +22,8 @@ pub struct NewBans {
     pub ttl: Duration,
     /// The reason for the bans, for other operators. It may be empty.
     pub reason: String,
-    /// The tool that requests the bans, such as fail2ban, or `None` for the user. A tool's bans are not recorded
-    /// in the journal.
+    /// The tool that requests the bans, such as fail2ban, or `None` for the user. A tool's bans are
+    /// not recorded in the journal.
     pub source: Option<String>,
 }
 
@@ -65,7 +65,8 @@ pub async fn add(
     Ok(change)
 }
 
-/// Lifts bans, or only those of `source`. In a dry run, it only asks the member which bans it would lift.
+/// Lifts bans, or only those of `source`. In a dry run, it only asks the member which bans it would
+/// lift.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Connects to a member's published TCP ports from this host, to find those that a firewall blocks.
 //!
-//! Only the host that SSH connects to is tried. An address that a member reports may be anybody's, and so
-//! may the host name of a route.
+//! Only the host that SSH connects to is tried. An address that a member reports may be anybody's,
+//! and so may the host name of a route.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -27,8 +27,8 @@ const MAX_PORTS: usize = 64;
 pub(crate) const UNREACHABLE_PORTS_HINT: &str = "unless that is intended, change the firewall of the host or its provider; \
                           unlike Docker, raptor does not bypass ufw, firewalld or INPUT";
 
-/// Returns the caveat to print after "open to all", or an empty string if `ports` are not public. raptor
-/// knows whom its gateway accepts, but not what a firewall lets through.
+/// Returns the caveat to print after "open to all", or an empty string if `ports` are not public.
+/// raptor knows whom its gateway accepts, but not what a firewall lets through.
 pub fn firewall_caveat(ports: &OpenPorts) -> &'static str {
     if ports.scope == Scope::Public { ", unless a firewall blocks it" } else { "" }
 }
@@ -124,7 +124,8 @@ fn ports_at(address: IpAddr, open: &[OpenPorts]) -> BTreeSet<u16> {
     ports
 }
 
-/// Parses the TCP port in an entry of [`OpenPorts::ports`], such as `5432/tcp` or `https://example.org/api`.
+/// Parses the TCP port in an entry of [`OpenPorts::ports`], such as `5432/tcp` or
+/// `https://example.org/api`.
 fn tcp_port(entry: &str) -> Option<u16> {
     let Some((scheme, rest)) = entry.split_once("://") else {
         return entry.strip_suffix("/tcp")?.parse().ok();

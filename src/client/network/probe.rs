@@ -41,7 +41,8 @@ impl fmt::Display for PingResult<'_> {
     }
 }
 
-/// Makes the connected agent ping `member` once over the mesh. `sequence` numbers the ping in the output.
+/// Makes the connected agent ping `member` once over the mesh. `sequence` numbers the ping in the
+/// output.
 ///
 /// # Errors
 ///
@@ -152,8 +153,8 @@ pub async fn trace(
     Ok(hops)
 }
 
-/// Sends `count` probes that travel at most `distance` links, and returns a hop for each member that
-/// responds. Returns one hop without a name if no member does.
+/// Sends `count` probes that travel at most `distance` links, and returns a hop for each member
+/// that responds. Returns one hop without a name if no member does.
 async fn probe(
     client: &ApiClient,
     member: &Member,

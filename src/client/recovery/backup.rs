@@ -32,13 +32,16 @@ const MAX_CONCURRENT_TARGETS: usize = 4;
 /// The options of `raptor backup`.
 #[derive(Debug, Clone)]
 pub struct BackupOptions {
-    /// The directories or URLs to write the backup to. If empty, the configured backup targets are used.
+    /// The directories or URLs to write the backup to. If empty, the configured backup targets are
+    /// used.
     pub targets: Vec<String>,
 
-    /// How many of this cluster's backups to keep at each target, or `None` for the `backup.keep` setting.
+    /// How many of this cluster's backups to keep at each target, or `None` for the `backup.keep`
+    /// setting.
     pub keep: Option<u32>,
 
-    /// The name of the cluster secret with the credentials: `USER:PASSWORD`, a token, or an S3 key id and secret.
+    /// The name of the cluster secret with the credentials: `USER:PASSWORD`, a token, or an S3 key
+    /// id and secret.
     pub secret: Option<String>,
 
     /// The path of a file with the credentials, which only its owner may be able to read.
@@ -142,13 +145,14 @@ impl Serialize for BackupReport {
     }
 }
 
-/// Records the time of this backup for `raptor doctor`, and makes the members retry their failed backups at once.
-/// The backup is valid even if this fails.
+/// Records the time of this backup for `raptor doctor`, and makes the members retry their failed
+/// backups at once. The backup is valid even if this fails.
 async fn record_backup(session: &Session, client: &ApiClient, document: &Value) {
     let mut changes =
         vec![fields::last_backup(MANUAL_BACKUP_KEY).set(&json!({ "at": wall_clock() }))];
 
-    // A target that works from this host may still fail on the members, so only their own attempt ends the problem.
+    // A target that works from this host may still fail on the members, so only their own attempt
+    // ends the problem.
     changes.extend(backups::backup_retry_changes(document));
 
     if let Err(error) =
@@ -158,8 +162,8 @@ async fn record_backup(session: &Session, client: &ApiClient, document: &Value) 
     }
 }
 
-/// Creates an encrypted backup of `document`, writes it to all `targets`, and keeps the latest `keep` backups
-/// at each. A failure at one target is reported in that target's outcome.
+/// Creates an encrypted backup of `document`, writes it to all `targets`, and keeps the latest
+/// `keep` backups at each. A failure at one target is reported in that target's outcome.
 ///
 /// # Errors
 ///

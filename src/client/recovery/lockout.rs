@@ -1,4 +1,5 @@
-//! Plans the eviction of a stolen member, and confirms it with the user. [`super::theft`] does the work.
+//! Plans the eviction of a stolen member, and confirms it with the user. [`super::theft`] does the
+//! work.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub struct LockoutPlan {
     /// Descriptions of the service data that is stored on the stolen member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
-    /// Whether the stolen member is a worker, which has certificates but none of the cluster's keys.
+    /// Whether the stolen member is a worker, which has certificates but none of the cluster's
+    /// keys.
     #[serde(skip)]
     pub is_worker: bool,
     /// Whether the member has already been evicted as stolen.
@@ -38,7 +40,8 @@ pub struct LockoutPlan {
 }
 
 impl LockoutPlan {
-    /// Describes the plan for the user: the main action, followed by one indented line for each finding.
+    /// Describes the plan for the user: the main action, followed by one indented line for each
+    /// finding.
     pub fn lines(&self) -> Vec<String> {
         let keys = if self.is_worker {
             "the certificates that it has"
@@ -59,8 +62,8 @@ impl LockoutPlan {
     }
 }
 
-/// Plans to lock out the stolen member `node`. If `since` is given, the member's writes from longer ago count
-/// as those of its rightful owner.
+/// Plans to lock out the stolen member `node`. If `since` is given, the member's writes from longer
+/// ago count as those of its rightful owner.
 ///
 /// # Errors
 ///
@@ -98,7 +101,8 @@ pub async fn plan_lockout<'g>(
 
         let client = lockout.connection().client.clone();
         let locked_out = Box::pin(lockout.perform()).await?;
-        // Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans too.
+        // Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans
+        // too.
         for orphan in orphaned_volumes(&client).await.iter().flatten() {
             session.note(&orphan.to_string());
         }

@@ -1,4 +1,5 @@
-//! Restores a backup: into the running cluster, or into a new cluster if the old cluster is gone or given up.
+//! Restores a backup: into the running cluster, or into a new cluster if the old cluster is gone or
+//! given up.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,11 +54,12 @@ pub struct RestoreOptions {
     /// The path of the recovery key, or `None` to try the keys in the home directory.
     pub key: Option<PathBuf>,
 
-    /// The compute type of the first machine. The default comes from the backup. For a drill it is `local`, or
-    /// `docker` on macOS.
+    /// The compute type of the first machine. The default comes from the backup. For a drill it is
+    /// `local`, or `docker` on macOS.
     pub compute_type: Option<String>,
 
-    /// The path of a file with the credentials for `target`, which only its owner may be able to read.
+    /// The path of a file with the credentials for `target`, which only its owner may be able to
+    /// read.
     pub credentials_file: Option<PathBuf>,
 
     /// The path of the private SSH key for an SFTP target.
@@ -66,18 +68,21 @@ pub struct RestoreOptions {
     /// Whether to restore a backup even if nothing proves that a member of the cluster made it.
     pub allow_unverified: bool,
 
-    /// Whether to restore even if the old cluster still exists. Changes made after the backup are lost.
+    /// Whether to restore even if the old cluster still exists. Changes made after the backup are
+    /// lost.
     pub force: bool,
 
-    /// Whether to destroy the old machines that the compute types still list, once the new cluster is created.
+    /// Whether to destroy the old machines that the compute types still list, once the new cluster
+    /// is created.
     pub destroy_old: bool,
 
-    /// Whether to only test the backup, in a separate cluster named `CLUSTER-drill` that does nothing by itself.
+    /// Whether to only test the backup, in a separate cluster named `CLUSTER-drill` that does
+    /// nothing by itself.
     pub drill: bool,
 }
 
-/// A callback that shows the result of creating the new cluster's first machine, long before the restore
-/// finishes.
+/// A callback that shows the result of creating the new cluster's first machine, long before the
+/// restore finishes.
 pub type FirstMachineCallback = dyn Fn(&RunReport) -> Result<(), CommandError>;
 
 /// The result of performing a restore.
@@ -123,18 +128,20 @@ pub struct Restored {
     pub members: Vec<Member>,
     /// The number of machines of the old cluster that could not be destroyed.
     pub left: usize,
-    /// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a drill.
+    /// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a
+    /// drill.
     pub drill: Option<String>,
     /// The results of recovering the apps' volumes from a backup target.
     pub apps: VolumeRecoveryReport,
 }
 
-/// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in the same
-/// home directory.
+/// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in
+/// the same home directory.
 ///
 /// # Errors
 ///
-/// Fails if the backup cannot be read or verified, or if the old cluster still exists and `force` is not set.
+/// Fails if the backup cannot be read or verified, or if the old cluster still exists and `force`
+/// is not set.
 pub async fn plan_restore(
     session: &Session,
     options: RestoreOptions,
@@ -257,7 +264,8 @@ async fn find_unfinished(
     let is_same_backup = unfinished.backup == backup.name;
 
     let can_continue = if unfinished.has_document {
-        // The new cluster may have added a backup of its own to the target, which is now the latest.
+        // The new cluster may have added a backup of its own to the target, which is now the
+        // latest.
         is_same_backup || backup.archive.head.cluster_id == connection.status.cluster_id
     } else {
         // Only --force may overwrite what somebody has deployed or recovered in the meantime.
@@ -273,8 +281,8 @@ async fn find_unfinished(
     Ok(if can_continue { Some(unfinished) } else { None })
 }
 
-/// Recovers the volumes of all apps from a backup target. Prefers the target that the backup came from, if
-/// that target stores volumes.
+/// Recovers the volumes of all apps from a backup target. Prefers the target that the backup came
+/// from, if that target stores volumes.
 async fn recover_apps(
     session: &Session,
     client: &ApiClient,
@@ -305,8 +313,8 @@ async fn recover_apps(
     Ok(recovered)
 }
 
-/// Asks the user to trust the settings and module files in the backup. Any full member can make a backup, so
-/// it is trusted no more than the document.
+/// Asks the user to trust the settings and module files in the backup. Any full member can make a
+/// backup, so it is trusted no more than the document.
 async fn confirm_backup(
     session: &Session,
     Archive { content, .. }: &Archive,
@@ -344,15 +352,16 @@ impl RestoreLock {
 }
 
 impl Drop for RestoreLock {
-    /// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
+    /// Removes the directories of the lock if they are empty, so that a rejected restore leaves
+    /// nothing behind.
     fn drop(&mut self) {
         let _ = std::fs::remove_dir(self.home.recovery_keys_directory());
         let _ = std::fs::remove_dir(self.home.root());
     }
 }
 
-/// Creates the first machine of the new cluster, which gets a new id. The inner error is the exit status if
-/// the machine could not be created.
+/// Creates the first machine of the new cluster, which gets a new id. The inner error is the exit
+/// status if the machine could not be created.
 async fn create_cluster(
     session: &mut Session,
     options: &RestoreOptions,
@@ -362,7 +371,8 @@ async fn create_cluster(
 ) -> Result<Result<Connection, ExitStatus>, CommandError> {
     let document = &backup.archive.content.document;
     session.assumed_document = Some(Arc::new(document.clone()));
-    // Check the configuration before anything is created, because it may need something that this host lacks.
+    // Check the configuration before anything is created, because it may need something that this
+    // host lacks.
     configuration::load_trusted(session, Some(document))?;
 
     let home = Home::new(&session.home);
@@ -400,7 +410,8 @@ async fn create_cluster(
     Ok(Err(status))
 }
 
-/// Writes the backup's document into the connected cluster. The parts that create machines are written last.
+/// Writes the backup's document into the connected cluster. The parts that create machines are
+/// written last.
 async fn write(
     session: &Session,
     connection: &Connection,
@@ -449,8 +460,8 @@ const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::CURRENT.default_compute
 
 const DRILL_SUFFIX: &str = "-drill";
 
-/// The length at which the cluster's name is truncated, so that the name with [`DRILL_SUFFIX`] is still
-/// valid.
+/// The length at which the cluster's name is truncated, so that the name with [`DRILL_SUFFIX`] is
+/// still valid.
 const MAX_STEM_LENGTH: usize = 57;
 
 /// Returns the name of the cluster that a drill of `cluster` creates.
@@ -459,8 +470,8 @@ fn drill_name(cluster: &Name) -> Name {
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
 }
 
-/// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks,
-/// backup targets and notification targets, and orders no certificates from others.
+/// Turns off in `document` everything that members do by themselves: pauses the rules, removes
+/// hooks, backup targets and notification targets, and orders no certificates from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
     // Hooks in the user's own configuration file would run too.
     let own = configuration::load_trusted(session, None)?.config.hooks;
@@ -468,12 +479,14 @@ fn disable_automation(session: &Session, document: &mut Value) -> Result<(), Com
     Ok(())
 }
 
-/// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it overrides.
+/// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it
+/// overrides.
 fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
     let config = ensure_object(document, CONFIG_SECTION);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
-        // A drill must not wake anybody, and its heartbeat must not hide the death of the real cluster.
+        // A drill must not wake anybody, and its heartbeat must not hide the death of the real
+        // cluster.
         config.remove("notify");
     }
     // The spare hosts belong to the real cluster.
@@ -538,7 +551,8 @@ struct RestoreDestination {
 }
 
 impl RestoreDestination {
-    /// Forgets the old cluster. Asks for confirmation first if its machines are going to be destroyed.
+    /// Forgets the old cluster. Asks for confirmation first if its machines are going to be
+    /// destroyed.
     async fn forget_old_cluster(
         &self,
         session: &Session,
@@ -558,8 +572,8 @@ impl RestoreDestination {
     }
 }
 
-/// Decides where to restore the backup. Fails if anything remains of the old cluster, unless `--force` is
-/// given.
+/// Decides where to restore the backup. Fails if anything remains of the old cluster, unless
+/// `--force` is given.
 async fn find_destination(
     session: &Session,
     backup: &Backup,
@@ -663,8 +677,8 @@ fn truncate_list(lines: &[String]) -> Vec<String> {
     shown
 }
 
-/// Checks that the running cluster may be overwritten: it must be related to the backup, and `force` must be
-/// set.
+/// Checks that the running cluster may be overwritten: it must be related to the backup, and
+/// `force` must be set.
 async fn check_may_overwrite(
     connection: &Connection,
     head: &ArchiveHeader,
@@ -731,7 +745,8 @@ struct Backup {
     key: AgeIdentity,
 }
 
-/// Reads the backup that `options` names, decrypts it, and checks that a member of the cluster made it.
+/// Reads the backup that `options` names, decrypts it, and checks that a member of the cluster made
+/// it.
 async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Backup, CommandError> {
     let credentials = read_credentials(options.credentials_file.as_ref())?;
     let mut access = target_access_settings(session, &Config::default(), credentials);
@@ -795,8 +810,8 @@ fn backup_url(target: &str, name: &str) -> String {
     format!("{}/{name}{query}", target.trim_end_matches('/'))
 }
 
-/// Returns the recovery keys to try: the key that the user named, or else the keys in the home directory,
-/// starting with the cluster's own key.
+/// Returns the recovery keys to try: the key that the user named, or else the keys in the home
+/// directory, starting with the cluster's own key.
 fn recovery_keys(
     session: &Session,
     options: &RestoreOptions,

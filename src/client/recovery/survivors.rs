@@ -1,7 +1,7 @@
 //! Finds what remains of a cluster before it is restored.
 //!
-//! The compute types, machines and members in the backup are checked in parallel: through the drivers, over
-//! SSH, and at their UDP ports.
+//! The compute types, machines and members in the backup are checked in parallel: through the
+//! drivers, over SSH, and at their UDP ports.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -78,8 +78,8 @@ enum SurvivorCheck {
     Unchecked(String),
 }
 
-/// Looks for all machines that remain of the cluster that made `archive`. `key` decrypts the secrets that
-/// drivers and SSH logins need.
+/// Looks for all machines that remain of the cluster that made `archive`. `key` decrypts the
+/// secrets that drivers and SSH logins need.
 pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Survivors {
     let document = &archive.content.document;
     let cluster = archive.head.cluster_id;
@@ -233,7 +233,8 @@ struct DriverResult {
 /// The machines of the cluster that one driver lists.
 struct DriverListing {
     driver: Arc<dyn Driver>,
-    /// Identifies the set of machines that the driver can see, such as those of one host. `None` if unknown.
+    /// Identifies the set of machines that the driver can see, such as those of one host. `None` if
+    /// unknown.
     scope: Option<String>,
     machines: Vec<Machine>,
 }
@@ -277,8 +278,8 @@ fn is_listed(results: &[DriverResult], request_id: RequestId) -> bool {
     machines.any(|machine| machine.request_id == request_id)
 }
 
-/// Returns whether a machine that no driver lists is certainly gone. If not, the machine itself must be
-/// checked.
+/// Returns whether a machine that no driver lists is certainly gone. If not, the machine itself
+/// must be checked.
 fn is_gone(results: &[DriverResult], record: &MachineRecord) -> bool {
     // A driver with another scope sees other machines, so its list says nothing about this machine.
     results.iter().any(|result| {
@@ -430,8 +431,8 @@ const MAX_ADDRESSES: usize = 4;
 
 /// Checks whether something listens at the addresses where `member` was first reached.
 ///
-/// Members do not respond to unknown senders, but the operating system may report that nothing listens on the
-/// port. On this host it always does.
+/// Members do not respond to unknown senders, but the operating system may report that nothing
+/// listens on the port. On this host it always does.
 async fn check_mesh_address(member: &MemberRecord) -> SurvivorCheck {
     let name = &member.name;
     let mut unresponsive = None;

@@ -1,7 +1,7 @@
 //! Locks out the thief of a member, for `raptor evict --stolen` (decision 36).
 //!
-//! Each step decides from the document what remains to be done, so the command can be repeated. `raptor
-//! status` asks for that until all steps are done.
+//! Each step decides from the document what remains to be done, so the command can be repeated.
+//! `raptor status` asks for that until all steps are done.
 
 pub mod review;
 
@@ -71,7 +71,8 @@ pub struct LockedOut {
     pub evicted: String,
     /// Descriptions of the other members that were evicted, and of the records that were removed.
     pub removed: Vec<String>,
-    /// Descriptions of the stolen members' writes that remain in effect and still need the operator's review.
+    /// Descriptions of the stolen members' writes that remain in effect and still need the
+    /// operator's review.
     pub unacknowledged: Vec<String>,
     /// The document paths of the stolen members' writes that the operator has accepted.
     pub acknowledged: Vec<String>,
@@ -83,14 +84,15 @@ pub struct LockedOut {
     pub recovery_key: Option<PathBuf>,
     /// The names of the members that remain in the cluster.
     pub members: Vec<Name>,
-    /// Whether a full member was stolen, so that the thief could run commands as root on all members.
+    /// Whether a full member was stolen, so that the thief could run commands as root on all
+    /// members.
     pub had_root: bool,
 }
 
 /// Returns the record of every member that was ever admitted, by id.
 ///
-/// A thief can damage or remove a record to hide a key. Such a member gets a placeholder record, and counts
-/// as a full member.
+/// A thief can damage or remove a record to hide a key. Such a member gets a placeholder record,
+/// and counts as a full member.
 fn admitted_members(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
     let recorded = fields::members().keys(document).into_iter();
     let nodes: BTreeSet<NodeId> =
@@ -106,7 +108,8 @@ fn admitted_members(document: &Value, authorship: &Authorship) -> BTreeMap<NodeI
     nodes.into_iter().filter_map(read).collect()
 }
 
-/// Finds a member by its name or a unique prefix of its id, including members that are already evicted.
+/// Finds a member by its name or a unique prefix of its id, including members that are already
+/// evicted.
 ///
 /// Among members of the same name, a current member wins, and otherwise the latest.
 fn find_member(
@@ -169,13 +172,13 @@ fn may_plant_key(change: &AuthoredChange) -> bool {
 }
 
 impl<'g> Lockout<'g> {
-    /// Finds the stolen member and reads the cluster's state through another member. `since` is how long ago the
-    /// theft happened.
+    /// Finds the stolen member and reads the cluster's state through another member. `since` is how
+    /// long ago the theft happened.
     ///
     /// # Errors
     ///
-    /// Fails if the member is unknown, if no other member is reachable, or if `acknowledges` is set before the
-    /// member has been evicted as stolen.
+    /// Fails if the member is unknown, if no other member is reachable, or if `acknowledges` is set
+    /// before the member has been evicted as stolen.
     pub async fn prepare(
         session: &'g Session,
         name_or_id: &str,
@@ -249,8 +252,8 @@ impl<'g> Lockout<'g> {
         Review { document, authorship, stolen, since: since.unwrap_or_default(), reviewed }
     }
 
-    /// Returns the writes of the stolen members, each with what to do about it. The connected member is never
-    /// proposed for eviction.
+    /// Returns the writes of the stolen members, each with what to do about it. The connected
+    /// member is never proposed for eviction.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = self.review().findings();
         for finding in &mut findings {
@@ -283,8 +286,9 @@ impl<'g> Lockout<'g> {
 
     /// Returns whether the stolen member's writes probably include its rightful owner's work.
     ///
-    /// That is the case if it founded the cluster or admitted the connected member, and the operator has not said
-    /// when it was stolen. Evicting every member that it admitted could then destroy the cluster.
+    /// That is the case if it founded the cluster or admitted the connected member, and the
+    /// operator has not said when it was stolen. Evicting every member that it admitted could then
+    /// destroy the cluster.
     pub(crate) fn has_legitimate_writes(&self) -> bool {
         let status = &self.connection.status;
         let stolen = json!(self.node);
@@ -292,8 +296,8 @@ impl<'g> Lockout<'g> {
         self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
     }
 
-    /// Evicts the stolen member, removes the writes that the operator agrees to remove, and replaces the keys
-    /// that the thief knows.
+    /// Evicts the stolen member, removes the writes that the operator agrees to remove, and
+    /// replaces the keys that the thief knows.
     ///
     /// # Errors
     ///
@@ -362,8 +366,8 @@ impl<'g> Lockout<'g> {
         Ok(report)
     }
 
-    /// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`. Evictions come
-    /// first.
+    /// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`.
+    /// Evictions come first.
     fn next_removal(&self, asked: &BTreeSet<String>) -> Option<Finding> {
         self.findings()
             .into_iter()
@@ -371,7 +375,8 @@ impl<'g> Lockout<'g> {
             .min_by_key(|finding| finding.remedy == Remedy::Remove)
     }
 
-    /// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen before.
+    /// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen
+    /// before.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CommandError> {
         self.stolen.insert(node);
         agent::mark_member_stolen(self.session, &self.connection.status.cluster, node);
@@ -418,8 +423,8 @@ impl<'g> Lockout<'g> {
         records
     }
 
-    /// Revokes or replaces the tickets, keys and secrets that the thief knows or has written. If `is_new_theft`
-    /// is true, all of them count as compromised.
+    /// Revokes or replaces the tickets, keys and secrets that the thief knows or has written. If
+    /// `is_new_theft` is true, all of them count as compromised.
     async fn revoke_access(
         &mut self,
         is_new_theft: bool,
@@ -476,7 +481,8 @@ impl<'g> Lockout<'g> {
         if is_compromised(&[RECOVERY_KEYS_SECTION])
             || is_compromised(&[SECRETS_SECTION, BACKUP_MAC_KEY_SECRET])
         {
-            // The members wait for the new recovery key, so that they encrypt no new secret for the old key.
+            // The members wait for the new recovery key, so that they encrypt no new secret for the
+            // old key.
             secrets::replace_recovery_key(self.session, &self.connection, &self.document).await?;
             report.recovery_key = Some(home.recovery_key_file(self.connection.status.cluster_id));
             report.replaced.push("the recovery key".to_owned());
@@ -491,7 +497,8 @@ impl<'g> Lockout<'g> {
             && (is_compromised(&[SECRETS_SECTION, CLUSTER_SSH_KEY_SECRET])
                 || report.replaced.iter().any(|replaced| replaced == CLUSTER_SSH_KEY_SECRET))
         {
-            // Remove the secret first, because a value with a future date would stay the current value.
+            // Remove the secret first, because a value with a future date would stay the current
+            // value.
             let removal = fields::secret(CLUSTER_SSH_KEY_SECRET).unset();
             if let Some(secrets) = self.document[SECRETS_SECTION].as_object_mut() {
                 secrets.remove(CLUSTER_SSH_KEY_SECRET);
@@ -512,8 +519,8 @@ impl<'g> Lockout<'g> {
         Ok(())
     }
 
-    /// Replaces the SSH key of the spare hosts, and returns the hosts that stay quarantined. `written` are the
-    /// paths that stolen members have changed.
+    /// Replaces the SSH key of the spare hosts, and returns the hosts that stay quarantined.
+    /// `written` are the paths that stolen members have changed.
     async fn replace_pool_key(
         &self,
         mut pool: Pool<'_>,
@@ -523,8 +530,8 @@ impl<'g> Lockout<'g> {
             return Ok(BTreeSet::new());
         }
 
-        // A host that the thief has listed would become a full member. But the owner may have added hosts
-        // through the stolen member too, and then this host trusts the list.
+        // A host that the thief has listed would become a full member. But the owner may have added
+        // hosts through the stolen member too, and then this host trusts the list.
         let untrusted = trust::untrusted_settings(self.session, &self.document[CONFIG_SECTION])?;
         let is_known = untrusted
             .iter()
@@ -555,11 +562,11 @@ impl<'g> Lockout<'g> {
         })
     }
 
-    /// Returns the changes that mark the secrets selected by `is_known` as known to the thief. The members
-    /// replace their own keys when they see these marks.
+    /// Returns the changes that mark the secrets selected by `is_known` as known to the thief. The
+    /// members replace their own keys when they see these marks.
     ///
-    /// A full member also knows the secrets of which it is not a recipient, because it had root on their
-    /// recipients.
+    /// A full member also knows the secrets of which it is not a recipient, because it had root on
+    /// their recipients.
     fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
         let now = wall_clock();
         let mut changes = Vec::new();

@@ -51,8 +51,8 @@ pub struct NewKeyPlan {
     pub path: PathBuf,
 }
 
-/// Returns the recovery keys in the home directory, for use after connecting to a member has failed with
-/// `error`.
+/// Returns the recovery keys in the home directory, for use after connecting to a member has failed
+/// with `error`.
 ///
 /// # Errors
 ///

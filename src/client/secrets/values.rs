@@ -55,7 +55,8 @@ pub struct SecretRow {
     pub holders: Vec<String>,
     /// Whether a recovery key can decrypt the current value.
     pub recoverable: bool,
-    /// The members that know the value but may no longer read it. If there are any, the secret should be rotated.
+    /// The members that know the value but may no longer read it. If there are any, the secret
+    /// should be rotated.
     pub rotate: Vec<FormerRecipient>,
 }
 
@@ -122,7 +123,8 @@ pub async fn list(client: &ApiClient) -> Result<Vec<SecretRow>, CommandError> {
 ///
 /// # Errors
 ///
-/// Fails if there is no such secret. The change fails if no key in the home directory can decrypt it.
+/// Fails if there is no such secret. The change fails if no key in the home directory can decrypt
+/// it.
 pub async fn get(
     session: &Session,
     connection: Connection,
@@ -348,8 +350,8 @@ impl Update {
     fn change(self, name: &Name, record: &SecretRecord) -> FieldChange {
         match self {
             Self::Create | Self::Replace => secrets::store_record_change(name, record),
-            // Writing the owner and the selector again would make the user their author, and hide a forgery from
-            // `evict --stolen`.
+            // Writing the owner and the selector again would make the user their author, and hide a
+            // forgery from `evict --stolen`.
             Self::Rotate => fields::secret(name.as_str()).values().set(&record.values),
         }
     }

@@ -33,7 +33,8 @@ use crate::{configuration, journal, secrets};
 pub struct NewArtefact {
     /// The path of the file to add, where `-` means standard input.
     pub file: PathBuf,
-    /// The name of the artefact, or `None` to derive it from the file name or the binary's architecture.
+    /// The name of the artefact, or `None` to derive it from the file name or the binary's
+    /// architecture.
     pub name: Option<Name>,
     /// If set, the file must be a raptor binary for this architecture.
     pub target: Option<String>,
@@ -192,8 +193,8 @@ pub fn add(
                     )
                     .await?;
             }
-            // Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
-            // any other file when it is added again.
+            // Without a cluster, keep the file on this host. Members get a raptor binary when a
+            // machine needs it, and any other file when it is added again.
             None => ArtefactDirectory::new(&Home::new(&session.home))
                 .insert(&bytes)
                 .map(drop)
@@ -211,8 +212,8 @@ pub fn add(
     }))
 }
 
-/// Parses the content of `file` as a raptor binary or release archive, for the architecture `target` if
-/// given.
+/// Parses the content of `file` as a raptor binary or release archive, for the architecture
+/// `target` if given.
 fn read_binary(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Binary, CommandError> {
     Binary::read(bytes, target).map_err(|error| {
         CommandError::user(format!("{}: {error}", file.display())).with_hint(

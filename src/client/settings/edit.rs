@@ -125,8 +125,8 @@ pub async fn merge_file<'a>(
     write::plan(session, patch_changes(&values), Some(note)).await
 }
 
-/// Returns an error if somebody else has changed, between `before` and `current`, a value that `changes`
-/// would overwrite.
+/// Returns an error if somebody else has changed, between `before` and `current`, a value that
+/// `changes` would overwrite.
 fn conflict_error(
     before: &Value,
     current: &Value,
@@ -183,8 +183,8 @@ fn check_numbers_are_exact(text: &str) -> Result<(), CommandError> {
     Err(error.with_hint("use `raptor config set`, which keeps all digits"))
 }
 
-/// Returns the smallest set of changes that turns `before` into `after`, so that concurrent changes to other
-/// values are preserved.
+/// Returns the smallest set of changes that turns `before` into `after`, so that concurrent changes
+/// to other values are preserved.
 fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     if let (Value::Object(before), Value::Object(after)) = (before, after) {
@@ -207,7 +207,8 @@ fn diff_objects(
         let path = parent.join(key);
         match (before.get(key), value) {
             (Some(same), value) if same == value => {}
-            // Removing its last key would remove the object too, so an empty object is set as a whole.
+            // Removing its last key would remove the object too, so an empty object is set as a
+            // whole.
             (Some(Value::Object(before)), Value::Object(after)) if !after.is_empty() => {
                 diff_objects(&path, before, after, changes);
             }

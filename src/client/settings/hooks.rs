@@ -22,12 +22,13 @@ pub struct PlannedHook {
     pub event: HookEvent,
     /// The name of the hook.
     pub hook: String,
-    /// A command that must exit with status 0 for the hook to run. If it is empty, the hook always runs.
+    /// A command that must exit with status 0 for the hook to run. If it is empty, the hook always
+    /// runs.
     pub predicate: String,
 }
 
-/// Plans to run the hook `name`, or all hooks of the event `name`. `payload` is called once before they run, and
-/// returns the event that they get instead of an empty one.
+/// Plans to run the hook `name`, or all hooks of the event `name`. `payload` is called once before
+/// they run, and returns the event that they get instead of an empty one.
 ///
 /// # Errors
 ///

@@ -211,8 +211,8 @@ fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandEr
     }
 }
 
-/// Packs the modules in `directory`, and returns each with its name. `source` and `revision` record where
-/// they came from.
+/// Packs the modules in `directory`, and returns each with its name. `source` and `revision` record
+/// where they came from.
 fn pack_modules(
     directory: &Path,
     source: &str,
@@ -246,8 +246,8 @@ fn without_credentials(url: &str) -> String {
     }
 }
 
-/// Clones a repository into a temporary directory and checks out `revision`. Returns the directory and the
-/// commit.
+/// Clones a repository into a temporary directory and checks out `revision`. Returns the directory
+/// and the commit.
 fn clone_repository(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
     let directory = tempfile::tempdir().map_err(|error| {
         CommandError::file_operation("create", Path::new("a temporary directory"), &error)

@@ -43,7 +43,8 @@ impl PendingEdits {
         self.edits.iter().any(|edit| edit.is_conflict)
     }
 
-    /// Plans to write the edits. With `force`, they overwrite values that have changed in the cluster meanwhile.
+    /// Plans to write the edits. With `force`, they overwrite values that have changed in the
+    /// cluster meanwhile.
     ///
     /// # Errors
     ///
@@ -90,12 +91,14 @@ impl PendingEdits {
     }
 }
 
-/// Tells the user about pending edits before another operation. Returns them if `may_offer` is set and the user wants
-/// to apply them first. An unreachable cluster or a broken file is left for that operation to report.
+/// Tells the user about pending edits before another operation. Returns them if `may_offer` is set
+/// and the user wants to apply them first. An unreachable cluster or a broken file is left for that
+/// operation to report.
 ///
 /// # Errors
 ///
-/// Fails if the user interrupts the question, or if the edits have changed while the user considered them.
+/// Fails if the user interrupts the question, or if the edits have changed while the user
+/// considered them.
 pub async fn remind_and_offer_apply(
     session: &Session,
     may_offer: bool,

@@ -87,7 +87,8 @@ pub async fn remove<'a>(
     write::plan_with_source(session, source, edit)
 }
 
-/// Plans to set both limits of the rule `name` to `count`. An empty list keeps the rule's compute types.
+/// Plans to set both limits of the rule `name` to `count`. An empty list keeps the rule's compute
+/// types.
 ///
 /// # Errors
 ///
@@ -174,8 +175,8 @@ fn pause_change(is_paused: bool) -> FieldChange {
     FieldChange::Set { path: settings::fleet_paused(), value: json!(is_paused) }
 }
 
-/// Returns the list of compute types to store in a rule. `auto` becomes an empty list, which means the same
-/// and also suits a rule that selects one compute type.
+/// Returns the list of compute types to store in a rule. `auto` becomes an empty list, which means
+/// the same and also suits a rule that selects one compute type.
 fn compute_types_to_store(compute_types: Vec<String>) -> Vec<String> {
     if compute_types == [AUTO_COMPUTE_TYPE] { Vec::new() } else { compute_types }
 }
@@ -202,8 +203,8 @@ async fn check_compute_types(
 
 /// Warns about the rule's cloud providers that this host cannot use.
 ///
-/// This is only a warning, because the members create the machines, and may have a token that this host
-/// lacks. A member that cannot use a compute type requests no machines from it.
+/// This is only a warning, because the members create the machines, and may have a token that this
+/// host lacks. A member that cannot use a compute type requests no machines from it.
 async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &ScalingRule) {
     for name in rule.candidate_compute_types(&config.default_compute_type) {
         if config

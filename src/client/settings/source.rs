@@ -18,8 +18,8 @@ use crate::session::Session;
 /// The sections of the document that loading the configuration needs.
 pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER_SECTION, CONFIG_SECTION];
 
-/// The place where the configuration is stored: the cluster's document, or this host's file if there is no
-/// cluster.
+/// The place where the configuration is stored: the cluster's document, or this host's file if
+/// there is no cluster.
 pub struct ConfigSource {
     /// The connection to a member, or `None` if there is no cluster.
     pub(crate) connection: Option<Connection>,

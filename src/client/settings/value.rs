@@ -24,7 +24,8 @@ pub fn change_setting_path(path: FieldPath, text: &str) -> Result<FieldChange, C
     Ok(FieldChange::Set { path, value })
 }
 
-/// Parses `text` as the value of the setting at `path`, using the schema to tell strings from other types.
+/// Parses `text` as the value of the setting at `path`, using the schema to tell strings from other
+/// types.
 fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
     let json = Json::parse(text);
     if text.trim_start().starts_with(['{', '[', '"']) || text == "null" {
@@ -49,8 +50,8 @@ fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
         .with_hint("run `raptor config schema` to list the valid settings"))
 }
 
-/// Returns the JSON type of the setting at `path`. Returns `None` if the schema has no single type for it, as
-/// for free-form values and enumerations.
+/// Returns the JSON type of the setting at `path`. Returns `None` if the schema has no single type
+/// for it, as for free-form values and enumerations.
 fn type_at<'s>(schema: &'s Value, path: &FieldPath) -> Option<&'s str> {
     let resolve = |node: &'s Value| match node["$ref"].as_str() {
         Some(reference) => schema.pointer(reference.trim_start_matches('#')),

@@ -1,5 +1,5 @@
-//! Validates changes of the configuration, and writes them through an agent. Without a cluster, it writes them into
-//! this host's file.
+//! Validates changes of the configuration, and writes them through an agent. Without a cluster, it
+//! writes them into this host's file.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,7 +25,8 @@ use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
 
-/// The maximum number of the document's problems that a write reports. `raptor status` lists all of them.
+/// The maximum number of the document's problems that a write reports. `raptor status` lists all of
+/// them.
 const MAX_SHOWN_PROBLEMS: usize = 5;
 
 /// A planned write to the configuration, or its result if nothing would change.
@@ -43,7 +44,8 @@ pub(crate) struct ConfigEdit {
 }
 
 impl ConfigEdit {
-    /// Creates an edit with values that the user has chosen. Without a `note`, the changes are summarised.
+    /// Creates an edit with values that the user has chosen. Without a `note`, the changes are
+    /// summarised.
     pub(crate) fn new(changes: Vec<FieldChange>, note: Option<String>) -> Self {
         let note = note.unwrap_or_else(|| summary(&changes));
         Self { lines: describe(&changes), changes, note, is_own: true }
@@ -97,7 +99,8 @@ pub async fn plan(
     plan_with_source(session, ConfigSource::open(session).await?, edit)
 }
 
-/// Returns whether `change` sets a value that this host needs before it can read the cluster's document.
+/// Returns whether `change` sets a value that this host needs before it can read the cluster's
+/// document.
 fn is_needed_to_connect(change: &FieldChange) -> bool {
     match change {
         FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
@@ -233,8 +236,8 @@ fn describe(changes: &[FieldChange]) -> Vec<String> {
     changes.iter().map(line).collect()
 }
 
-/// Plans to write to this host's file. `text` is the file's current or new text, whose comments and layout
-/// are kept.
+/// Plans to write to this host's file. `text` is the file's current or new text, whose comments and
+/// layout are kept.
 pub(crate) fn plan_file_write<'a>(
     session: &'a Session,
     text: &str,

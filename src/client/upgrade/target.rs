@@ -38,7 +38,8 @@ pub enum BinarySource {
 impl BinarySource {
     /// Chooses the source from the values of `--to`.
     ///
-    /// Without any value, this never downgrades a member, and never reverses an interrupted upgrade.
+    /// Without any value, this never downgrades a member, and never reverses an interrupted
+    /// upgrade.
     pub fn of(words: &[String], view: &UpgradeView) -> Result<Self, CommandError> {
         fn version(word: &str) -> Option<&str> {
             let version = word.strip_prefix('v').unwrap_or(word);
@@ -101,8 +102,8 @@ pub struct BinarySearch<'a> {
 }
 
 impl BinarySearch<'_> {
-    /// Finds a binary for each architecture. Fails unless there is one for every full member that will upgrade,
-    /// even if that member is unreachable.
+    /// Finds a binary for each architecture. Fails unless there is one for every full member that
+    /// will upgrade, even if that member is unreachable.
     pub async fn find(&self, source: &BinarySource) -> Result<TargetBinaries, CommandError> {
         let mut target = match (source, &self.view.upgrade) {
             (BinarySource::Files(files), _) => read_files(self.session, files)?,
@@ -135,7 +136,8 @@ impl BinarySearch<'_> {
             if !target.binaries.contains_key(architecture) {
                 match self.find_for_architecture(source, &target.version, architecture).await {
                     Ok(binary) => target.add(binary),
-                    // A worker could invent an architecture. Without a binary, it reports that it is skipped.
+                    // A worker could invent an architecture. Without a binary, it reports that it
+                    // is skipped.
                     Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
                     Err(error) => {
                         return Err(missing_binary_error(
@@ -267,8 +269,8 @@ fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, Co
     Ok(target)
 }
 
-/// Checks that the new binary speaks the protocol of every full member, and can read all that they may have
-/// written.
+/// Checks that the new binary speaks the protocol of every full member, and can read all that they
+/// may have written.
 ///
 /// Workers are ignored, because a worker could claim any protocol to prevent the upgrade.
 fn check_protocols(binary: &Binary, view: &UpgradeView) -> Result<(), CommandError> {

@@ -21,8 +21,8 @@ use crate::display::parse_duration;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// The prefixes of the snapshot names that raptor generates. In `--at`, a prefix alone selects the latest snapshot
-/// of its kind.
+/// The prefixes of the snapshot names that raptor generates. In `--at`, a prefix alone selects the
+/// latest snapshot of its kind.
 pub(crate) const RESERVED_PREFIXES: [&str; 4] =
     ["before-deploy", BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, FORK];
 
@@ -48,7 +48,8 @@ pub struct HistoryRow {
     pub size_bytes: u64,
     /// The member that took the snapshot. `None` if it has left the cluster.
     pub owner: Option<Name>,
-    /// The member or backup target that stores the snapshot. `None` if that member has left the cluster.
+    /// The member or backup target that stores the snapshot. `None` if that member has left the
+    /// cluster.
     pub holder: Option<String>,
     /// Whether some of the snapshot's stored data is missing or corrupt.
     pub is_damaged: bool,
@@ -69,8 +70,8 @@ pub struct HistoryRow {
     pub snapshot: Snapshot,
 }
 
-/// Returns the snapshots of `volume`, oldest first. Lists those on all reachable members, or those at the backup
-/// target `from`.
+/// Returns the snapshots of `volume`, oldest first. Lists those on all reachable members, or those
+/// at the backup target `from`.
 ///
 /// # Errors
 ///
@@ -159,7 +160,8 @@ pub(crate) async fn read_history(
 
 /// Parses the time in `--at`: a UTC date or time of day, or a duration before `now` such as `2h`.
 ///
-/// A date or time stands for the end of that day, minute or second. A time of day means its latest occurrence.
+/// A date or time stands for the end of that day, minute or second. A time of day means its latest
+/// occurrence.
 pub(crate) fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
     let word = word.trim_end_matches(" UTC");
 
@@ -179,8 +181,8 @@ pub(crate) fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
     Some(now.before(ago))
 }
 
-/// Parses a date with an optional, possibly partial time, and returns the last millisecond of that period.
-/// A timestamp that ends in `Z` is taken as it is.
+/// Parses a date with an optional, possibly partial time, and returns the last millisecond of that
+/// period. A timestamp that ends in `Z` is taken as it is.
 fn end_of_period(text: &str) -> Option<Timestamp> {
     let time_length = text.len().checked_sub("YYYY-MM-DD".len())?;
     let padding = if text.ends_with('Z') {
@@ -191,8 +193,8 @@ fn end_of_period(text: &str) -> Option<Timestamp> {
     humantime::parse_rfc3339_weak(&format!("{text}{padding}")).ok().map(Timestamp::from)
 }
 
-/// Returns the snapshot whose name or id is `word`. Failing that, returns the latest snapshot of the kind that
-/// `word` names, or the latest one up to the time that it names.
+/// Returns the snapshot whose name or id is `word`. Failing that, returns the latest snapshot of
+/// the kind that `word` names, or the latest one up to the time that it names.
 pub(crate) fn select_snapshot<'a>(
     rows: &'a [HistoryRow],
     word: &str,
@@ -202,8 +204,8 @@ pub(crate) fn select_snapshot<'a>(
     let until =
         if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
 
-    // An owner chooses the names of its snapshots. A later one must not pose as a time, or take the place of
-    // an earlier snapshot. Only raptor's own names are used repeatedly.
+    // An owner chooses the names of its snapshots. A later one must not pose as a time, or take the
+    // place of an earlier snapshot. Only raptor's own names are used repeatedly.
     let mut named = rows
         .iter()
         .filter(|row| matches_name_or_id(row, word) && (until.is_none() || row.name != word));
@@ -214,14 +216,15 @@ pub(crate) fn select_snapshot<'a>(
         .or_else(|| last(&|row| RESERVED_PREFIXES.contains(&word) && row.name.starts_with(word)))
         .or_else(|| {
             let earlier = rows.iter().filter(|row| Some(row.at) <= until && !row.is_damaged);
-            // An owner that was partitioned and replaced has kept taking snapshots, so prefer the highest epoch.
+            // An owner that was partitioned and replaced has kept taking snapshots, so prefer the
+            // highest epoch.
             let live = earlier.filter(|row| row.kind.is_of_live_data());
             live.max_by_key(|row| row.epoch)
         })
 }
 
-/// Fails if `word` is `fork` and there are several forks. A fork is dated by when it was saved, so the latest fork
-/// need not contain the latest writes.
+/// Fails if `word` is `fork` and there are several forks. A fork is dated by when it was saved, so
+/// the latest fork need not contain the latest writes.
 pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
     if word != FORK {
         return Ok(());
@@ -268,8 +271,8 @@ pub(crate) fn check_unique_name(
     Ok(())
 }
 
-/// Returns whether `word` is the name of the snapshot in `row`, or a prefix of its id with at least eight
-/// characters.
+/// Returns whether `word` is the name of the snapshot in `row`, or a prefix of its id with at least
+/// eight characters.
 pub(crate) fn matches_name_or_id(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }

@@ -50,8 +50,8 @@ pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Plans to delete the volume `name` with its data, on `node` if several members have one. If the volume no longer
-/// exists, plans to remove its records instead.
+/// Plans to delete the volume `name` with its data, on `node` if several members have one. If the
+/// volume no longer exists, plans to remove its records instead.
 ///
 /// # Errors
 ///
@@ -118,8 +118,8 @@ pub async fn remove(
     }))
 }
 
-/// Plans to remove the record that a removed app has left the absolute `path` on a machine. The files belong to the
-/// user, and are not deleted.
+/// Plans to remove the record that a removed app has left the absolute `path` on a machine. The
+/// files belong to the user, and are not deleted.
 ///
 /// # Errors
 ///
@@ -163,12 +163,13 @@ pub fn members_keeping_their_data(volumes: &[VolumeReport], name: &str) -> Vec<N
     used.filter(|volume| volume.error.is_none()).filter_map(|volume| volume.node.clone()).collect()
 }
 
-/// Plans to create an empty volume, and to make the apps that use its name switch to it. Without `node`, the volume
-/// is created where it is missing, or else on the connected member.
+/// Plans to create an empty volume, and to make the apps that use its name switch to it. Without
+/// `node`, the volume is created where it is missing, or else on the connected member.
 ///
 /// # Errors
 ///
-/// Fails if the name is reserved, if the member is unknown, or if the volume is in use on another reachable member.
+/// Fails if the name is reserved, if the member is unknown, or if the volume is in use on another
+/// reachable member.
 pub async fn create(
     session: &Session,
     connection: Connection,
@@ -280,8 +281,8 @@ fn check_single_driver(
     Ok(())
 }
 
-/// Records `node` as the new owner of a volume with these `uses`. The services follow the volume, and the previous
-/// owner keeps its data.
+/// Records `node` as the new owner of a volume with these `uses`. The services follow the volume,
+/// and the previous owner keeps its data.
 async fn record_new_owner(
     session: &Session,
     connection: &Connection,

@@ -27,7 +27,8 @@ pub struct VolumeRow {
     pub unused: Option<UnusedData>,
 }
 
-/// Returns the volumes of all members. A row without a name stands for a member whose volumes are unknown.
+/// Returns the volumes of all members. A row without a name stands for a member whose volumes are
+/// unknown.
 ///
 /// # Errors
 ///
@@ -64,8 +65,8 @@ fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
     Some(member.id)
 }
 
-/// Returns what kind of leftover data `volume` has. Returns `None` if an app uses it, or if no app has left it
-/// behind.
+/// Returns what kind of leftover data `volume` has. Returns `None` if an app uses it, or if no app
+/// has left it behind.
 pub(crate) fn leftover_kind(
     apps: &AppRecords,
     members: &[Member],
@@ -77,7 +78,8 @@ pub(crate) fn leftover_kind(
     classify_unused_volume(apps, &volume.name, member_with(members, volume)?)
 }
 
-/// Returns whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
+/// Returns whether `volume` is on a former owner that has not yet saved its diverging writes as a
+/// fork.
 pub(crate) fn may_have_unsaved_fork(
     apps: &AppRecords,
     members: &[Member],
@@ -99,7 +101,8 @@ fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     names
 }
 
-/// Finds the volume `name`, on `node` if that is given. Fails unless exactly one reachable member has it.
+/// Finds the volume `name`, on `node` if that is given. Fails unless exactly one reachable member
+/// has it.
 pub(crate) fn find<'v>(
     volumes: &'v [VolumeReport],
     name: &str,

@@ -28,8 +28,8 @@ use crate::machines::throwaway;
 use crate::session::Session;
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
-/// Returns the name and URL of each backup target that stores volumes. Only the shared configuration counts,
-/// because the members write to these targets.
+/// Returns the name and URL of each backup target that stores volumes. Only the shared
+/// configuration counts, because the members write to these targets.
 pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
     let targets =
         config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets.into_iter();
@@ -61,8 +61,8 @@ impl VolumeBackup {
     }
 }
 
-/// Takes a snapshot of each group, and then brings the `targets` up to date. `required` is the volume that the user
-/// has named, if any.
+/// Takes a snapshot of each group, and then brings the `targets` up to date. `required` is the
+/// volume that the user has named, if any.
 pub(crate) async fn back_up(
     client: &ApiClient,
     groups: &[VolumeGroup],
@@ -108,7 +108,8 @@ pub(crate) async fn back_up(
     backups
 }
 
-/// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that store volumes.
+/// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that
+/// store volumes.
 ///
 /// # Errors
 ///
@@ -150,8 +151,8 @@ pub struct VolumeRecoveryReport {
     pub errors: Vec<String>,
 }
 
-/// Returns the name of one volume from each group whose owner has left the cluster. Recovering it recovers its
-/// group.
+/// Returns the name of one volume from each group whose owner has left the cluster. Recovering it
+/// recovers its group.
 async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     let members: BTreeSet<NodeId> =
         client.members().await?.iter().map(|member| member.id).collect();
@@ -169,8 +170,8 @@ async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     Ok(lost.into_iter().filter_map(representative).collect())
 }
 
-/// Recovers from the backup target `from` the project directories, local images and volumes that no member has. The
-/// volumes go to the member `target`, if one is given.
+/// Recovers from the backup target `from` the project directories, local images and volumes that no
+/// member has. The volumes go to the member `target`, if one is given.
 pub(crate) async fn recover_all(
     session: &Session,
     client: &ApiClient,
@@ -201,8 +202,8 @@ pub(crate) async fn recover_all(
     Ok(all)
 }
 
-/// Plans to recover everything that no member has from the backup target `from`. The volumes go to `node`, if it is
-/// given.
+/// Plans to recover everything that no member has from the backup target `from`. The volumes go to
+/// `node`, if it is given.
 ///
 /// # Errors
 ///

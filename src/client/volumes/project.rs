@@ -29,8 +29,8 @@ pub struct OtherPaths {
 }
 
 impl<'a> ProjectDirectory<'a> {
-    /// Looks up the project directory that the volume `name` stands for. Returns `None` if the volume is restored
-    /// as a whole instead. `apps` must include the removed apps.
+    /// Looks up the project directory that the volume `name` stands for. Returns `None` if the
+    /// volume is restored as a whole instead. `apps` must include the removed apps.
     pub fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
         let (app, record) = apps.iter().find(|(app, _)| project_volume_name(app) == name)?;
         histories_of(app, record, name).next()?;
@@ -51,7 +51,8 @@ impl<'a> ProjectDirectory<'a> {
         paths
     }
 
-    /// Limits `volume` to the paths that the snapshot of `row` may replace. Fails if there are none.
+    /// Limits `volume` to the paths that the snapshot of `row` may replace. Fails if there are
+    /// none.
     pub fn limit_to_replaceable(
         &self,
         volume: &mut VolumeRestore,

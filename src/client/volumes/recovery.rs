@@ -22,8 +22,8 @@ use crate::session::Session;
 use crate::volumes::history::LISTED_NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
 
-/// Describes what a recovery does, one sentence per line. `previous` is the name of the former owner, if it is
-/// still a member.
+/// Describes what a recovery does, one sentence per line. `previous` is the name of the former
+/// owner, if it is still a member.
 pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     let RecoveryPlan { app, owner_name, .. } = plan;
     let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
@@ -155,8 +155,9 @@ pub async fn recover(
 }
 
 impl PlannedRecovery {
-    /// Plans to give `volume` to the member `node`, or to the member with the best copy. `from` names a backup target
-    /// whose copies are used instead. This warns of each reason to bring the old owner back.
+    /// Plans to give `volume` to the member `node`, or to the member with the best copy. `from`
+    /// names a backup target whose copies are used instead. This warns of each reason to bring the
+    /// old owner back.
     ///
     /// # Errors
     ///

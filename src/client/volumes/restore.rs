@@ -38,8 +38,8 @@ impl RestoreOptions {
     ///
     /// # Errors
     ///
-    /// Fails if no single snapshot matches, if the new name is reserved or belongs to an app, or if the volume's
-    /// owner is unreachable.
+    /// Fails if no single snapshot matches, if the new name is reserved or belongs to an app, or if
+    /// the volume's owner is unreachable.
     pub async fn plan(
         self,
         session: &Session,
@@ -61,7 +61,8 @@ impl RestoreOptions {
         }))
     }
 
-    /// Decides what is restored where, and prints the warnings. `rows` are all snapshots of the volume.
+    /// Decides what is restored where, and prints the warnings. `rows` are all snapshots of the
+    /// volume.
     fn choose(
         &self,
         session: &Session,
@@ -121,14 +122,14 @@ impl RestoreOptions {
         chosen.ok_or_else(|| no_snapshot_error(&self.volume, &self.at, self.from.as_ref()))
     }
 
-    /// Returns the project directory whose paths are restored one by one, or `None` if the volume `name` is
-    /// restored as a whole.
+    /// Returns the project directory whose paths are restored one by one, or `None` if the volume
+    /// `name` is restored as a whole.
     fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<ProjectDirectory<'a>> {
         if self.new_name.is_some() { None } else { ProjectDirectory::find(apps, name) }
     }
 
-    /// Returns the `rows` that can be restored. For a project directory, skips the snapshots that have no path of
-    /// the member that `--node` names.
+    /// Returns the `rows` that can be restored. For a project directory, skips the snapshots that
+    /// have no path of the member that `--node` names.
     fn candidates(
         &self,
         apps: &AppRecords,

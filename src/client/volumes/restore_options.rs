@@ -11,7 +11,8 @@ pub struct RestoreOptions {
     pub at: String,
     /// The name of a new volume to unpack into (`--as`). `None` replaces the data of `volume`.
     pub new_name: Option<String>,
-    /// The driver of the restored volume. `None` chooses it from the snapshot and the apps that use the volume.
+    /// The driver of the restored volume. `None` chooses it from the snapshot and the apps that use
+    /// the volume.
     pub driver: Option<VolumeDriver>,
     /// Whether to restore the other volumes of the snapshot too.
     pub all: bool,

@@ -38,7 +38,8 @@ pub struct SnapshotTaken {
     pub holders: Vec<Name>,
 }
 
-/// Plans to take a snapshot of `volume`. Without a `name`, the snapshot is called `manual-` plus the current time.
+/// Plans to take a snapshot of `volume`. Without a `name`, the snapshot is called `manual-` plus
+/// the current time.
 ///
 /// # Errors
 ///
@@ -128,7 +129,8 @@ pub async fn forget(
     rows.retain(|row| matches_name_or_id(row, &name));
     check_unique_name(&rows, &volume, &name)?;
 
-    // An id stands for one snapshot on one member. A name may also exist on any other member that stores copies.
+    // An id stands for one snapshot on one member. A name may also exist on any other member that
+    // stores copies.
     let apps = all_app_records(&connection.client.app_sections().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
@@ -188,8 +190,8 @@ pub struct CheckedRepository {
     pub check: RepositoryCheck,
 }
 
-/// Plans to verify every repository that has snapshots of `volume`. With `only_locates`, the members only report
-/// where their repositories are.
+/// Plans to verify every repository that has snapshots of `volume`. With `only_locates`, the
+/// members only report where their repositories are.
 ///
 /// # Errors
 ///

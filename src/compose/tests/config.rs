@@ -1,5 +1,5 @@
-//! Tests the merged configuration, and finding an app's name. Docker Compose reads [`PRINTED`] to the same values
-//! as the original files.
+//! Tests the merged configuration, and finding an app's name. Docker Compose reads [`PRINTED`] to
+//! the same values as the original files.
 
 use crate::tests::project::{DIRECTORY, Project};
 use crate::{ReadRequest, find_app_name, read, to_yaml};

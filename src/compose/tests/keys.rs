@@ -1,4 +1,5 @@
-//! Tests what the schema test cannot: the exact effect of a key, and options that are embedded in strings.
+//! Tests what the schema test cannot: the exact effect of a key, and options that are embedded in
+//! strings.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{MountSource, RestartCondition};

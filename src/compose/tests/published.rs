@@ -1,4 +1,5 @@
-//! Tests constructs from published Compose files. The expected values were recorded from `docker-compose config`.
+//! Tests constructs from published Compose files. The expected values were recorded from
+//! `docker-compose config`.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{MountSource, RestartCondition};

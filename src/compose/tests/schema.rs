@@ -1,6 +1,8 @@
-//! Checks that every key of Compose's schema either has an effect or is named in a warning or error.
+//! Checks that every key of Compose's schema either has an effect or is named in a warning or
+//! error.
 //!
-//! Keys are written as dotted paths, in which `0` stands for a list item and `a` for a name that the user chooses.
+//! Keys are written as dotted paths, in which `0` stands for a list item and `a` for a name that
+//! the user chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +14,8 @@ use crate::tests::project::Project;
 const SCHEMA: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/descriptions/compose.json"));
 
-/// The keys (or `key=value` pairs) that raptor may silently ignore, each with the reason. Nested keys are
-/// included.
+/// The keys (or `key=value` pairs) that raptor may silently ignore, each with the reason. Nested
+/// keys are included.
 const HARMLESS: &[(&str, &str)] = &[
     ("version", "Compose ignores it, too"),
     ("services.web.attach", "only for `docker compose up` in the foreground"),
@@ -49,8 +51,8 @@ const FILES: &[(&str, &str)] = &[
     ("sub/b", "B=3"),
 ];
 
-/// The other settings that a key needs to be valid, as (key prefix, path to set, JSON value). All entries whose
-/// prefix matches are applied in order.
+/// The other settings that a key needs to be valid, as (key prefix, path to set, JSON value). All
+/// entries whose prefix matches are applied in order.
 const NEIGHBOURS: &[(&str, &str, &str)] = &[
     ("include.0.", "include.0.path", r#""one.yaml""#),
     ("secrets.a.name", "secrets.a.external", "true"),
@@ -112,7 +114,8 @@ const NEIGHBOURS: &[(&str, &str, &str)] = &[
     ("services.web.volumes.0.tmpfs.", "services.web.volumes.0.type", r#""tmpfs""#),
 ];
 
-/// The values to try for keys that reject arbitrary values, as (key suffix, JSON list). The first match is used.
+/// The values to try for keys that reject arbitrary values, as (key suffix, JSON list). The first
+/// match is used.
 const VALUES: &[(&str, &str)] = &[
     ("secrets.a.name", r#"["b"]"#),
     ("include.0", r#"["one.yaml"]"#),
@@ -230,8 +233,8 @@ fn read(file: &Value) -> ParsedProject {
     Project::new(&files).read()
 }
 
-/// Returns whether setting `path` to `value` has an effect or is named in a finding. Returns an error if the
-/// file is rejected for an unrelated reason, which makes the check inconclusive.
+/// Returns whether setting `path` to `value` has an effect or is named in a finding. Returns an
+/// error if the file is rejected for an unrelated reason, which makes the check inconclusive.
 fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     let mut file: Value = serde_json::from_str(BASE).unwrap();
     for (_, place, neighbour) in NEIGHBOURS.iter().filter(|(start, ..)| path.starts_with(start)) {

@@ -19,7 +19,8 @@ use crate::route::{ActiveRoute, Routes};
 /// The characters that must be percent-encoded in a path, in addition to all non-ASCII characters.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
-/// Finds the route of a request, and rewrites the request's path to the normalised path that was matched.
+/// Finds the route of a request, and rewrites the request's path to the normalised path that was
+/// matched.
 ///
 /// Rejects a path that a lenient server could read as belonging to another, restricted route.
 pub(super) fn normalise_and_find_route(
@@ -81,7 +82,8 @@ fn check_lenient_readings(
     Ok(())
 }
 
-/// Returns the route's path in percent-encoded form, without a trailing slash. The result is empty for the root.
+/// Returns the route's path in percent-encoded form, without a trailing slash. The result is empty
+/// for the root.
 fn prefix(route: &ActiveRoute) -> String {
     utf8_percent_encode(route.key.path.trim_end_matches('/'), ESCAPED).to_string()
 }
@@ -120,7 +122,8 @@ pub(super) fn check_access(
     }
 }
 
-/// Returns the decoded `USER:PASSWORD` of basic authentication (RFC 7617), or `None` if it is missing or malformed.
+/// Returns the decoded `USER:PASSWORD` of basic authentication (RFC 7617), or `None` if it is
+/// missing or malformed.
 fn credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let value = values.next()?;
@@ -136,7 +139,8 @@ fn credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     BASE64.decode(credentials.trim().as_bytes()).ok()
 }
 
-/// Returns whether `credentials` matches one of the allowed users. The comparison takes constant time.
+/// Returns whether `credentials` matches one of the allowed users. The comparison takes constant
+/// time.
 fn is_known(auth: &BasicAuth, credentials: &[u8]) -> bool {
     let digest = auth.hash_login(credentials);
     let matches = auth.digests.iter().map(|known| known.as_bytes().ct_eq(digest.as_bytes()));

@@ -1,5 +1,5 @@
-//! Forwards an HTTP request to a backend, and the response back to the client. Bodies are streamed, and connections
-//! to backends are pooled.
+//! Forwards an HTTP request to a backend, and the response back to the client. Bodies are streamed,
+//! and connections to backends are pooled.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -38,16 +38,17 @@ use crate::table::RouteKey;
 use crate::target::{BackendGuard, Target};
 use crate::tcp::{self, RelaySide};
 
-/// The maximum number of concurrent gRPC calls to one replica that each get a new connection. Further calls share a
-/// connection, because all services share the limited streams between two members.
+/// The maximum number of concurrent gRPC calls to one replica that each get a new connection.
+/// Further calls share a connection, because all services share the limited streams between two
+/// members.
 const CHECKED_CALLS_MAX: u64 = 32;
 
-/// The maximum number of retries after a backend has received a request. A request that crashes or overloads its
-/// backend must not do that to all backends.
+/// The maximum number of retries after a backend has received a request. A request that crashes or
+/// overloads its backend must not do that to all backends.
 const RETRIES_MAX: u32 = 2;
 
-/// The header that distinguishes a gateway's [`Rejection::NotHere`] response from a task's response with the same
-/// status.
+/// The header that distinguishes a gateway's [`Rejection::NotHere`] response from a task's response
+/// with the same status.
 const NOT_HERE_HEADER: &str = "raptor-not-here";
 
 /// How long a client may pause in the middle of a body.
@@ -57,10 +58,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// [`STALL_TIMEOUT`]. This keeps a slow trickle of bytes from holding a request open for ever.
 const PAUSE_EARNED_PER_BYTE: Duration = Duration::from_millis(10);
 
-/// The maximum size in bytes of a request body that is buffered, so that the request can be retried.
+/// The maximum size in bytes of a request body that is buffered, so that the request can be
+/// retried.
 const BUFFERED_MAX: u64 = 16 * 1024;
 
-/// Handles one request: responds to it directly or forwards it, and records it in the access log and the totals.
+/// Handles one request: responds to it directly or forwards it, and records it in the access log
+/// and the totals.
 pub(super) async fn handle_request(
     connection: &HttpConnection,
     request: Request<Incoming>,
@@ -97,7 +100,8 @@ pub(super) async fn handle_request(
 
     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     if version < Version::HTTP_2 && !is_upgraded && connection.guard.is_leaving() {
-        // Close after a response, never while idle: the client could be sending a request at that moment.
+        // Close after a response, never while idle: the client could be sending a request at that
+        // moment.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
@@ -149,7 +153,8 @@ fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMat
 
     match route {
         Some(route) => Ok(RouteMatch { route, host, client }),
-        // The internal listener is removed with the last task, but other members' connections stay open.
+        // The internal listener is removed with the last task, but other members' connections stay
+        // open.
         None if connection.routes.client_kind() == ClientKind::Gateways => Err(Rejection::NotHere),
         None => Err(Rejection::NoRoute),
     }
@@ -163,14 +168,15 @@ struct Routed<'a> {
     client: IpAddr,
 }
 
-/// Returns the origin of the hostname `other`, with the request's scheme and the port of its `host` header.
+/// Returns the origin of the hostname `other`, with the request's scheme and the port of its `host`
+/// header.
 fn origin(scheme: &Scheme, host: &HeaderValue, other: &str) -> String {
     let port = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
     format!("{scheme}://{other}{}", port.map(|port| format!(":{port}")).unwrap_or_default())
 }
 
-/// Applies the route's options to a request, sends it to a backend, and prepares the backend's response for the
-/// client.
+/// Applies the route's options to a request, sends it to a backend, and prepares the backend's
+/// response for the client.
 async fn forward(
     connection: &HttpConnection,
     routed: Routed<'_>,
@@ -191,7 +197,8 @@ async fn forward(
     parts.extensions.clear();
     let client_version = parts.version;
     let is_http2 = headers::is_grpc(&parts);
-    // PUT and DELETE are idempotent but not retried, because a late copy could undo what their client did next.
+    // PUT and DELETE are idempotent but not retried, because a late copy could undo what their
+    // client did next.
     let is_retryable = parts.method.is_safe();
     let is_bound = headers::uses_connection_auth(&parts.headers);
 
@@ -246,15 +253,16 @@ async fn forward(
     Ok(Response::from_parts(head, ResponseBody::Backend(body)))
 }
 
-/// A backend's response, with the connection that it arrives on and the guard that counts it as in flight.
+/// A backend's response, with the connection that it arrives on and the guard that counts it as in
+/// flight.
 struct BackendResponse {
     response: Response<Incoming>,
     sender: Sender,
     backend_guard: BackendGuard,
 }
 
-/// Sends the request to one backend after another until one responds. Once a backend has received any part of the
-/// request, it is retried only if that is harmless.
+/// Sends the request to one backend after another until one responds. Once a backend has received
+/// any part of the request, it is retried only if that is harmless.
 async fn send(
     mut picker: Picker<'_>,
     mut request: Request<RequestBody>,
@@ -268,9 +276,9 @@ async fn send(
         let target = backend_guard.target();
         let copy = if is_retryable || target.is_remote_gateway() { copy(&request) } else { None };
 
-        // A member may no longer have a ready task. A new connection reveals that before the request is sent. gRPC
-        // pays for a new connection only if it needs one specific replica, which is missing more often than all
-        // replicas.
+        // A member may no longer have a ready task. A new connection reveals that before the
+        // request is sent. gRPC pays for a new connection only if it needs one specific replica,
+        // which is missing more often than all replicas.
         let is_checked = picker.is_hashed() && target.in_flight().requests <= CHECKED_CALLS_MAX;
         let may_reuse = copy.is_some() || !target.is_remote_gateway() || (is_http2 && !is_checked);
         let connected = backend_guard.connect_http(is_http2, is_retryable, may_reuse).await;
@@ -301,7 +309,8 @@ async fn send(
                 request = copy.ok_or(Rejection::NoneReady)?;
                 continue;
             }
-            // The member has become unreachable, but its task may have started to process the request.
+            // The member has become unreachable, but its task may have started to process the
+            // request.
             None => {
                 picker.record_failure(target, true);
                 request = match copy {
@@ -337,10 +346,12 @@ async fn send(
     }
 }
 
-/// Sends a request while watching the backend's member. Returns `None` if that member becomes unreachable.
+/// Sends a request while watching the backend's member. Returns `None` if that member becomes
+/// unreachable.
 ///
-/// If `others` is given, the request is abandoned as soon as the member is unusually slow and another backend is
-/// available. Otherwise it is abandoned only when the cluster agrees that the member has died.
+/// If `others` is given, the request is abandoned as soon as the member is unusually slow and
+/// another backend is available. Otherwise it is abandoned only when the cluster agrees that the
+/// member has died.
 async fn send_watched(
     sender: &mut Sender,
     request: Request<RequestBody>,
@@ -369,8 +380,8 @@ async fn send_watched(
     }
 }
 
-/// Returns whether another member's gateway reports that it has no ready task. In that case no task has seen the
-/// request.
+/// Returns whether another member's gateway reports that it has no ready task. In that case no task
+/// has seen the request.
 fn is_not_here(response: &Response<Incoming>, target: &Target) -> bool {
     response.status() == StatusCode::MISDIRECTED_REQUEST
         && target.is_remote_gateway()
@@ -438,7 +449,8 @@ pub(super) struct ClientBody {
     allowed_pause: Option<Duration>,
     /// The timer that runs while the client is pausing.
     pause: Option<Pin<Box<Sleep>>>,
-    /// The client's error, if the body failed. The connection to the task only learns that the body was cut off.
+    /// The client's error, if the body failed. The connection to the task only learns that the body
+    /// was cut off.
     fault: Arc<OnceLock<Rejection>>,
 }
 
@@ -448,8 +460,8 @@ impl ClientBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Rejection>>> {
         let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.allowed_pause) {
-            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not mistake a
-            // partial upload for a complete one.
+            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not
+            // mistake a partial upload for a complete one.
             (Poll::Ready(None), _)
                 if self.version == Version::HTTP_2 && !self.body.is_end_stream() =>
             {
@@ -480,11 +492,11 @@ impl ClientBody {
 }
 
 impl RequestBody {
-    /// Buffers a short body, so that the request can be retried and no task sees a body of the wrong length. Longer
-    /// bodies are streamed.
+    /// Buffers a short body, so that the request can be retried and no task sees a body of the
+    /// wrong length. Longer bodies are streamed.
     ///
-    /// A streamed gRPC body has no stall timeout, because a gRPC client may send one message and then listen for
-    /// hours.
+    /// A streamed gRPC body has no stall timeout, because a gRPC client may send one message and
+    /// then listen for hours.
     async fn new(body: Incoming, version: Version, is_grpc: bool) -> Result<Self, Rejection> {
         if body.is_end_stream() {
             return Ok(Self::Buffered(Bytes::new()));
@@ -566,11 +578,12 @@ pub(crate) enum ResponseBody {
 pub(crate) struct BackendBody {
     body: Incoming,
     is_complete: bool,
-    /// The HTTP/1.1 connection that the body arrives on. It returns to the pool once the body is complete.
+    /// The HTTP/1.1 connection that the body arrives on. It returns to the pool once the body is
+    /// complete.
     sender: Option<Http1Sender>,
     backend_guard: BackendGuard,
-    /// A future that resolves when the member that sends the body dies. Nothing else would notice that for half a
-    /// minute.
+    /// A future that resolves when the member that sends the body dies. Nothing else would notice
+    /// that for half a minute.
     member_death: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -646,8 +659,8 @@ impl Body for ResponseBody {
     }
 }
 
-/// How long an idle backend connection is kept. Some servers close theirs after 5 seconds, and a request must not
-/// race with that.
+/// How long an idle backend connection is kept. Some servers close theirs after 5 seconds, and a
+/// request must not race with that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum idle time of a pooled connection that is used for a request which cannot be retried.
@@ -659,7 +672,8 @@ const IDLE_MAX: usize = 256;
 /// How long a pooled connection may take to become ready for the next request.
 const READY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The maximum buffer size of a backend connection in bytes, which also limits the size of a response's headers.
+/// The maximum buffer size of a backend connection in bytes, which also limits the size of a
+/// response's headers.
 const BUFFER_MAX: usize = 64 * 1024;
 
 pub(super) type Http1Sender = http1::SendRequest<RequestBody>;
@@ -714,8 +728,8 @@ impl BackendConnections {
         *lock(&self.http2) = None;
     }
 
-    /// Takes the most recently used idle connection. Returns `None` if there is none, or if it has been idle for
-    /// `idle_timeout`.
+    /// Takes the most recently used idle connection. Returns `None` if there is none, or if it has
+    /// been idle for `idle_timeout`.
     fn take(&self, idle_timeout: Duration) -> Option<Http1Sender> {
         let (sender, since) = lock(&self.idle).connections.pop()?;
         if since.elapsed() < idle_timeout { Some(sender) } else { None }
@@ -723,8 +737,8 @@ impl BackendConnections {
 }
 
 impl BackendGuard {
-    /// Returns a connection to the backend, and whether that connection is new. A pooled connection is used only if
-    /// `may_reuse` is set.
+    /// Returns a connection to the backend, and whether that connection is new. A pooled connection
+    /// is used only if `may_reuse` is set.
     pub(super) async fn connect_http(
         &self,
         is_http2: bool,
@@ -782,7 +796,8 @@ impl BackendGuard {
 }
 
 impl Target {
-    /// Returns a connection to the pool, unless it is closed, the backend is draining, or the pool is full.
+    /// Returns a connection to the pool, unless it is closed, the backend is draining, or the pool
+    /// is full.
     pub(super) fn return_to_pool(self: &Arc<Self>, sender: Http1Sender, now: Instant) {
         let mut idle = lock(&self.http.idle);
         if sender.is_closed() || self.is_draining() || idle.connections.len() >= IDLE_MAX {

@@ -25,8 +25,8 @@ const HOP_BY_HOP: [HeaderName; 7] = [
     UPGRADE,
 ];
 
-/// The name prefixes of the headers from which tasks learn the original client, host and URL. Untrusted clients
-/// must not set them.
+/// The name prefixes of the headers from which tasks learn the original client, host and URL.
+/// Untrusted clients must not set them.
 const FORWARDING_PREFIXES: [&str; 12] = [
     "forwarded",
     "x-forwarded",
@@ -52,17 +52,17 @@ const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix
 pub(crate) struct Visitor {
     pub(crate) address: IpAddr,
     pub(crate) scheme: Scheme,
-    /// Whether the visitor is a trusted proxy, whose forwarding headers are kept. Any other visitor could claim any
-    /// address.
+    /// Whether the visitor is a trusted proxy, whose forwarding headers are kept. Any other visitor
+    /// could claim any address.
     pub(crate) is_trusted: bool,
-    /// The kind of member, if the visitor is another member's gateway. That gateway has already added the
-    /// forwarding headers.
+    /// The kind of member, if the visitor is another member's gateway. That gateway has already
+    /// added the forwarding headers.
     pub(crate) caller: Option<CallerRole>,
 }
 
 impl Visitor {
-    /// Returns the address of a request's real client: the nearest hop in `X-Forwarded-For` that is not a trusted
-    /// proxy.
+    /// Returns the address of a request's real client: the nearest hop in `X-Forwarded-For` that is
+    /// not a trusted proxy.
     pub(super) fn real_client_address(
         &self,
         headers: &HeaderMap,
@@ -88,8 +88,8 @@ impl Visitor {
     }
 }
 
-/// Returns the host that a request is for, as the client wrote it, including any port. Rejects a missing, duplicate
-/// or malformed host.
+/// Returns the host that a request is for, as the client wrote it, including any port. Rejects a
+/// missing, duplicate or malformed host.
 pub(super) fn host(parts: &Parts) -> Result<HeaderValue, Rejection> {
     let mut headers = parts.headers.get_all(HOST).iter();
     let header = headers.next();
@@ -121,7 +121,8 @@ pub(super) fn host_name(host: &HeaderValue) -> String {
     normalise_host(&text[..end])
 }
 
-/// Rejects `CONNECT` requests, and transfer encodings that a backend could interpret differently from the gateway.
+/// Rejects `CONNECT` requests, and transfer encodings that a backend could interpret differently
+/// from the gateway.
 pub(super) fn reject_unsupported_request(parts: &Parts) -> Result<(), Rejection> {
     if parts.method == Method::CONNECT {
         return Err(Rejection::ForwardProxy);
@@ -137,8 +138,8 @@ pub(super) fn reject_unsupported_request(parts: &Parts) -> Result<(), Rejection>
     }
 }
 
-/// Returns the protocol that a client wants to upgrade to, such as `websocket`. Upgrades to `h2c` are ignored,
-/// because the gateway speaks HTTP/2 from the start or not at all.
+/// Returns the protocol that a client wants to upgrade to, such as `websocket`. Upgrades to `h2c`
+/// are ignored, because the gateway speaks HTTP/2 from the start or not at all.
 pub(super) fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
     if parts.version != Version::HTTP_11 || !has_connection_option(&parts.headers, b"upgrade") {
         return None;
@@ -148,15 +149,16 @@ pub(super) fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
     if protocol.as_bytes().eq_ignore_ascii_case(b"h2c") { None } else { Some(protocol.clone()) }
 }
 
-/// Returns whether the request is a gRPC call, which needs HTTP/2 all the way to the task. gRPC-Web does not count.
+/// Returns whether the request is a gRPC call, which needs HTTP/2 all the way to the task. gRPC-Web
+/// does not count.
 pub(super) fn is_grpc(parts: &Parts) -> bool {
     let content = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
     let rest = content.and_then(|content| content.strip_prefix(b"application/grpc"));
     parts.version == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
-/// Returns whether the request uses NTLM or Negotiate. Those authenticate the whole backend connection, so no other
-/// client may reuse it.
+/// Returns whether the request uses NTLM or Negotiate. Those authenticate the whole backend
+/// connection, so no other client may reuse it.
 pub(super) fn uses_connection_auth(headers: &HeaderMap) -> bool {
     let mut schemes =
         headers.get_all(AUTHORIZATION).iter().filter_map(|value| value.as_bytes().get(..4));
@@ -191,8 +193,8 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
     trailers
 }
 
-/// Rewrites a client's request for the backend: replaces the hop-by-hop and forwarding headers, and converts the
-/// URI to the backend's HTTP version.
+/// Rewrites a client's request for the backend: replaces the hop-by-hop and forwarding headers, and
+/// converts the URI to the backend's HTTP version.
 pub(super) fn rewrite_for_backend(
     parts: &mut Parts,
     visitor: &Visitor,
@@ -236,15 +238,16 @@ pub(super) fn rewrite_for_backend(
     Ok(())
 }
 
-/// Returns whether `name` is a forwarding header. Any punctuation counts as `-`, because CGI and its successors
-/// treat `_` and other characters that way.
+/// Returns whether `name` is a forwarding header. Any punctuation counts as `-`, because CGI and
+/// its successors treat `_` and other characters that way.
 fn is_forwarding(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
     let plain = name.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' });
     FORWARDING_PREFIXES.iter().any(|start| plain.clone().take(start.len()).eq(start.bytes()))
 }
 
-/// Appends the stripped `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has stripped.
+/// Appends the stripped `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has
+/// stripped.
 pub(super) fn append_forwarded_prefix(headers: &mut HeaderMap, prefix: &str) {
     let before =
         headers.get(FORWARDED_PREFIX).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -253,8 +256,8 @@ pub(super) fn append_forwarded_prefix(headers: &mut HeaderMap, prefix: &str) {
     }
 }
 
-/// Sanitises the forwarding headers from a worker. Keeps only the headers that a gateway adds, and replaces private
-/// client addresses with pseudo addresses.
+/// Sanitises the forwarding headers from a worker. Keeps only the headers that a gateway adds, and
+/// replaces private client addresses with pseudo addresses.
 fn sanitise_forwarded(headers: &mut HeaderMap) {
     let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
     let named =
@@ -278,7 +281,8 @@ fn sanitise_forwarded(headers: &mut HeaderMap) {
     }
 }
 
-/// Adds the `X-Forwarded-*` headers. First removes all forwarding headers, unless the visitor is a trusted proxy.
+/// Adds the `X-Forwarded-*` headers. First removes all forwarding headers, unless the visitor is a
+/// trusted proxy.
 fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue) {
     let address = visitor.address.to_string();
     let mut chain = String::new();
@@ -310,8 +314,8 @@ fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue)
     }
 }
 
-/// Joins all `Cookie` headers into one. HTTP/2 clients may send a header for each cookie, but HTTP/1.1 allows only
-/// one (RFC 9113, 8.2.3).
+/// Joins all `Cookie` headers into one. HTTP/2 clients may send a header for each cookie, but
+/// HTTP/1.1 allows only one (RFC 9113, 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
@@ -321,8 +325,8 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Rewrites the headers of a backend's response for the client. `upgrade` says that the connection is switching
-/// protocols.
+/// Rewrites the headers of a backend's response for the client. `upgrade` says that the connection
+/// is switching protocols.
 pub(super) fn rewrite_for_client(headers: &mut HeaderMap, upgrade: bool) {
     let protocol = if upgrade { headers.get(UPGRADE).cloned() } else { None };
     remove_hop_by_hop(headers);

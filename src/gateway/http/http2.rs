@@ -1,5 +1,5 @@
-//! Serves HTTP/2, with a timeout for every state in which a client can stall. Responses to pings and TCP
-//! keep-alives show only that the client exists, not that it makes progress.
+//! Serves HTTP/2, with a timeout for every state in which a client can stall. Responses to pings
+//! and TCP keep-alives show only that the client exists, not that it makes progress.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -20,7 +20,8 @@ use crate::http::{HEADER_SIZE_MAX, HEADER_TIMEOUT, HttpConnection, SEND_TIMEOUT,
 
 /// The maximum number of concurrent requests on a visitor's connection.
 const STREAMS_MAX: u32 = 128;
-/// The maximum number of concurrent requests on a connection that another gateway shares among visitors.
+/// The maximum number of concurrent requests on a connection that another gateway shares among
+/// visitors.
 const SHARED_STREAMS_MAX: u32 = 8192;
 
 /// The flow-control window of one request: how many bytes of its body the gateway buffers.
@@ -28,8 +29,8 @@ pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
 /// The flow-control window of a visitor's whole connection, in bytes.
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// The flow-control window of a connection that visitors share. It is the largest possible value, so that visitors
-/// who read nothing cannot use up the window of the others.
+/// The flow-control window of a connection that visitors share. It is the largest possible value,
+/// so that visitors who read nothing cannot use up the window of the others.
 pub(super) const SHARED_CONNECTION_WINDOW: u32 = u32::MAX / 2;
 
 /// How often the gateway pings an idle client.
@@ -41,13 +42,13 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    /// The time since which a frame of this stream's response has been waiting for the client's flow-control
-    /// window.
+    /// The time since which a frame of this stream's response has been waiting for the client's
+    /// flow-control window.
     static OFFERED_AT: Cell<Option<Instant>>;
 }
 
-/// Records whether the current stream's response is waiting for the client, or for the backend. Does nothing for
-/// HTTP/1.1.
+/// Records whether the current stream's response is waiting for the client, or for the backend.
+/// Does nothing for HTTP/1.1.
 pub(super) fn set_waiting_for_client(is_for_client: bool) {
     let _ = OFFERED_AT.try_with(|offered_at| {
         offered_at.set(if is_for_client { Some(Instant::now()) } else { None });
@@ -65,7 +66,8 @@ async fn until_stalled() {
     }
 }
 
-/// An executor that spawns the streams of one connection, and tracks their activity to detect an idle connection.
+/// An executor that spawns the streams of one connection, and tracks their activity to detect an
+/// idle connection.
 #[derive(Clone, Default)]
 struct StreamExecutor(Arc<Mutex<StreamActivity>>);
 

@@ -1,5 +1,6 @@
-//! Normalises request paths, and predicts how lenient servers would read them. A task must not read a path
-//! differently from the gateway, or a client could bypass a route's access rules. This module does no I/O.
+//! Normalises request paths, and predicts how lenient servers would read them. A task must not read
+//! a path differently from the gateway, or a client could bypass a route's access rules. This
+//! module does no I/O.
 
 use std::borrow::Cow;
 
@@ -12,7 +13,8 @@ fn is_same(one: &str, other: &str) -> bool {
 
 /// Resolves the segments `.` and `..`, even if they are percent-encoded (RFC 3986, 5.2.4).
 ///
-/// A path without such segments is returned unchanged, because a signature may cover it, and `//` may be data.
+/// A path without such segments is returned unchanged, because a signature may cover it, and `//`
+/// may be data.
 pub(super) fn without_dots(path: &str) -> Cow<'_, str> {
     let is_dots = |segment: &str| is_same(segment, ".") || is_same(segment, "..");
     if !path.split('/').any(is_dots) {
@@ -35,8 +37,8 @@ pub(super) fn without_dots(path: &str) -> Cow<'_, str> {
     Cow::Owned(kept.join("/"))
 }
 
-/// Returns the rest of `path` after the segments of `prefix`, or `None` if `path` does not begin with those
-/// segments.
+/// Returns the rest of `path` after the segments of `prefix`, or `None` if `path` does not begin
+/// with those segments.
 pub(crate) fn strip_segment_prefix<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
     for wanted in prefix.split('/').filter(|segment| !segment.is_empty()) {
         let rest = path.trim_start_matches('/');
@@ -58,10 +60,11 @@ pub(super) fn has_one_reading(path: &str) -> bool {
     path.bytes().all(is_plain) && !path.split('/').any(|segment| segment.ends_with('.'))
 }
 
-/// Returns the three ways in which the most lenient servers read a path, each with all its [`case_and_trim_variants`].
+/// Returns the three ways in which the most lenient servers read a path, each with all its
+/// [`case_and_trim_variants`].
 ///
-/// Such servers treat `%2f` and `\` as `/`, ignore case, drop `;parameters` before or after decoding, trim
-/// segments, and stop at a zero byte.
+/// Such servers treat `%2f` and `\` as `/`, ignore case, drop `;parameters` before or after
+/// decoding, trim segments, and stop at a zero byte.
 pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().replace('\\', "/");
     let drop_parameters = |path: &str| {
@@ -73,10 +76,11 @@ pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     [&decode(&drop_parameters(path)), &decoded, until_zero].map(case_and_trim_variants)
 }
 
-/// Returns three forms of a path: unchanged, in lower case, and in lower case without the spaces and trailing dots
-/// that Java servers and Windows trim from a segment.
+/// Returns three forms of a path: unchanged, in lower case, and in lower case without the spaces
+/// and trailing dots that Java servers and Windows trim from a segment.
 ///
-/// All three are needed, because a server that folds less can reach a different route than one that folds more.
+/// All three are needed, because a server that folds less can reach a different route than one that
+/// folds more.
 pub(crate) fn case_and_trim_variants(path: &str) -> [String; 3] {
     // Convert to upper case first, which maps a dotless i and a long s to ASCII letters.
     let lower = path.to_uppercase().to_lowercase().replace("i\u{307}", "i");

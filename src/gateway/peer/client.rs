@@ -1,4 +1,5 @@
-//! Connects to the gateway of another member, over the mesh or through a stream, and estimates the round-trip time.
+//! Connects to the gateway of another member, over the mesh or through a stream, and estimates the
+//! round-trip time.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +26,8 @@ use crate::tcp;
 /// The lower bound of the adaptive timeout for a member's response, however near the member is.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
-/// The upper bound of the adaptive timeout. It also limits a probe, and the discovery of a member's endpoints.
+/// The upper bound of the adaptive timeout. It also limits a probe, and the discovery of a member's
+/// endpoints.
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The extra time for a TCP handshake over the mesh, which lets a lost SYN be retransmitted.
@@ -133,8 +135,8 @@ impl PeerLink {
         lock(&self.round_trip).response_timeout()
     }
 
-    /// Starts to find out whether the member is reachable over the mesh, if that is due, and waits a moment for the
-    /// result. The caller's timeout should begin afterwards.
+    /// Starts to find out whether the member is reachable over the mesh, if that is due, and waits
+    /// a moment for the result. The caller's timeout should begin afterwards.
     pub(crate) async fn check_mesh_reachability(self: &Arc<Self>) {
         if lock(&self.own_addresses).is_empty() {
             return;
@@ -176,8 +178,8 @@ impl PeerLink {
         self.path.send_replace(path);
     }
 
-    /// Finds a working mesh endpoint of the member. Returns `None` if the member responds through a stream, but not
-    /// over the mesh.
+    /// Finds a working mesh endpoint of the member. Returns `None` if the member responds through a
+    /// stream, but not over the mesh.
     async fn endpoint(&self) -> io::Result<Option<PeerGatewayEndpoint>> {
         let (_, greeting) = self.ask_by_stream(PeerRequest::Endpoints).await?;
         let PeerResponse::Endpoints { addresses, token } = greeting.answer else { return Ok(None) };
@@ -199,8 +201,8 @@ impl PeerLink {
         Ok(None)
     }
 
-    /// Opens a connection and sends `request`, over the mesh if possible. This has no overall timeout. Call
-    /// [`Self::check_mesh_reachability`] first.
+    /// Opens a connection and sends `request`, over the mesh if possible. This has no overall
+    /// timeout. Call [`Self::check_mesh_reachability`] first.
     pub(crate) async fn connect_and_request(
         &self,
         request: PeerRequest,
@@ -265,8 +267,8 @@ impl PeerLink {
         Ok((stream, greeting))
     }
 
-    /// Returns whether the member responds to a ping within its usual time. A late response still updates the
-    /// round-trip estimate.
+    /// Returns whether the member responds to a ping within its usual time. A late response still
+    /// updates the round-trip estimate.
     pub(crate) async fn probe(self: &Arc<Self>) -> bool {
         let mut last_probe = self.last_probe.lock().await;
         if let Some(probe) = *last_probe
@@ -287,8 +289,8 @@ impl PeerLink {
 
 /// Connects to an agent and requests a stream, without waiting for the response.
 ///
-/// If the agent rejects the request, `connection: close` keeps it from reading further requests. The unprivileged
-/// gateway that gets this connection therefore cannot send commands to the agent.
+/// If the agent rejects the request, `connection: close` keeps it from reading further requests.
+/// The unprivileged gateway that gets this connection therefore cannot send commands to the agent.
 pub(crate) fn request_stream(agent: &std::path::Path, node: NodeId) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;

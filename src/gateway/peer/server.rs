@@ -28,8 +28,8 @@ use crate::stream::Stream;
 use crate::tcp::{self, BackendConnectError};
 use crate::udp;
 
-/// How long a caller may take to send its hello. A congested link may take seconds, and lose the packet once or
-/// twice.
+/// How long a caller may take to send its hello. A congested link may take seconds, and lose the
+/// packet once or twice.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The server through which other members reach the tasks of one member on this host.
@@ -55,7 +55,8 @@ struct Listening {
 }
 
 impl PeerServer {
-    /// Creates a server with new random tokens. Returns `None` if the system cannot provide random numbers.
+    /// Creates a server with new random tokens. Returns `None` if the system cannot provide random
+    /// numbers.
     pub(crate) fn new(connections: &Arc<Connections>) -> Option<Arc<Self>> {
         let random = ring::rand::SystemRandom::new();
         let half = || Some(u64::from_ne_bytes(ring::rand::generate(&random).ok()?.expose()));
@@ -79,7 +80,8 @@ impl PeerServer {
         *lock(&self.ports) = ports;
     }
 
-    /// Listens on a free port of each of `addresses`, and on no other address. Open connections are not affected.
+    /// Listens on a free port of each of `addresses`, and on no other address. Open connections are
+    /// not affected.
     pub(crate) fn listen(self: &Arc<Self>, addresses: &[IpAddr]) {
         let mut listening = lock(&self.listening);
         if listening.addresses.iter().map(SocketAddr::ip).eq(addresses.iter().copied()) {
@@ -110,8 +112,8 @@ impl PeerServer {
         guard.until_evicted(async { hello = receiving.await.ok().and_then(Result::ok) }).await;
         drop(guard);
 
-        // Identify a worker by its address, because a machine that used to be a full member still knows the other
-        // token.
+        // Identify a worker by its address, because a machine that used to be a full member still
+        // knows the other token.
         let is_caller = |(_, access): &(&NodeId, &WorkerAccess)| access.addresses.contains(&peer);
         let worker = lock(&self.workers).iter().find(is_caller).map(|(node, _)| *node);
         if let Some(hello) = hello.filter(|hello| hello.token == Some(self.token_of(worker))) {
@@ -131,7 +133,8 @@ impl PeerServer {
         worker: Option<NodeId>,
     ) -> io::Result<()> {
         let hello: Hello = timeout(HELLO_TIMEOUT, receive(&mut stream)).await??;
-        // No buffered bytes are lost, because the caller sends nothing more until it gets the greeting.
+        // No buffered bytes are lost, because the caller sends nothing more until it gets the
+        // greeting.
         self.respond(Stream::Unix(stream.into_inner()), hello.request, worker).await
     }
 
@@ -229,7 +232,8 @@ impl PeerServer {
     }
 }
 
-/// Listens on a free port of `address`, even if the address is temporarily missing because the agent is restarting.
+/// Listens on a free port of `address`, even if the address is temporarily missing because the
+/// agent is restarting.
 fn bind(address: IpAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let address = SocketAddr::new(address, 0);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;

@@ -1,4 +1,5 @@
-//! Tests `balance: hash` with two members. The first has the slots 1 and 2, and the second has slot 3.
+//! Tests `balance: hash` with two members. The first has the slots 1 and 2, and the second has
+//! slot 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -89,8 +90,8 @@ impl Cluster {
         Backend { task: node.to_string(), address, state: BackendState::Ready }
     }
 
-    /// Returns the part that the agent of member `me` publishes. That agent does not know which tasks of the other
-    /// member are ready.
+    /// Returns the part that the agent of member `me` publishes. That agent does not know which
+    /// tasks of the other member are ready.
     fn part(&self, me: usize) -> RoutingTablePart {
         let internal = |slot: u32, backends: &[Backend]| {
             let mut listener = part(Protocol::Http, None, backends).listeners.remove(0);
@@ -132,8 +133,8 @@ impl Cluster {
         self.gateways[member].put("member", self.part(member)).await;
     }
 
-    /// Waits until both gateways send each path to its best-ranked slot among `slots`. No request may fail
-    /// meanwhile.
+    /// Waits until both gateways send each path to its best-ranked slot among `slots`. No request
+    /// may fail meanwhile.
     async fn wait_for_owners(&self, slots: &[u32]) {
         until(async || {
             let mut is_right = true;
@@ -185,8 +186,8 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
     cluster.wait_for_owners(&[1, 2, 3]).await;
     drop(cluster);
 
-    // The waiting above hides where a request goes that hits the dead task, and a new task took its place. So test
-    // the picker directly, with a paused clock.
+    // The waiting above hides where a request goes that hits the dead task, and a new task took its
+    // place. So test the picker directly, with a paused clock.
     tokio::time::pause();
     for path in (0..KEYS).map(|number| format!("/{number}")) {
         let upstream = upstream(&[1, 2, 3]);

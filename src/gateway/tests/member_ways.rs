@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout};
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, run, until};
 use crate::tests::members::{Member, part_on_mesh};
 
-/// Starts a task that upgrades `/chat`, sends half a response to any other `GET`, and never responds to a `POST`.
-/// It counts all requests.
+/// Starts a task that upgrades `/chat`, sends half a response to any other `GET`, and never
+/// responds to a `POST`. It counts all requests.
 async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
     Task::new("far", move |stream| {
         let requests = Arc::clone(&requests);
@@ -81,7 +81,8 @@ async fn kill_member_with_open_connections() -> Duration {
     let begun = ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half").await;
     let post = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let post = ask(post, "").await;
-    // A connection counts before its request is sent, and a request that is not sent waits for another task.
+    // A connection counts before its request is sent, and a request that is not sent waits for
+    // another task.
     until(async || requests.load(Ordering::Relaxed) == 3).await;
     until(async || far.gateway.in_flight("far").await == 3).await;
 

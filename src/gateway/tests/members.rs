@@ -94,8 +94,8 @@ pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> RoutingT
     part
 }
 
-/// Carries a stream to `gateway`, as the agents do. While the member is dead, the stream stays open but carries
-/// nothing.
+/// Carries a stream to `gateway`, as the agents do. While the member is dead, the stream stays open
+/// but carries nothing.
 pub(super) async fn pass_on(
     near: UnixStream,
     gateway: GatewayClient,
@@ -310,7 +310,8 @@ async fn slow_member_is_awaited_and_gets_each_request_once() {
     assert_eq!(seen.load(Ordering::Relaxed), 2);
 }
 
-/// A load generator that sends requests on many connections, and records the failures and the highest latency.
+/// A load generator that sends requests on many connections, and records the failures and the
+/// highest latency.
 pub(super) struct Load {
     clients: JoinSet<(Vec<String>, Duration)>,
     stop: watch::Sender<bool>,

@@ -27,7 +27,8 @@ const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 
-/// Starts a task that sends `response` after the headers of each request, without waiting for a body.
+/// Starts a task that sends `response` after the headers of each request, without waiting for a
+/// body.
 async fn raw_task(response: String) -> Task {
     Task::new("1", move |stream| {
         let response = response.clone();
@@ -78,7 +79,8 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// Returns the type and payload of the next frame of `stream`. Panics on a frame of another request's stream.
+/// Returns the type and payload of the next frame of `stream`. Panics on a frame of another
+/// request's stream.
 async fn next_frame(connection: &mut TcpStream, stream: u8) -> (u8, Vec<u8>) {
     loop {
         let mut head = [0; 9];

@@ -48,7 +48,8 @@ async fn ask_whole(address: SocketAddr, target: &str, headers: &str) -> String {
     response.split_off("HTTP/1.1 ".len())
 }
 
-/// Sends a request, and returns the target that the task received, or the status code of a rejection.
+/// Sends a request, and returns the target that the task received, or the status code of a
+/// rejection.
 async fn ask(address: SocketAddr, target: &str, headers: &str) -> String {
     let response = ask_whole(address, target, headers).await;
     let text = if response.starts_with("200") {

@@ -147,7 +147,8 @@ async fn http2_and_websockets_work_over_tls() {
     assert!(response.starts_with(b"HTTP/1.1 101"));
 }
 
-/// Sends a plain HTTP request. Returns the status, followed by the `location` of a redirect or else the body.
+/// Sends a plain HTTP request. Returns the status, followed by the `location` of a redirect or else
+/// the body.
 async fn ask_plainly(port: u16, host: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
@@ -202,7 +203,8 @@ async fn newer_gateway_takes_over_the_certificates_and_no_disk_has_a_key() {
     let mut open = connect(address, "shop.org", &certificate, b"http/1.1").await.unwrap();
     ask(&mut open).await;
     let newer = run(gateway.directory.path());
-    // The status lists the backend twice once the newer gateway responds and includes its predecessor.
+    // The status lists the backend twice once the newer gateway responds and includes its
+    // predecessor.
     until(async || gateway.client.status().await.unwrap().backends.len() == 2).await;
     connect(address, "shop.org", &certificate, b"http/1.1").await.unwrap();
     ask(&mut open).await;

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use crate::proxy_protocol;
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
 
-/// Starts a task that reads until the client half-closes, and responds with the bytes in reverse order.
+/// Starts a task that reads until the client half-closes, and responds with the bytes in reverse
+/// order.
 async fn reversing_task() -> Task {
     Task::new("1", |mut stream| async move {
         let mut text = Vec::new();

@@ -33,7 +33,8 @@ async fn slow_task(name: usize) -> Task {
     .await
 }
 
-/// A load generator that sends requests on many connections, until `is_done` is set and enough requests were sent.
+/// A load generator that sends requests on many connections, until `is_done` is set and enough
+/// requests were sent.
 struct Load {
     clients: JoinSet<usize>,
     is_done: Arc<AtomicBool>,
@@ -59,7 +60,8 @@ impl Load {
     }
 }
 
-/// Sends requests in a loop. Returns how many were refused, reset, too late, truncated, or got an error response.
+/// Sends requests in a loop. Returns how many were refused, reset, too late, truncated, or got an
+/// error response.
 async fn hammer(
     address: SocketAddr,
     count: usize,
@@ -166,7 +168,8 @@ async fn connection_through_an_older_gateway_counts_until_it_ends() {
     echo_once(&mut client).await;
 
     let newer = run(gateway.directory.path());
-    // The status lists the backend twice once the newer gateway responds and includes its predecessor.
+    // The status lists the backend twice once the newer gateway responds and includes its
+    // predecessor.
     until(async || gateway.client.status().await.unwrap().backends.len() == 2).await;
     let next = echo_task("new").await;
     gateway.publish(Protocol::Tcp, &[next.ready(), echo.draining()]).await;
@@ -209,7 +212,8 @@ async fn tcp_connection_outlives_the_draining_of_its_task() {
     until(async || gateway.in_flight("old").await == 0).await;
 }
 
-/// A server may use its whole `stop_grace_period` for a request, long after its drain has timed out.
+/// A server may use its whole `stop_grace_period` for a request, long after its drain has timed
+/// out.
 #[tokio::test]
 async fn open_request_finishes_after_its_task_has_left_the_table() {
     static ARRIVED: tokio::sync::Notify = tokio::sync::Notify::const_new();

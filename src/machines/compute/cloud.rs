@@ -1,8 +1,8 @@
 //! The logic that all cloud drivers share. The API of each provider is in its own submodule.
 //!
-//! A machine gets the id of its request as a tag or label when it is created. So if the outcome of a request is
-//! unknown, the driver looks for the tag before it tries again. If a provider nevertheless creates two machines,
-//! the older machine is kept.
+//! A machine gets the id of its request as a tag or label when it is created. So if the outcome of
+//! a request is unknown, the driver looks for the tag before it tries again. If a provider
+//! nevertheless creates two machines, the older machine is kept.
 
 pub(crate) mod api;
 pub(crate) mod client;
@@ -306,7 +306,8 @@ impl CloudDriver {
         let request = create_request(spec).map_err(|cause| FailedStep::new(step, cause))?;
         let mut last = None;
         for _ in 0..CREATE_ATTEMPTS_MAX {
-            // Record the request before sending it, because this future may be dropped at any point.
+            // Record the request before sending it, because this future may be dropped at any
+            // point.
             self.requested().insert(spec.request_id, Instant::now());
             let cause = match self.provider.create(&request).await {
                 Ok(id) => return Ok(id),

@@ -1,5 +1,5 @@
-//! The conformance suite, which checks that a driver behaves as [`Driver`] requires. The tests of the built-in
-//! drivers run it, and `raptor compute conformance` runs it on a plug-in.
+//! The conformance suite, which checks that a driver behaves as [`Driver`] requires. The tests of
+//! the built-in drivers run it, and `raptor compute conformance` runs it on a plug-in.
 
 use std::fmt::Debug;
 use std::slice;
@@ -46,7 +46,8 @@ pub enum ConformanceViolation {
     /// The login to a machine that the driver created has failed.
     #[error("cannot log in: {0}")]
     Login(LoginError),
-    /// The suite itself has failed, because the system provides no random numbers or a name is invalid.
+    /// The suite itself has failed, because the system provides no random numbers or a name is
+    /// invalid.
     #[error("the test suite failed: {0}")]
     Suite(String),
 }
@@ -79,24 +80,25 @@ pub type LoginCheck<'a> =
 pub struct ConformanceOptions<'a> {
     /// The public SSH keys that every test machine must accept, as lines of `authorized_keys`.
     pub authorized_keys: Vec<String>,
-    /// The typical time to create a machine, within which creations are interrupted at random. If it is `None`, the
-    /// suite uses the time that it measures for an earlier creation.
+    /// The typical time to create a machine, within which creations are interrupted at random. If
+    /// it is `None`, the suite uses the time that it measures for an earlier creation.
     pub create_time: Option<Duration>,
     /// The callback that tests the login to a machine. If it is `None`, that check is skipped.
     pub log_in: Option<Box<LoginCheck<'a>>>,
 }
 
-/// Returns the number of machines that [`run`] creates and destroys if the driver works. `logs_in` says whether
-/// [`ConformanceOptions::log_in`] is set.
+/// Returns the number of machines that [`run`] creates and destroys if the driver works. `logs_in`
+/// says whether [`ConformanceOptions::log_in`] is set.
 pub fn machine_count(logs_in: bool) -> u32 {
     let checks = REQUIREMENTS.iter().map(|(_, check)| check);
     checks.filter(|check| logs_in || **check != Check::LogIn).map(|check| check.machines()).sum()
 }
 
-/// Checks every requirement of [`Driver`], passes each result to `on_result`, and returns all results in order.
+/// Checks every requirement of [`Driver`], passes each result to `on_result`, and returns all
+/// results in order.
 ///
-/// This creates and destroys [`machine_count`] real machines. After a violation the suite cleans up and continues,
-/// unless the driver cannot create machines at all.
+/// This creates and destroys [`machine_count`] real machines. After a violation the suite cleans up
+/// and continues, unless the driver cannot create machines at all.
 pub async fn run<'a>(
     compute: &'a dyn Driver,
     options: ConformanceOptions<'a>,
@@ -216,7 +218,8 @@ impl<'a> Suite<'a> {
         }
     }
 
-    /// Builds a machine request with a random id, so that several runs of the suite can share one engine.
+    /// Builds a machine request with a random id, so that several runs of the suite can share one
+    /// engine.
     fn request(&self, name: &str, cluster: ClusterId) -> Verdict<MachineSpec> {
         let name: Name = name
             .parse()
@@ -301,7 +304,8 @@ impl<'a> Suite<'a> {
         Ok(())
     }
 
-    /// Checks that a record with a machine's id, but with another cluster or request, does not destroy that machine.
+    /// Checks that a record with a machine's id, but with another cluster or request, does not
+    /// destroy that machine.
     async fn destroys_only_the_given_machine(&self) -> Verdict {
         let compute = self.compute;
         let machine = compute.create(&self.request("web-1", self.ours)?).await?;
@@ -318,8 +322,8 @@ impl<'a> Suite<'a> {
         Ok(compute.destroy(&machine).await?)
     }
 
-    /// Checks that repeating an interrupted `create` results in exactly one machine. Until it is repeated, the machine
-    /// of the interrupted call may or may not appear.
+    /// Checks that repeating an interrupted `create` results in exactly one machine. Until it is
+    /// repeated, the machine of the interrupted call may or may not appear.
     async fn continues_an_interrupted_create(&self) -> Verdict {
         let compute = self.compute;
         let cluster = self.ours;

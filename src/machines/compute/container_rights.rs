@@ -10,11 +10,12 @@ const TUN_DEVICE: &str = "--device=/dev/net/tun";
 /// only reach its own member's address if the loopback interface has IPv6 too.
 const ENABLE_IPV6: &str = "--sysctl=net.ipv6.conf.all.disable_ipv6=0";
 
-/// The options that the mesh's interface needs. They grant no rights outside the container's network.
+/// The options that the mesh's interface needs. They grant no rights outside the container's
+/// network.
 const NETWORK: [&str; 3] = ["--cap-add=NET_ADMIN", TUN_DEVICE, ENABLE_IPV6];
 
-/// The options that let a container run containers itself. They replace `--privileged`, which an engine inside a
-/// container often cannot grant because it lacks `SYS_RESOURCE`.
+/// The options that let a container run containers itself. They replace `--privileged`, which an
+/// engine inside a container often cannot grant because it lacks `SYS_RESOURCE`.
 const NESTING: [&str; 11] = [
     "--cap-add=ALL",
     DROP_SYS_RESOURCE,
@@ -42,8 +43,8 @@ pub(super) fn run_arguments(needs: &MachineCapabilities) -> Vec<&'static str> {
     }
 }
 
-/// Returns the option that the engine's error message `message` complains about, if the machine also works without
-/// that option.
+/// Returns the option that the engine's error message `message` complains about, if the machine
+/// also works without that option.
 ///
 /// An engine inside a container cannot drop a capability that it lacks, and may have no TUN device.
 pub(super) fn rejected_optional_argument(

@@ -1,7 +1,9 @@
-//! The `docker` driver. A machine is a container with an sshd, reached at its address or at a published port.
+//! The `docker` driver. A machine is a container with an sshd, reached at its address or at a
+//! published port.
 //!
-//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A container is
-//! named `raptor-<request id>`, so the engine itself prevents two containers for one request.
+//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A
+//! container is named `raptor-<request id>`, so the engine itself prevents two containers for one
+//! request.
 
 mod container;
 mod published_ssh;
@@ -188,8 +190,8 @@ impl DockerDriver {
         arguments.extend([lifetime, "--name", &name]);
         arguments.extend(["--hostname", spec.name.as_str()]);
         arguments.extend(labels.iter().flat_map(|label| ["--label", label.as_str()]));
-        // Without a value here, the client takes the keys from its own environment, so they do not appear on a
-        // command line.
+        // Without a value here, the client takes the keys from its own environment, so they do not
+        // appear on a command line.
         arguments.extend(["--env", AUTHORIZED_KEYS_VARIABLE]);
         if let Some(network) = &self.settings.network {
             arguments.extend(["--network", network]);

@@ -6,7 +6,8 @@ const HOST_KEYS_MAX: usize = 8;
 
 /// Returns the first eight public keys in `text`, each as `TYPE BASE64`.
 ///
-/// All other lines and the keys' comments are dropped, because the result is written to a `known_hosts` file.
+/// All other lines and the keys' comments are dropped, because the result is written to a
+/// `known_hosts` file.
 pub fn parse(text: &str) -> Vec<String> {
     text.lines().filter_map(parse_line).take(HOST_KEYS_MAX).collect()
 }

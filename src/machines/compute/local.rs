@@ -1,8 +1,8 @@
 //! The `local` driver. A machine is a directory and a process group on this host.
 //!
-//! Creating a machine atomically creates `MACHINES/<cluster id>/<name>/` with a `machine.json` in it. That directory
-//! is the home directory of the machine's agent. This driver starts no process, because the agent is installed as
-//! on any other machine.
+//! Creating a machine atomically creates `MACHINES/<cluster id>/<name>/` with a `machine.json` in
+//! it. That directory is the home directory of the machine's agent. This driver starts no process,
+//! because the agent is installed as on any other machine.
 
 use std::fs::{self, OpenOptions};
 use std::future::ready;
@@ -170,7 +170,8 @@ impl LocalDriver {
         let lock = lock_machines(&self.machines).await?;
         let driver = Self::new(&self.compute_type, &self.machines);
         let machine = machine.clone();
-        // A machine's directory may be large. The blocking task holds the lock until it has finished.
+        // A machine's directory may be large. The blocking task holds the lock until it has
+        // finished.
         let removal = spawn_blocking(move || driver.remove(&machine, &lock));
         removal.await.unwrap_or_else(|error| {
             Err(ComputeCause::io("remove", &found.directory, io::Error::other(error)))
@@ -287,8 +288,8 @@ pub(super) fn remove_leftovers(cluster_directory: &Path) -> Result<(), ComputeCa
 /// Waits for the file lock that guards changes to the directory `machines`, which is created if necessary.
 pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCause> {
     const TIMEOUT: Duration = Duration::from_secs(30);
-    // The timeout is meant for waiting on other commands. Callers in this process queue up without a timeout,
-    // because the hundredth machine has to wait for all machines before it.
+    // The timeout is meant for waiting on other commands. Callers in this process queue up without
+    // a timeout, because the hundredth machine has to wait for all machines before it.
     static QUEUE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = QUEUE.lock().await;
     create_directory(machines)?;
@@ -451,7 +452,8 @@ impl SupervisorRecord {
     /// Sends `signal` to the recorded group, or only to the recorded process if none of `alive` is in that group.
     fn signal(&self, alive: &[ProcessStat], signal: Signal) {
         if !alive.iter().any(|process| process.group == self.pid) {
-            // The process may have exited in the meantime. The caller checks whether any process is left.
+            // The process may have exited in the meantime. The caller checks whether any process is
+            // left.
             let _ = Pid::from_raw(self.pid).map(|pid| rustix::process::kill_process(pid, signal));
         } else if let Some(group) = ProcessGroup::led_by(self.pid) {
             group.signal(signal);

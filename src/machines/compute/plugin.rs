@@ -1,8 +1,8 @@
-//! The `plugin` driver. An external executable, `raptor-driver-NAME`, creates the machines. Each call runs one
-//! process.
+//! The `plugin` driver. An external executable, `raptor-driver-NAME`, creates the machines. Each
+//! call runs one process.
 //!
-//! `docs/guides/drivers.md` describes the protocol. Responses are verified: a machine must have the requested labels,
-//! and only a machine with the right labels is destroyed.
+//! `docs/guides/drivers.md` describes the protocol. Responses are verified: a machine must have the
+//! requested labels, and only a machine with the right labels is destroyed.
 
 pub mod process;
 mod wire;
@@ -134,7 +134,8 @@ impl PluginDriver {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let mut attempts = 0;
-        // The plug-in specifies the delay, so the backoff iterator is empty and `adjust` supplies each delay.
+        // The plug-in specifies the delay, so the backoff iterator is empty and `adjust` supplies
+        // each delay.
         let response = (|| self.call_once(verb, &parameters, left()))
             .retry(std::iter::empty::<Duration>())
             .adjust(|cause, _| {

@@ -1,7 +1,7 @@
 //! The `pool` driver. A machine is a spare host that an operator has listed (decision 54).
 //!
-//! Creating a machine claims the host to which the request is [bound](RequestId::bound_to). Destroying the
-//! machine uninstalls raptor, keeps the volumes, and removes the claim.
+//! Creating a machine claims the host to which the request is [bound](RequestId::bound_to).
+//! Destroying the machine uninstalls raptor, keeps the volumes, and removes the claim.
 
 pub mod keyring;
 mod session;
@@ -334,7 +334,8 @@ impl PoolDriver {
         let mut target = SshTarget::new(host.destination.clone(), self.known_hosts.clone());
         target.login_timeout = self.login_timeout;
         target.secret_key = Some(Arc::new(key_file(key)?));
-        // Anyone who can write the document can choose the host, so the user's own SSH keys must not be offered to it.
+        // Anyone who can write the document can choose the host, so the user's own SSH keys must
+        // not be offered to it.
         target.config_file = Some("/dev/null".into());
         target.options = vec!["IdentitiesOnly=yes".to_owned(), "IdentityAgent=none".to_owned()];
         target.host_key_alias = Some(host_key_alias(name));

@@ -1,8 +1,9 @@
 //! The `vagrant` driver. Vagrant creates the machines, with any of its providers.
 //!
-//! Each machine has a directory that is named after its request id, in which Vagrant keeps its state. The machine is
-//! found and destroyed through that directory. Dropping a future does not interrupt `vagrant up`, because its result
-//! would then be unknown. The next caller waits for it instead.
+//! Each machine has a directory that is named after its request id, in which Vagrant keeps its
+//! state. The machine is found and destroyed through that directory. Dropping a future does not
+//! interrupt `vagrant up`, because its result would then be unknown. The next caller waits for it
+//! instead.
 
 mod definition;
 mod project;
@@ -196,8 +197,8 @@ impl VagrantDriver {
             }
             let words = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
             if !BUSY.iter().any(|busy| words.contains(busy)) {
-                // Keep only the error output of the command that Vagrant ran. Vagrant prints it after that command's
-                // arguments, which may be a whole script.
+                // Keep only the error output of the command that Vagrant ran. Vagrant prints it
+                // after that command's arguments, which may be a whole script.
                 let quoted = stderr.rsplit_once("\nStderr: ").map(|(_, quoted)| quoted);
                 let quoted = quoted.map(|quoted| quoted.trim_end().trim_end_matches("Stdout:"));
                 let quoted = quoted.filter(|quoted| !quoted.trim().is_empty());
@@ -241,14 +242,16 @@ impl VagrantDriver {
             return Ok(project.to_machine(Some(endpoint), true));
         }
 
-        // Always provision: an earlier run may have been killed, and provisioning prints the host key.
+        // Always provision: an earlier run may have been killed, and provisioning prints the host
+        // key.
         let mut arguments = vec!["up", "--no-tty", "--no-color", "--provision"];
         let definition = project.definition();
         if let Some(provider) = definition["provider"].as_str() {
             arguments.extend(["--provider", provider]);
         }
         let mut up = self.run_action(project, &arguments).await;
-        // The provider `docker` inspects every container that it listed, and one may disappear in between.
+        // The provider `docker` inspects every container that it listed, and one may disappear in
+        // between.
         let mut tries = 1;
         while let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
             && stderr.contains("No such object")
@@ -295,7 +298,8 @@ impl VagrantDriver {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
         let port =
             free.map_err(|source| ComputeCause::io("listen on", "127.0.0.1", source))?.port();
-        // On other systems the engine runs in a virtual machine, which has both TUN devices and IPv6.
+        // On other systems the engine runs in a virtual machine, which has both TUN devices and
+        // IPv6.
         let has = |path: &str| !cfg!(target_os = "linux") || Path::new(path).exists();
         let allows_interface = has("/dev/net/tun") && has("/proc/sys/net/ipv6");
         Ok(DockerHostFacts { image, port, allows_interface })
@@ -372,7 +376,8 @@ impl VagrantDriver {
         if project.record.cluster != machine.cluster {
             return Ok(());
         }
-        // A running `vagrant up` cleans up when it is interrupted. The machine can be destroyed after that.
+        // A running `vagrant up` cleans up when it is interrupted. The machine can be destroyed
+        // after that.
         for leader in self.running_processes(machine.request_id) {
             if let Some(group) = ProcessGroup::led_by(leader.pid) {
                 group.signal(Signal::INT);

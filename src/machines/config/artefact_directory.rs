@@ -1,7 +1,8 @@
-//! Content-addressed storage on disk for artefacts, image layers and the files of project directories.
+//! Content-addressed storage on disk for artefacts, image layers and the files of project
+//! directories.
 //!
-//! The name of a file is the SHA-256 digest of its content. A file is written under a temporary name and renamed
-//! once its content is verified, so a file with its final name is always complete.
+//! The name of a file is the SHA-256 digest of its content. A file is written under a temporary
+//! name and renamed once its content is verified, so a file with its final name is always complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -80,7 +81,8 @@ impl ArtefactDirectory {
         Self { directory: home.services_directory().join("packs"), bytes_max: PACK_BYTES_MAX }
     }
 
-    /// Returns the size in bytes of each file, keyed by file name, including files that are still incomplete.
+    /// Returns the size in bytes of each file, keyed by file name, including files that are still
+    /// incomplete.
     pub fn file_sizes(&self) -> BTreeMap<String, u64> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         entries
@@ -95,13 +97,15 @@ impl ArtefactDirectory {
         &self.directory
     }
 
-    /// Returns the path of the complete file with this SHA-256 digest, or `None` if there is no such file.
+    /// Returns the path of the complete file with this SHA-256 digest, or `None` if there is no
+    /// such file.
     pub fn find(&self, digest: &str) -> Option<PathBuf> {
         let path = self.directory.join(digest);
         if is_digest(digest) && path.is_file() { Some(path) } else { None }
     }
 
-    /// Starts a download, or continues an interrupted one. Only one caller at a time may download the same digest.
+    /// Starts a download, or continues an interrupted one. Only one caller at a time may download
+    /// the same digest.
     ///
     /// # Errors
     ///
@@ -110,7 +114,8 @@ impl ArtefactDirectory {
         self.open(digest, PART_PREFIX.to_owned() + digest, false)
     }
 
-    /// Starts to write the file with this digest from the beginning, under a temporary name that no other caller uses.
+    /// Starts to write the file with this digest from the beginning, under a temporary name that no
+    /// other caller uses.
     ///
     /// # Errors
     ///
@@ -162,7 +167,8 @@ impl ArtefactDirectory {
         })
     }
 
-    /// Moves the file at `path` into this directory. The caller must have computed `digest`, which is not verified.
+    /// Moves the file at `path` into this directory. The caller must have computed `digest`, which
+    /// is not verified.
     ///
     /// # Errors
     ///
@@ -197,8 +203,8 @@ impl ArtefactDirectory {
         Ok(())
     }
 
-    /// Removes the oldest files until the rest takes at most `bytes_max` bytes. Files that were modified after `before`
-    /// are always kept.
+    /// Removes the oldest files until the rest takes at most `bytes_max` bytes. Files that were
+    /// modified after `before` are always kept.
     ///
     /// # Errors
     ///
@@ -221,7 +227,8 @@ impl ArtefactDirectory {
     }
 }
 
-/// A complete file in an [`ArtefactDirectory`]. The order of the fields makes the oldest file sort first.
+/// A complete file in an [`ArtefactDirectory`]. The order of the fields makes the oldest file sort
+/// first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct StoredFile {
     modified: SystemTime,
@@ -230,7 +237,8 @@ struct StoredFile {
 }
 
 impl StoredFile {
-    /// Reads the metadata of `entry`. Returns `None` if that fails, or if the entry is not named after a digest.
+    /// Reads the metadata of `entry`. Returns `None` if that fails, or if the entry is not named
+    /// after a digest.
     fn from_entry(entry: &fs::DirEntry) -> Option<Self> {
         if !is_digest(&entry.file_name().to_string_lossy()) {
             return None;
@@ -249,14 +257,16 @@ pub fn digest_of(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
 
-/// Returns whether the file at `path` was modified after `time`, or its modification time is unknown.
+/// Returns whether the file at `path` was modified after `time`, or its modification time is
+/// unknown.
 fn is_modified_after(path: &Path, time: Timestamp) -> bool {
     let modified = path.metadata().and_then(|metadata| metadata.modified());
     let since_epoch = modified.ok().and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
     since_epoch.is_none_or(|since_epoch| since_epoch.as_millis() > u128::from(time.as_millis()))
 }
 
-/// A file that is being written to an [`ArtefactDirectory`]. It gets its final name in [`Self::finish`].
+/// A file that is being written to an [`ArtefactDirectory`]. It gets its final name in
+/// [`Self::finish`].
 #[derive(Debug)]
 pub struct IncomingArtefact {
     file: File,
@@ -271,7 +281,8 @@ pub struct IncomingArtefact {
 }
 
 impl IncomingArtefact {
-    /// Returns the number of bytes written so far, including those of an earlier, interrupted download.
+    /// Returns the number of bytes written so far, including those of an earlier, interrupted
+    /// download.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -280,7 +291,8 @@ impl IncomingArtefact {
     ///
     /// # Errors
     ///
-    /// Fails if the write fails, or if the file would exceed the size limit. An oversized file is deleted.
+    /// Fails if the write fails, or if the file would exceed the size limit. An oversized file is
+    /// deleted.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ArtefactError> {
         self.length += bytes.len() as u64;
         if self.length > self.bytes_max {
@@ -303,7 +315,8 @@ impl IncomingArtefact {
     ///
     /// # Errors
     ///
-    /// Fails if the content has another digest, in which case the file is deleted, or if the file system fails.
+    /// Fails if the content has another digest, in which case the file is deleted, or if the file
+    /// system fails.
     pub fn finish(mut self) -> Result<(), ArtefactError> {
         let found = self.digest_on_disk().map_err(FileError::new("read", &self.path))?;
         if found != self.digest {

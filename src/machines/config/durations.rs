@@ -4,7 +4,8 @@ use raptor_model::FieldPath;
 use raptor_model::time::millis;
 use serde_json::Value;
 
-/// Replaces each duration such as `"30s"` in `value`, the setting at `path`, with its number of milliseconds.
+/// Replaces each duration such as `"30s"` in `value`, the setting at `path`, with its number of
+/// milliseconds.
 ///
 /// A string that is not a duration is left unchanged, so that validation rejects it.
 pub fn convert_to_milliseconds(path: &FieldPath, value: &mut Value) {

@@ -120,8 +120,8 @@ fn join_lines(problems: &[Problem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the name in `known` with the smallest Damerau-Levenshtein distance to `found`, for a "did you mean"
-/// hint. Returns `None` if all names are too different.
+/// Returns the name in `known` with the smallest Damerau-Levenshtein distance to `found`, for a
+/// "did you mean" hint. Returns `None` if all names are too different.
 pub fn most_similar_name<'k>(
     found: &str,
     known: impl IntoIterator<Item = &'k str>,
@@ -161,8 +161,8 @@ impl Position {
     }
 }
 
-/// Returns the position in the JSON `text` of the key or list item at `path`, or else of its deepest existing
-/// ancestor. Returns `None` if `text` cannot be parsed.
+/// Returns the position in the JSON `text` of the key or list item at `path`, or else of its
+/// deepest existing ancestor. Returns `None` if `text` cannot be parsed.
 pub(super) fn find_key_position(text: &str, path: &FieldPath) -> Option<Position> {
     let root = parse_to_ast(text, &CollectOptions::default(), &PARSE_OPTIONS).ok()?.value?;
     let mut start = root.start();

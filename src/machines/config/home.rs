@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use raptor_model::{ClusterId, Name, RequestId};
 use raptor_sys::files::{outermost_home, subdirectories};
 
-/// raptor's home directory for a user or a machine. Each machine of the compute type `local` has its own home
-/// directory inside the user's, at `machines/<cluster>/<name>/`.
+/// raptor's home directory for a user or a machine. Each machine of the compute type `local` has
+/// its own home directory inside the user's, at `machines/<cluster>/<name>/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home {
     root: PathBuf,
@@ -20,8 +20,8 @@ impl Home {
         Self { root: root.into() }
     }
 
-    /// Returns the default home directory: `/var/lib/raptor` for an agent that runs as root, and otherwise
-    /// `$XDG_STATE_HOME/raptor` or `~/.local/state/raptor`.
+    /// Returns the default home directory: `/var/lib/raptor` for an agent that runs as root, and
+    /// otherwise `$XDG_STATE_HOME/raptor` or `~/.local/state/raptor`.
     ///
     /// Returns `None` if neither `state_home` nor `user_home` is an absolute path.
     pub fn standard(
@@ -62,12 +62,14 @@ impl Home {
         self.root.join("contexts.json")
     }
 
-    /// Returns the path of raptor's own `known_hosts` file, which has the SSH host keys of machines.
+    /// Returns the path of raptor's own `known_hosts` file, which has the SSH host keys of
+    /// machines.
     pub fn known_hosts_file(&self) -> PathBuf {
         self.root.join("known_hosts")
     }
 
-    /// Returns the path of the file with the digests of the document's settings that the user has trusted.
+    /// Returns the path of the file with the digests of the document's settings that the user has
+    /// trusted.
     pub(crate) fn trusted_settings_file(&self) -> PathBuf {
         self.root.join("trusted")
     }
@@ -78,7 +80,8 @@ impl Home {
         self.root.join("config-baselines").join(format!("{cluster}.json"))
     }
 
-    /// Returns the path of the symbolic link to the in-memory directory that contains the secrets of tasks.
+    /// Returns the path of the symbolic link to the in-memory directory that contains the secrets
+    /// of tasks.
     pub fn secrets_directory_link(&self) -> PathBuf {
         self.services_directory().join("memory")
     }
@@ -119,8 +122,8 @@ impl Home {
 
     /// Returns the directory in which drivers put new machines.
     ///
-    /// For a `local` member this is the directory that contains the member itself, because a machine inside the
-    /// member's home directory would be deleted with it.
+    /// For a `local` member this is the directory that contains the member itself, because a
+    /// machine inside the member's home directory would be deleted with it.
     pub fn new_machines_directory(&self) -> PathBuf {
         Self::new(outermost_home(&self.root)).machines_directory()
     }
@@ -145,7 +148,8 @@ impl Home {
         Self::new(self.machines_directory().join(cluster.as_str()).join(name.as_str()))
     }
 
-    /// Returns the directory of the host's gateway. `local` machines share it with the home that contains them.
+    /// Returns the directory of the host's gateway. `local` machines share it with the home that
+    /// contains them.
     pub fn gateway_directory(&self) -> PathBuf {
         outermost_home(&self.root).join("gateway")
     }
@@ -160,7 +164,8 @@ impl Home {
         self.agent_directory().join("identity.key")
     }
 
-    /// Returns the path of the file in which the agent keeps facts about its own machine across restarts.
+    /// Returns the path of the file in which the agent keeps facts about its own machine across
+    /// restarts.
     pub fn machine_file(&self) -> PathBuf {
         self.agent_directory().join("agent.json")
     }
@@ -179,7 +184,8 @@ impl Home {
         self.temporary_machines_directory().join(format!("{request_id}.json"))
     }
 
-    /// Returns the path of the file that records the machine requests of a cluster that has no document yet.
+    /// Returns the path of the file that records the machine requests of a cluster that has no
+    /// document yet.
     pub(crate) fn pending_requests_file(&self, cluster: &Name) -> PathBuf {
         self.root.join("founding").join(format!("{cluster}.json"))
     }
@@ -189,7 +195,8 @@ impl Home {
         self.root.join("recovery")
     }
 
-    /// Returns the path of the recovery key of `cluster`, which decrypts secrets and backups when no member is left.
+    /// Returns the path of the recovery key of `cluster`, which decrypts secrets and backups when
+    /// no member is left.
     pub fn recovery_key_file(&self, cluster: ClusterId) -> PathBuf {
         self.recovery_keys_directory().join(format!("{cluster}.key"))
     }
@@ -209,7 +216,8 @@ impl Home {
         self.agent_directory().join("journal")
     }
 
-    /// Returns the path of a copy of the document's settings, which an agent reads before it opens the document.
+    /// Returns the path of a copy of the document's settings, which an agent reads before it opens
+    /// the document.
     pub fn exported_settings_file(&self) -> PathBuf {
         self.agent_directory().join("mutable_config.json")
     }
@@ -219,7 +227,8 @@ impl Home {
         self.agent_directory().join("agent.sock")
     }
 
-    /// Returns the path of the file that a running agent locks, so that only one agent uses this home directory.
+    /// Returns the path of the file that a running agent locks, so that only one agent uses this
+    /// home directory.
     pub fn lock_file(&self) -> PathBuf {
         self.agent_directory().join("agent.lock")
     }

@@ -1,6 +1,7 @@
 //! Reads and writes the file with a machine's secret key.
 //!
-//! The file has one line, `raptor-identity-1 BASE32`, which encodes the 32 bytes of [`SecretKey::to_seed`].
+//! The file has one line, `raptor-identity-1 BASE32`, which encodes the 32 bytes of
+//! [`SecretKey::to_seed`].
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -83,7 +84,8 @@ pub fn read_raw(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityFileE
     Ok(Some(Zeroizing::new(read_bounded(path, SIZE_MAX)?)))
 }
 
-/// Reads the secret key from `path`. If the file does not exist, generates a key from `random` and saves it there.
+/// Reads the secret key from `path`. If the file does not exist, generates a key from `random` and
+/// saves it there.
 pub(crate) fn load_or_create(
     path: &Path,
     random: impl FnMut(&mut [u8; 32]),
@@ -101,7 +103,8 @@ pub(crate) fn load_or_create(
     Ok(key)
 }
 
-/// Extracts the key's seed from the content of a key file. Returns `None` if the content is malformed.
+/// Extracts the key's seed from the content of a key file. Returns `None` if the content is
+/// malformed.
 fn parse(content: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
     let digits = content.strip_prefix(FORMAT_TAG.as_bytes())?.trim_ascii();
     let bytes = Zeroizing::new(BASE32_NOPAD.decode(digits).ok()?);

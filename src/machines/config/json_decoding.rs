@@ -10,7 +10,8 @@ use crate::config::error::{self, LayerSource, Problem, Severity, most_similar_na
 /// The number of problems after which [`deserialise_valid_parts`] stops looking for more.
 const PROBLEMS_MAX: usize = 50;
 
-/// The origin of a JSON value, which is needed to report problems with a file name and a line number.
+/// The origin of a JSON value, which is needed to report problems with a file name and a line
+/// number.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ValueLocation<'p> {
     pub(super) source: &'p LayerSource,
@@ -38,8 +39,9 @@ impl ValueLocation<'_> {
     }
 }
 
-/// Deserialises `value` as `T`. Invalid parts are removed from `value` and reported, so that one call finds all
-/// problems. The first result is `None` if the remainder cannot be deserialised either.
+/// Deserialises `value` as `T`. Invalid parts are removed from `value` and reported, so that one
+/// call finds all problems. The first result is `None` if the remainder cannot be deserialised
+/// either.
 pub(super) fn deserialise_valid_parts<T: DeserializeOwned>(
     value: &mut Value,
     location: ValueLocation<'_>,
@@ -62,8 +64,9 @@ pub(super) fn deserialise_valid_parts<T: DeserializeOwned>(
     (None, problems)
 }
 
-/// Deserialises like [`deserialise_valid_parts`], but also reports a list where an object is expected. serde would accept such a
-/// list as the object's fields in order, and an empty list as all defaults.
+/// Deserialises like [`deserialise_valid_parts`], but also reports a list where an object is
+/// expected. serde would accept such a list as the object's fields in order, and an empty list as
+/// all defaults.
 pub(super) fn deserialise_strictly<T: DeserializeOwned + Serialize>(
     value: &mut Value,
     location: ValueLocation<'_>,
@@ -95,7 +98,8 @@ fn find_misplaced_lists(here: &FieldPath, given: &Value, read: &Value, found: &m
     }
 }
 
-/// Fills in the message of `problem` from serde's error `message`. For an unknown key, it also suggests known keys.
+/// Fills in the message of `problem` from serde's error `message`. For an unknown key, it also
+/// suggests known keys.
 pub(super) fn explain_serde_error(
     problem: Problem,
     message: &str,
@@ -109,7 +113,8 @@ pub(super) fn explain_serde_error(
     Problem { what: "unknown key".to_owned(), nearest, known, ..problem }
 }
 
-/// The parts of serde's error message about an unknown field: the field itself, and the fields that exist.
+/// The parts of serde's error message about an unknown field: the field itself, and the fields that
+/// exist.
 #[derive(Debug)]
 pub(super) struct UnknownKey<'m> {
     key: &'m str,
@@ -117,7 +122,8 @@ pub(super) struct UnknownKey<'m> {
 }
 
 impl<'m> UnknownKey<'m> {
-    /// Parses one of serde's error messages. Returns `None` if the message is not about an unknown field.
+    /// Parses one of serde's error messages. Returns `None` if the message is not about an unknown
+    /// field.
     pub(super) fn parse(message: &'m str) -> Option<Self> {
         let rest = message.strip_prefix("unknown field `")?;
         // The key may contain backticks itself; the text after it occurs only once.
@@ -137,7 +143,8 @@ impl<'m> UnknownKey<'m> {
     }
 }
 
-/// Rewrites serde's message about a wrong type or value in terms of JSON. Returns other messages unchanged.
+/// Rewrites serde's message about a wrong type or value in terms of JSON. Returns other messages
+/// unchanged.
 fn explain_type(message: &str) -> String {
     let found_expected = ["invalid type: ", "invalid value: "]
         .into_iter()

@@ -1,5 +1,5 @@
-//! JSON with comments and trailing commas: the syntax of configuration files. It also finds numbers that JSON
-//! parsers would change.
+//! JSON with comments and trailing commas: the syntax of configuration files. It also finds numbers
+//! that JSON parsers would change.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,8 @@ use jsonc_parser::tokens::Token;
 use jsonc_parser::{ParseOptions, Scanner, ScannerOptions};
 use serde_json::{Map, Value};
 
-/// The parser options for configuration files, which allow comments and trailing commas but no other extensions.
+/// The parser options for configuration files, which allow comments and trailing commas but no
+/// other extensions.
 pub(super) const PARSE_OPTIONS: ParseOptions = ParseOptions {
     allow_comments: true,
     allow_trailing_commas: true,
@@ -34,8 +35,8 @@ fn scanner(text: &str) -> Scanner<'_> {
     Scanner::new(text, &options)
 }
 
-/// Replaces the comments and trailing commas in `text` with spaces. The result is plain JSON in which every value
-/// keeps its position. Invalid text stays invalid.
+/// Replaces the comments and trailing commas in `text` with spaces. The result is plain JSON in
+/// which every value keeps its position. Invalid text stays invalid.
 pub fn to_json(text: &str) -> Cow<'_, str> {
     let mut scanner = scanner(text);
     let mut ranges_to_blank = Vec::new();
@@ -74,7 +75,8 @@ pub fn to_json(text: &str) -> Cow<'_, str> {
     Cow::Owned(json)
 }
 
-/// Returns `text` edited to contain exactly the values in `wanted`, preserving comments and layout where possible.
+/// Returns `text` edited to contain exactly the values in `wanted`, preserving comments and layout
+/// where possible.
 pub fn update_preserving_comments(text: &str, wanted: &Map<String, Value>) -> String {
     if let Some(edited) = edit_in_place(text, wanted) {
         return edited;
@@ -83,8 +85,8 @@ pub fn update_preserving_comments(text: &str, wanted: &Map<String, Value>) -> St
     format!("{:#}\n", Value::Object(wanted.clone()))
 }
 
-/// Edits the syntax tree of `text` to contain `wanted`. Returns `None` if `text` is not a JSON object, or if the
-/// edited text does not parse back to `wanted`.
+/// Edits the syntax tree of `text` to contain `wanted`. Returns `None` if `text` is not a JSON
+/// object, or if the edited text does not parse back to `wanted`.
 fn edit_in_place(text: &str, wanted: &Map<String, Value>) -> Option<String> {
     let root = CstRootNode::parse(text, &PARSE_OPTIONS).ok()?;
     update_object(&root.object_value()?, wanted);
@@ -131,8 +133,8 @@ fn to_cst_value(value: &Value) -> CstInputValue {
     }
 }
 
-/// Finds the first number in `text` that neither an `i64` nor an `f64` can store exactly, and returns its byte
-/// offset and its text. `text` must be valid JSON.
+/// Finds the first number in `text` that neither an `i64` nor an `f64` can store exactly, and
+/// returns its byte offset and its text. `text` must be valid JSON.
 pub fn find_inexact_number(text: &str) -> Option<(usize, &str)> {
     let mut scanner = scanner(text);
     while let Ok(Some(token)) = scanner.scan() {
@@ -157,7 +159,8 @@ fn is_exact(number: &str) -> bool {
     }
 }
 
-/// Returns the digits of `number` without leading and trailing zeros, and the power of ten of the last digit.
+/// Returns the digits of `number` without leading and trailing zeros, and the power of ten of the
+/// last digit.
 fn digits(number: &str) -> (String, i64) {
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));

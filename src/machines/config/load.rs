@@ -28,7 +28,8 @@ pub struct LoadedConfig {
     pub config: Config,
     /// The individual layers, which show where each value comes from.
     pub layers: Layers,
-    /// The problems in the document: invalid values that are ignored, contradictions, and unknown names.
+    /// The problems in the document: invalid values that are ignored, contradictions, and unknown
+    /// names.
     pub warnings: Vec<Problem>,
     /// All modules: built in, installed in the home directory, or stored in the configuration.
     pub modules: Modules,
@@ -36,14 +37,14 @@ pub struct LoadedConfig {
 
 /// Loads, merges and validates all layers of the configuration.
 ///
-/// From weakest to strongest, the layers are the modules, the configuration file, and `document`, which is the
-/// value of [`raptor_store::document::Document::config_layer`]. The file is `explicit` if that is given, and
-/// otherwise the optional `mutable_config.json` in `home`.
+/// From weakest to strongest, the layers are the modules, the configuration file, and `document`,
+/// which is the value of [`raptor_store::document::Document::config_layer`]. The file is `explicit`
+/// if that is given, and otherwise the optional `mutable_config.json` in `home`.
 ///
 /// # Errors
 ///
-/// Fails with all problems if the file or a module is unreadable or invalid, or if `explicit` does not exist.
-/// Problems in the document only become warnings: see [`crate::config::usable`].
+/// Fails with all problems if the file or a module is unreadable or invalid, or if `explicit` does
+/// not exist. Problems in the document only become warnings: see [`crate::config::usable`].
 pub fn load(
     home: &Home,
     explicit: Option<&Path>,
@@ -53,7 +54,8 @@ pub fn load(
     load_layers(home, read_file(&path, explicit.is_some())?, document)
 }
 
-/// Loads the configuration like [`load`], but ignores the configuration file, as a member without one would.
+/// Loads the configuration like [`load`], but ignores the configuration file, as a member without
+/// one would.
 ///
 /// # Errors
 /// Fails if a module of `home` is invalid.
@@ -82,8 +84,8 @@ fn load_layers(
 
 /// Adds the modules that are stored in `layers` to `modules`, and returns warnings.
 ///
-/// An invalid module in a file is an error. An invalid module in the document, which a newer version may have
-/// written, is skipped with a warning.
+/// An invalid module in a file is an error. An invalid module in the document, which a newer
+/// version may have written, is skipped with a warning.
 fn add_inline_modules(
     modules: &mut Modules,
     layers: &[Layer],
@@ -114,7 +116,8 @@ fn add_inline_modules(
     Ok(warnings)
 }
 
-/// Loads the file at `path` on top of the modules, without the document, as `raptor config check FILE` does.
+/// Loads the file at `path` on top of the modules, without the document, as
+/// `raptor config check FILE` does.
 ///
 /// # Errors
 ///
@@ -129,7 +132,8 @@ pub fn check_file(home: &Home, path: &Path) -> Result<LoadedConfig, ConfigError>
 ///
 /// # Errors
 ///
-/// Fails if the file is missing or malformed, or contains an unknown key or a value of the wrong type.
+/// Fails if the file is missing or malformed, or contains an unknown key or a value of the wrong
+/// type.
 pub fn read_patch(path: &Path) -> Result<Value, ConfigError> {
     let Some(layer) = read_file(path, true)? else { return Ok(Value::Object(Map::new())) };
     let root = FieldPath::root();
@@ -150,10 +154,11 @@ fn document_layer(value: Value) -> Layer {
     Layer { name: LayerName::Document, source: LayerSource::Document, text: None, value }
 }
 
-/// Reads the `accept` section of the configuration file in `home`, even if the rest of the file is invalid.
+/// Reads the `accept` section of the configuration file in `home`, even if the rest of the file is
+/// invalid.
 ///
-/// To be safe, all permissions are denied if the section is invalid, or if the file cannot be parsed but contains
-/// the word "accept".
+/// To be safe, all permissions are denied if the section is invalid, or if the file cannot be
+/// parsed but contains the word "accept".
 pub fn read_accept_section(home: &Home) -> AcceptConfig {
     let deny_all = AcceptConfig { commands: false, hooks: false, tasks: false, upgrades: false };
     let path = home.config_file();
@@ -171,7 +176,8 @@ pub fn read_accept_section(home: &Home) -> AcceptConfig {
     }
 }
 
-/// Parses the configuration file at `path` into a layer. Returns `None` if it is missing and `must_exist` is false.
+/// Parses the configuration file at `path` into a layer. Returns `None` if it is missing and
+/// `must_exist` is false.
 fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError> {
     let content = match read_bounded(path, FILE_SIZE_MAX) {
         Ok(content) => content,
@@ -261,7 +267,8 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
 
     let warnings = located(usable.problems);
     if warnings.iter().any(|problem| problem.source != LayerSource::Document) {
-        // The document may have removed something that a file names. Otherwise the file itself is wrong.
+        // The document may have removed something that a file names. Otherwise the file itself is
+        // wrong.
         let (_, problems) = base_layers.merge_and_validate(&empty_layer);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(located(problems)));
@@ -270,7 +277,8 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
     Ok(LoadedConfig { config: usable.config, layers, warnings, modules })
 }
 
-/// Sets the source and position of `problem` to those of the layer that determines the offending value.
+/// Sets the source and position of `problem` to those of the layer that determines the offending
+/// value.
 fn locate(layers: &Layers, problem: Problem) -> Problem {
     let mut path = problem.path.clone();
     while !path.is_root() {
@@ -284,7 +292,8 @@ fn locate(layers: &Layers, problem: Problem) -> Problem {
     problem
 }
 
-/// The kinds of configuration layers, from weakest to strongest. A stronger layer overrides a weaker one.
+/// The kinds of configuration layers, from weakest to strongest. A stronger layer overrides a
+/// weaker one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LayerName {
     /// The modules that are built into the binary.
@@ -364,7 +373,8 @@ impl Layers {
         merged
     }
 
-    /// Returns the merged values of all layers of the kind `name`, or an empty object if there are none.
+    /// Returns the merged values of all layers of the kind `name`, or an empty object if there are
+    /// none.
     pub fn merged_of_kind(&self, name: LayerName) -> Value {
         let mut value = Value::Object(Map::new());
         for layer in self.0.iter().filter(|layer| layer.name == name) {
@@ -373,8 +383,8 @@ impl Layers {
         value
     }
 
-    /// Returns the values of the layer `name` exactly as written, including nulls, for showing or editing the layer.
-    /// If there are several layers of that kind, they are merged.
+    /// Returns the values of the layer `name` exactly as written, including nulls, for showing or
+    /// editing the layer. If there are several layers of that kind, they are merged.
     pub fn raw_of_kind(&self, name: LayerName) -> Value {
         let mut layers = self.0.iter().filter(|layer| layer.name == name);
         match (layers.next(), layers.next()) {
@@ -389,8 +399,8 @@ impl Layers {
     }
 }
 
-/// Merges `over` into `base`: objects merge key by key, null deletes, everything else replaces. This is the
-/// merge patch of RFC 7396.
+/// Merges `over` into `base`: objects merge key by key, null deletes, everything else replaces.
+/// This is the merge patch of RFC 7396.
 pub fn merge(base: &mut Value, over: &Value) {
     let Value::Object(over) = over else {
         *base = over.clone();
@@ -411,7 +421,8 @@ pub fn merge(base: &mut Value, over: &Value) {
 
 const COMMENT_PREFIX: &str = "_comment";
 
-/// Returns a copy of `value` without `_comment` keys, and without nulls, which only have a meaning in a merge.
+/// Returns a copy of `value` without `_comment` keys, and without nulls, which only have a meaning
+/// in a merge.
 pub fn without_comments_and_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(

@@ -1,8 +1,9 @@
-//! Loads modules. A module is a directory with a manifest and other files. Some modules are built into the binary,
-//! and a module of the same name in the home directory replaces a built-in one completely.
+//! Loads modules. A module is a directory with a manifest and other files. Some modules are built
+//! into the binary, and a module of the same name in the home directory replaces a built-in one
+//! completely.
 //!
-//! A module can also be packed into the configuration, so that every member gets it. [`resolve_dependency_order`] sorts
-//! modules so that each runs after the modules that it requires.
+//! A module can also be packed into the configuration, so that every member gets it.
+//! [`resolve_dependency_order`] sorts modules so that each runs after the modules that it requires.
 
 pub(crate) mod manifest;
 pub(crate) mod variable;

@@ -1,7 +1,8 @@
-//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). This module does no I/O.
+//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). This
+//! module does no I/O.
 //!
-//! This is a three-way merge of the file and the cluster's document. Their common ancestor is the baseline: for
-//! each key, the last value on which both agreed.
+//! This is a three-way merge of the file and the cluster's document. Their common ancestor is the
+//! baseline: for each key, the last value on which both agreed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +10,8 @@ use std::fmt;
 use raptor_model::{FieldChange, FieldPath};
 use serde_json::Value;
 
-/// A key that the operator has changed in the configuration file, but not yet applied to the cluster.
+/// A key that the operator has changed in the configuration file, but not yet applied to the
+/// cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingEdit {
     /// The path of the key, such as `fleet.max`.
@@ -18,12 +20,14 @@ pub struct PendingEdit {
     pub in_file: Option<Value>,
     /// The value in the cluster's document, or `None` if the document does not set the key.
     pub in_cluster: Option<Value>,
-    /// Whether the key has also been changed in the cluster since the file and the cluster last agreed.
+    /// Whether the key has also been changed in the cluster since the file and the cluster last
+    /// agreed.
     pub is_conflict: bool,
 }
 
 impl PendingEdit {
-    /// Returns the change that applies this edit: it sets the key to the file's value, or unsets it.
+    /// Returns the change that applies this edit: it sets the key to the file's value, or unsets
+    /// it.
     pub fn to_change(&self) -> FieldChange {
         let path = self.path.clone();
         match &self.in_file {
@@ -54,7 +58,8 @@ impl fmt::Display for PendingEdit {
 pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec<PendingEdit> {
     let mut paths = leaf_paths(file);
     for path in leaf_paths(baseline) {
-        // A rule is removed as a whole. Keys that were added in the cluster would otherwise remain as a rule.
+        // A rule is removed as a whole. Keys that were added in the cluster would otherwise remain
+        // as a rule.
         let is_of_removed_rule = matches!(path.keys(), [section, _, _] if section == "rules")
             && path.parent().value_in(file).is_none();
         paths.insert(if is_of_removed_rule { path.parent() } else { path });
@@ -66,7 +71,8 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
         let in_baseline = path.value_in(&ancestor);
         let in_file = path.value_in(file);
         let in_cluster = path.value_in(cluster);
-        // For an object, only its existence is compared here. Its keys are compared under their own paths.
+        // For an object, only its existence is compared here. Its keys are compared under their own
+        // paths.
         let agrees_with = |other: Option<&Value>| {
             in_file == other
                 || (in_file.is_some_and(Value::is_object) && other.is_some_and(Value::is_object))
@@ -91,8 +97,8 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
     edits
 }
 
-/// Returns the paths of all values in `layer` that have no keys below them. An empty entry, such as a server type,
-/// counts as a leaf, but an empty top-level section does not.
+/// Returns the paths of all values in `layer` that have no keys below them. An empty entry, such as
+/// a server type, counts as a leaf, but an empty top-level section does not.
 pub fn leaf_paths(layer: &Value) -> BTreeSet<FieldPath> {
     let mut leaves = BTreeSet::new();
     let mut unvisited = vec![(FieldPath::root(), layer)];

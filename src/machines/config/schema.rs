@@ -1,7 +1,8 @@
 //! The configuration as Rust types.
 //!
-//! The doc comments of these types are written for users: they become the descriptions in `raptor config schema`
-//! and in the reference of settings. After a change, a test updates `schema/schema.json`.
+//! The doc comments of these types are written for users: they become the descriptions in
+//! `raptor config schema` and in the reference of settings. After a change, a test updates
+//! `schema/schema.json`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -740,7 +741,8 @@ mod tests {
         for (names, reference) in drivers {
             let reference = Value::from(reference);
             let pointer = reference["$ref"].as_str().unwrap().trim_start_matches('#');
-            // A compute type has the common keys, such as `driver`, in the same object as the driver's settings.
+            // A compute type has the common keys, such as `driver`, in the same object as the
+            // driver's settings.
             schema.pointer_mut(pointer).unwrap()["additionalProperties"] = json!(true);
             let chosen = json!({"properties": {"driver": {"enum": names}}, "required": ["driver"]});
             cases.push(json!({"if": chosen, "then": reference}));

@@ -1,7 +1,8 @@
-//! Decides which settings of the document a user must trust before a command acts on them, and records that trust.
+//! Decides which settings of the document a user must trust before a command acts on them, and
+//! records that trust.
 //!
-//! Every full member can write the document, but a command runs with the keys and files of its user. So a
-//! setting needs trust unless it is listed here as harmless.
+//! Every full member can write the document, but a command runs with the keys and files of its
+//! user. So a setting needs trust unless it is listed here as harmless.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -52,7 +53,8 @@ const SECTIONS_TRUSTED_BY_ENTRY: [&str; 7] = [
     "server_types",
 ];
 
-/// The number of hexadecimal digits in a setting's digest, which is enough to make collisions infeasible.
+/// The number of hexadecimal digits in a setting's digest, which is enough to make collisions
+/// infeasible.
 pub const DIGEST_LENGTH: usize = 40;
 
 /// A value from the document that the user must trust before a command acts on it.
@@ -70,7 +72,8 @@ impl Setting {
         Self { path: keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)), value }
     }
 
-    /// Creates a pseudo-setting that stands for the raptor binary with this digest, so that an upgrade can be trusted.
+    /// Creates a pseudo-setting that stands for the raptor binary with this digest, so that an
+    /// upgrade can be trusted.
     pub fn binary(sha256: &str) -> Self {
         Self::new(&["program"], json!(sha256))
     }
@@ -80,12 +83,14 @@ impl Setting {
         self.path.keys().first().map_or("", String::as_str)
     }
 
-    /// Returns the second key of the path, such as `deploy` for `hooks.deploy`, or `None` for a whole section.
+    /// Returns the second key of the path, such as `deploy` for `hooks.deploy`, or `None` for a
+    /// whole section.
     pub fn entry_name(&self) -> Option<&str> {
         self.path.keys().get(1).map(String::as_str)
     }
 
-    /// Returns the truncated SHA-256 digest of the path and the value, under which trust is recorded.
+    /// Returns the truncated SHA-256 digest of the path and the value, under which trust is
+    /// recorded.
     pub fn digest(&self) -> String {
         let mut digest = digest_of(json!([self.path.keys(), self.value]).to_string().as_bytes());
         digest.truncate(DIGEST_LENGTH);
@@ -134,7 +139,8 @@ pub fn without_settings(layer: &Value, settings: &[Setting]) -> Value {
     layer
 }
 
-/// Returns the digests of the settings that the user of `home` trusts. If the file is unreadable, nothing is trusted.
+/// Returns the digests of the settings that the user of `home` trusts. If the file is unreadable,
+/// nothing is trusted.
 pub fn load_trusted_digests(home: &Home) -> BTreeSet<String> {
     let text = fs::read_to_string(home.trusted_settings_file()).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
@@ -144,7 +150,8 @@ pub fn load_trusted_digests(home: &Home) -> BTreeSet<String> {
 ///
 /// # Errors
 ///
-/// Fails if the home directory cannot be created, or if the file of trusted digests cannot be written.
+/// Fails if the home directory cannot be created, or if the file of trusted digests cannot be
+/// written.
 pub fn save_trusted_digests(
     home: &Home,
     digests: impl IntoIterator<Item = String>,

@@ -1,9 +1,9 @@
 //! Uses as much of the document's configuration as possible.
 //!
-//! Two valid writes may contradict each other after the document merges them, and an older version may have
-//! written something that this version rejects. Neither may stop a member or a command. So invalid values are
-//! ignored and reported, and the rest is used. Which values are ignored depends only on the layers: members with
-//! the same layers ignore the same values.
+//! Two valid writes may contradict each other after the document merges them, and an older version
+//! may have written something that this version rejects. Neither may stop a member or a command. So
+//! invalid values are ignored and reported, and the rest is used. Which values are ignored depends
+//! only on the layers: members with the same layers ignore the same values.
 
 use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
@@ -15,8 +15,8 @@ use crate::config::module::ModuleVariables;
 use crate::config::schema::Config;
 use crate::config::validate::validate;
 
-/// The sections in which one invalid value causes its whole entry to be ignored. Half of a rule, for example,
-/// would not do what its author wanted.
+/// The sections in which one invalid value causes its whole entry to be ignored. Half of a rule,
+/// for example, would not do what its author wanted.
 const SECTIONS_IGNORED_BY_ENTRY: [&str; 5] =
     ["rules", "hooks", "server_types", "modules", "artefacts"];
 
@@ -44,7 +44,8 @@ pub(super) struct BaseLayers<'g> {
 }
 
 impl BaseLayers<'_> {
-    /// Merges the document's `layer` on top of the base layers, and leaves out the values that are invalid.
+    /// Merges the document's `layer` on top of the base layers, and leaves out the values that are
+    /// invalid.
     ///
     /// # Errors
     ///
@@ -89,7 +90,8 @@ impl BaseLayers<'_> {
         }
     }
 
-    /// Merges `layer` on top of the base layers, and returns the resulting configuration and its problems.
+    /// Merges `layer` on top of the base layers, and returns the resulting configuration and its
+    /// problems.
     ///
     /// If a value has the wrong type, the configuration is `None` and no other checks run.
     pub(super) fn merge_and_validate(self, layer: &Value) -> (Option<Config>, Vec<Problem>) {
@@ -106,9 +108,11 @@ impl BaseLayers<'_> {
         }
     }
 
-    /// Returns the path of a value whose removal from `layer` fixes `fault`, or `None` if none was found.
+    /// Returns the path of a value whose removal from `layer` fixes `fault`, or `None` if none was
+    /// found.
     ///
-    /// The search starts at the fault's own path, continues in its section, and then tries all other sections.
+    /// The search starts at the fault's own path, continues in its section, and then tries all
+    /// other sections.
     fn find_cause(self, layer: &Value, fault: &Problem) -> Option<FieldPath> {
         let section = section_of(layer, fault);
         let siblings = section.iter().flat_map(|section| child_paths(layer, section));
@@ -137,8 +141,8 @@ impl BaseLayers<'_> {
     }
 }
 
-/// Returns a configuration with the given `sections` of the document's `layer`, ignoring all local files.
-/// Missing or invalid values get their defaults.
+/// Returns a configuration with the given `sections` of the document's `layer`, ignoring all local
+/// files. Missing or invalid values get their defaults.
 ///
 /// Every member with the same document gets the same result, whatever files it has.
 pub fn config_from_sections(layer: &Value, sections: &[&str]) -> Config {
@@ -148,7 +152,8 @@ pub fn config_from_sections(layer: &Value, sections: &[&str]) -> Config {
             selected.insert((*section).to_owned(), value.clone());
         }
     }
-    // A rule may name a compute type that only a file defines, but validation requires the default types to exist.
+    // A rule may name a compute type that only a file defines, but validation requires the default
+    // types to exist.
     let base = serde_json::json!({ "compute_types": { "local": { "driver": "local" } },
         "server_types": { "headless": {} } });
     let layers = BaseLayers { base: &base, modules: &ModuleVariables::new() };
@@ -158,10 +163,11 @@ pub fn config_from_sections(layer: &Value, sections: &[&str]) -> Config {
         .unwrap_or_default()
 }
 
-/// Returns the problems that a write introduces, which are those in `after` that are not in `before`.
+/// Returns the problems that a write introduces, which are those in `after` that are not in
+/// `before`.
 ///
-/// Each argument is the document's layer together with its problems. An old problem counts as new if the write
-/// changes both the offending value and the problem's message.
+/// Each argument is the document's layer together with its problems. An old problem counts as new
+/// if the write changes both the offending value and the problem's message.
 pub fn new_problems(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>)) -> Vec<Problem> {
     let (old_layer, old_problems) = before;
     let (new_layer, mut new_problems) = after;
@@ -185,7 +191,8 @@ fn shows_problem_existed(old: &Problem, new: &Problem, is_unchanged: bool) -> bo
         && enclosing_entry(&old.path) == enclosing_entry(&new.path)
 }
 
-/// Returns the path of the top-level section that contains `fault`, or `None` if `layer` lacks that section.
+/// Returns the path of the top-level section that contains `fault`, or `None` if `layer` lacks that
+/// section.
 fn section_of(layer: &Value, fault: &Problem) -> Option<FieldPath> {
     let section = FieldPath::root().join(fault.path.keys().first()?);
     section.value_in(layer)?;
@@ -199,7 +206,8 @@ fn child_paths(layer: &Value, path: &FieldPath) -> Vec<FieldPath> {
     paths.filter(|path| path.keys() != ["user"]).collect()
 }
 
-/// Returns the path to remove from `layer` if the value at `path` is invalid, or `None` if `layer` does not set it.
+/// Returns the path to remove from `layer` if the value at `path` is invalid, or `None` if `layer`
+/// does not set it.
 fn path_to_ignore(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
     if is_in_entry_ignored_as_whole(path) {
         removable_path(layer, &enclosing_entry(path))
@@ -208,8 +216,8 @@ fn path_to_ignore(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
     }
 }
 
-/// Returns `path` itself, or the path of the list that contains the value, because a list is only removed as a
-/// whole. Returns `None` if `layer` does not set the value.
+/// Returns `path` itself, or the path of the list that contains the value, because a list is only
+/// removed as a whole. Returns `None` if `layer` does not set the value.
 fn removable_path(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
     let mut here = layer;
     let mut depth = 0;
@@ -222,7 +230,8 @@ fn removable_path(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
     FieldPath::from_keys(keys).ok().filter(|path| !path.is_root())
 }
 
-/// Returns whether `path` is inside an entry, such as a rule, that is ignored as a whole if any part is invalid.
+/// Returns whether `path` is inside an entry, such as a rule, that is ignored as a whole if any
+/// part is invalid.
 fn is_in_entry_ignored_as_whole(path: &FieldPath) -> bool {
     match path.keys() {
         [section, key, _, ..] if has_targets(section) => key == "targets",
@@ -248,7 +257,8 @@ fn remove(layer: &mut Value, path: &FieldPath) {
     let _ = FieldChange::Unset { path: path.clone() }.apply(layer);
 }
 
-/// Makes `problem` suggest removing the offending value from `layer`, unless it already suggests a fix.
+/// Makes `problem` suggest removing the offending value from `layer`, unless it already suggests a
+/// fix.
 fn with_fix(layer: &Value, problem: Problem) -> Problem {
     if problem.fix.is_some() {
         return problem;

@@ -1,5 +1,5 @@
-//! Checks what types alone cannot express: that names exist, that numbers make sense, and that rules do not
-//! contradict each other or the fleet's limits.
+//! Checks what types alone cannot express: that names exist, that numbers make sense, and that
+//! rules do not contradict each other or the fleet's limits.
 
 use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{
@@ -29,9 +29,11 @@ const MACHINES_MAX: u32 = 100_000;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Returns all problems in `config`. `modules` contains the variables of the existing provisioning modules.
+/// Returns all problems in `config`. `modules` contains the variables of the existing provisioning
+/// modules.
 ///
-/// The problems do not name their source yet, because only the caller knows which layer sets each path.
+/// The problems do not name their source yet, because only the caller knows which layer sets each
+/// path.
 pub(super) fn validate(config: &Config, modules: &ModuleVariables) -> Vec<Problem> {
     let mut validator = Validator { problems: Vec::new() };
     if config.version != CONFIG_VERSION {
@@ -115,8 +117,8 @@ impl Validator {
             }
         }
         if config.artefacts.len() > ARTEFACTS_MAX {
-            // Artefacts that were added concurrently may exceed the limit. This is only a conflict, so that no member
-            // deletes an artefact because of it.
+            // Artefacts that were added concurrently may exceed the limit. This is only a conflict,
+            // so that no member deletes an artefact because of it.
             let last = config.artefacts.keys().last().cloned().unwrap_or_default();
             let path = FieldPath::root().join("artefacts").join(last);
             let what = format!("expected at most {ARTEFACTS_MAX}");
@@ -124,7 +126,8 @@ impl Validator {
         }
     }
 
-    /// Checks that each variable in `settings`, which is at the path `parent`, is declared and has a valid value.
+    /// Checks that each variable in `settings`, which is at the path `parent`, is declared and has
+    /// a valid value.
     fn check_variables(
         &mut self,
         parent: &[&str],
@@ -148,7 +151,8 @@ impl Validator {
         }
     }
 
-    /// Reports two valid values that contradict each other. `fix` is the change that would resolve the conflict.
+    /// Reports two valid values that contradict each other. `fix` is the change that would resolve
+    /// the conflict.
     fn report_conflict(&mut self, path: &[&str], what: String, fix: FieldChange) {
         self.reject(path, what);
         if let Some(problem) = self.problems.last_mut() {
@@ -157,8 +161,8 @@ impl Validator {
         }
     }
 
-    /// Reports a dangling reference if `name` is not in `known`. The value is still used, because the name may be
-    /// defined later.
+    /// Reports a dangling reference if `name` is not in `known`. The value is still used, because
+    /// the name may be defined later.
     fn check_reference<'n>(
         &mut self,
         path: &[&str],
@@ -173,7 +177,8 @@ impl Validator {
         }
     }
 
-    /// Rejects the value at `path` if `name` is not in `known`. `noun` says in the message what the name refers to.
+    /// Rejects the value at `path` if `name` is not in `known`. `noun` says in the message what the
+    /// name refers to.
     fn check_name<'n>(
         &mut self,
         path: &[&str],
@@ -248,7 +253,8 @@ impl Validator {
         }
     }
 
-    /// Rejects a firewall that the driver cannot apply, because the user would believe that it protects the machines.
+    /// Rejects a firewall that the driver cannot apply, because the user would believe that it
+    /// protects the machines.
     fn check_firewall(&mut self, name: &str, driver: &str, parameters: &Map<String, Value>) {
         let has_firewall = parameters.get("firewall").is_some_and(|firewall| !firewall.is_null());
         if driver == "digitalocean" && has_firewall {
@@ -258,7 +264,8 @@ impl Validator {
         }
     }
 
-    /// Checks that the `parameters` of the compute type `name` are valid for `T`, the settings of its driver.
+    /// Checks that the `parameters` of the compute type `name` are valid for `T`, the settings of
+    /// its driver.
     fn check_parameters<T: DeserializeOwned>(
         &mut self,
         name: &str,

@@ -1,8 +1,8 @@
-//! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is no cluster
-//! yet, one of the machines bootstraps it, and the others wait and join it.
+//! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is
+//! no cluster yet, one of the machines bootstraps it, and the others wait and join it.
 //!
-//! A new machine may be able to reach only other machines of its batch. Its timeout for joining therefore does
-//! not run while any of those are still in progress.
+//! A new machine may be able to reach only other machines of its batch. Its timeout for joining
+//! therefore does not run while any of those are still in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,19 +36,21 @@ pub struct BatchReport {
     /// The record of the cluster's founding. `None` if the cluster was unreachable, or if an agent
     /// performed the batch.
     pub genesis: Option<Genesis>,
-    /// The members after the batch. `None` if the cluster was unreachable, or if an agent performed the batch.
+    /// The members after the batch. `None` if the cluster was unreachable, or if an agent performed
+    /// the batch.
     pub members: Option<Vec<Member>>,
     /// Warnings for the user, as sentences.
     pub notes: Vec<String>,
-    /// A client for the cluster, which the batch may just have bootstrapped. `None` if there is still no
-    /// cluster.
+    /// A client for the cluster, which the batch may just have bootstrapped. `None` if there is
+    /// still no cluster.
     pub client: Option<ApiClient>,
 }
 
 /// The state that all machines of one batch share.
 pub(super) struct BatchContext {
     pub(super) executor: MachineExecutor,
-    /// The id of the cluster that the machines join. If no cluster exists yet, this is the id that it will get.
+    /// The id of the cluster that the machines join. If no cluster exists yet, this is the id that
+    /// it will get.
     pub(super) cluster_id: ClusterId,
     /// The cluster that this batch bootstraps, or `None` if the cluster already exists.
     pub(super) pending_cluster: Option<PendingCluster>,
@@ -62,14 +64,16 @@ pub(super) struct BatchContext {
 }
 
 impl MachineExecutor {
-    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster.
+    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the
+    /// cluster.
     ///
     /// After a bootstrap, call [`PendingCluster::forget`] once the cluster's endpoints are saved.
     ///
     /// # Errors
     ///
-    /// Fails if a driver cannot be opened, or if the machine requests cannot be recorded. No machine has been
-    /// created then. The failure of a single machine is not an error: it is in [`BatchReport::outcomes`].
+    /// Fails if a driver cannot be opened, or if the machine requests cannot be recorded. No
+    /// machine has been created then. The failure of a single machine is not an error: it is in
+    /// [`BatchReport::outcomes`].
     pub async fn add_machines(
         &self,
         mut jobs: Vec<MachineToAdd>,
@@ -152,8 +156,8 @@ impl MachineExecutor {
         Ok(BatchReport { outcomes, genesis, members, notes, client })
     }
 
-    /// Shares with the cluster what only this host has: the key for signing backups, binaries for other
-    /// architectures, and its public SSH key. Returns a warning for each part that failed.
+    /// Shares with the cluster what only this host has: the key for signing backups, binaries for
+    /// other architectures, and its public SSH key. Returns a warning for each part that failed.
     async fn publish(&self, batch: &BatchContext, client: &ApiClient) -> Vec<String> {
         let mut notes = Vec::new();
         if let Err(error) = self.publish_backup_signing_key(batch.cluster_id, client).await {
@@ -176,7 +180,8 @@ impl MachineExecutor {
         notes
     }
 
-    /// Opens the drivers for those `jobs` that create a machine. Returns them keyed by compute type.
+    /// Opens the drivers for those `jobs` that create a machine. Returns them keyed by compute
+    /// type.
     pub(super) fn open_drivers_for(
         &self,
         jobs: &[MachineToAdd],
@@ -191,8 +196,9 @@ impl MachineExecutor {
         Ok(drivers)
     }
 
-    /// Records the machine requests for a new cluster in the home directory, or resumes an interrupted
-    /// bootstrap. Returns the pending cluster, and whether a new recovery key was created for it.
+    /// Records the machine requests for a new cluster in the home directory, or resumes an
+    /// interrupted bootstrap. Returns the pending cluster, and whether a new recovery key was
+    /// created for it.
     fn prepare_bootstrap(&self, jobs: &[MachineToAdd]) -> Result<(PendingCluster, bool)> {
         const STEP: &str = "record the machine requests";
         let earlier = PendingCluster::load(self.home(), self.cluster()).context(STEP)?;
@@ -259,14 +265,15 @@ fn reserved_founder(pending_cluster: &PendingCluster, jobs: &[MachineToAdd]) -> 
     earlier.or_else(|| jobs.iter().position(|job| job.join))
 }
 
-/// Runs each job in its own task, and returns the outcomes in the order of the jobs. `founder` is the index of
-/// the job that bootstraps the cluster.
+/// Runs each job in its own task, and returns the outcomes in the order of the jobs. `founder` is
+/// the index of the job that bootstraps the cluster.
 async fn run_all(
     batch: &Arc<BatchContext>,
     jobs: Vec<MachineToAdd>,
     founder: Option<usize>,
 ) -> Vec<MachineOutcome> {
-    // The other machines wait for the founder, so the founder must not queue for a permit behind them.
+    // The other machines wait for the founder, so the founder must not queue for a permit behind
+    // them.
     let mut founder_permit = None;
     if founder.is_some() {
         founder_permit = Arc::clone(&batch.permits).try_acquire_owned().ok();
@@ -363,7 +370,8 @@ pub(super) async fn write_document_changes(
 enum BootstrapState {
     /// One machine is bootstrapping the cluster.
     Bootstrapping,
-    /// Nobody is bootstrapping the cluster, or the attempt failed. The next machine that is ready does it.
+    /// Nobody is bootstrapping the cluster, or the attempt failed. The next machine that is ready
+    /// does it.
     Vacant,
     /// The cluster exists, and this client reaches it.
     Open(ApiClient),
@@ -371,8 +379,8 @@ enum BootstrapState {
     Closed(String),
 }
 
-/// The gate at which the machines of a batch wait until the cluster exists. It lets one machine at a time try
-/// to bootstrap the cluster.
+/// The gate at which the machines of a batch wait until the cluster exists. It lets one machine at
+/// a time try to bootstrap the cluster.
 pub(super) struct BootstrapGate {
     state: watch::Sender<BootstrapState>,
 }
@@ -386,16 +394,16 @@ pub(super) enum JoinMode {
 }
 
 impl BootstrapGate {
-    /// Creates a gate that is open if there is a `client`. Without a client, a machine of the batch must
-    /// bootstrap the cluster.
+    /// Creates a gate that is open if there is a `client`. Without a client, a machine of the batch
+    /// must bootstrap the cluster.
     pub(super) fn new(client: Option<ApiClient>) -> Self {
         let state = client
             .map_or(BootstrapState::Vacant, |client| BootstrapState::Open(with_batching(client)));
         Self { state: watch::Sender::new(state) }
     }
 
-    /// Tries to become the machine that bootstraps the cluster. Returns `false` if another machine is doing
-    /// that, or if no bootstrap is needed or possible any more.
+    /// Tries to become the machine that bootstraps the cluster. Returns `false` if another machine
+    /// is doing that, or if no bootstrap is needed or possible any more.
     pub(super) fn try_become_founder(&self) -> bool {
         self.transition(
             |state| matches!(state, BootstrapState::Vacant),
@@ -507,12 +515,13 @@ pub struct MachineToAdd {
     pub request_id: RequestId,
     /// The record for the document. The machine's node id and address are filled in when it joins.
     pub record: MachineRecord,
-    /// Whether the user chose the machine's name. Otherwise the machine is named after its hostname.
+    /// Whether the user chose the machine's name. Otherwise the machine is named after its
+    /// hostname.
     pub is_named: bool,
     /// Whether the machine must be created or already exists.
     pub origin: MachineSource,
-    /// Whether the document had the machine's record before this job. A rollback must then leave the record and
-    /// the machine alone.
+    /// Whether the document had the machine's record before this job. A rollback must then leave
+    /// the record and the machine alone.
     pub is_recorded: bool,
     /// Whether to apply the modules of the machine's server type.
     pub provision: bool,
@@ -543,8 +552,8 @@ impl MachineToAdd {
         }
     }
 
-    /// Returns what to call the machine in progress messages: its name, or its SSH destination if the user gave
-    /// no name.
+    /// Returns what to call the machine in progress messages: its name, or its SSH destination if
+    /// the user gave no name.
     pub fn title(&self) -> String {
         match &self.origin {
             MachineSource::ExistingHost { destination, .. } if !self.is_named => {
@@ -555,10 +564,11 @@ impl MachineToAdd {
     }
 }
 
-/// Converts the `Create` and `Slave` steps of a plan into jobs. The two steps of one request become one job.
+/// Converts the `Create` and `Slave` steps of a plan into jobs. The two steps of one request become
+/// one job.
 ///
-/// `known` holds the cluster's machine records. A job for a recorded machine takes over its identity file, and
-/// accepts only its recorded SSH host keys.
+/// `known` holds the cluster's machine records. A job for a recorded machine takes over its
+/// identity file, and accepts only its recorded SSH host keys.
 pub fn machine_jobs(plan: &Plan, known: &MachineRecords, now: Timestamp) -> Vec<MachineToAdd> {
     let jobs = plan.steps.iter().filter_map(|step| machine_job(plan, &step.action, now));
     let mut jobs: Vec<MachineToAdd> = jobs.collect();

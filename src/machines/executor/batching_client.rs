@@ -1,7 +1,7 @@
 //! The API client that all machines of a batch share.
 //!
-//! It merges equal reads and batches writes, because each request costs a round trip and perhaps an SSH
-//! session. It also retries requests that fail while the agent restarts.
+//! It merges equal reads and batches writes, because each request costs a round trip and perhaps an
+//! SSH session. It also retries requests that fail while the agent restarts.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,16 +15,18 @@ use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use tokio::sync::{Semaphore, oneshot};
 
-/// The maximum number of parallel requests, which is the size of the client's connection pool. A further
-/// request would open an SSH session, which takes longer than waiting.
+/// The maximum number of parallel requests, which is the size of the client's connection pool. A
+/// further request would open an SSH session, which takes longer than waiting.
 const REQUESTS_MAX: usize = 3;
 
-/// How long requests are retried while the agent is unreachable. An agent restarts when its machine is changed.
+/// How long requests are retried while the agent is unreachable. An agent restarts when its machine
+/// is changed.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Wraps `client`, so that concurrent requests are merged and requests survive a restart of the agent.
+/// Wraps `client`, so that concurrent requests are merged and requests survive a restart of the
+/// agent.
 pub(super) fn with_batching(client: ApiClient) -> ApiClient {
     ApiClient::with_transport(Arc::new(BatchingTransport {
         client,
@@ -38,7 +40,8 @@ pub(super) fn with_batching(client: ApiClient) -> ApiClient {
 /// The transport that merges, limits and retries the requests of a batch.
 struct BatchingTransport {
     client: ApiClient,
-    /// The semaphore that limits parallel requests. It is never closed, so acquiring a permit cannot fail.
+    /// The semaphore that limits parallel requests. It is never closed, so acquiring a permit
+    /// cannot fail.
     permits: Semaphore,
     members: tokio::sync::Mutex<Option<CachedMembers>>,
     /// The writes that wait to be sent together.
@@ -82,8 +85,8 @@ impl Transport for BatchingTransport {
 }
 
 impl BatchingTransport {
-    /// Returns the members. Concurrent callers share one request, but never one that was sent before their
-    /// call.
+    /// Returns the members. Concurrent callers share one request, but never one that was sent
+    /// before their call.
     async fn members(&self) -> Result<Vec<Member>, ClientError> {
         let called_at = Instant::now();
         let mut cached = self.members.lock().await;
@@ -112,8 +115,8 @@ impl BatchingTransport {
         })
     }
 
-    /// Sends all queued writes in one request. If the cluster rejects that request, sends each write
-    /// separately, so that one invalid write does not fail the others.
+    /// Sends all queued writes in one request. If the cluster rejects that request, sends each
+    /// write separately, so that one invalid write does not fail the others.
     async fn flush(&self) {
         let queue = std::mem::take(&mut *lock(&self.queue));
         if queue.is_empty() {
@@ -156,7 +159,8 @@ mod tests {
 
     use super::*;
 
-    /// A fake transport that counts reads, records writes, and rejects writes whose note contains `bad`.
+    /// A fake transport that counts reads, records writes, and rejects writes whose note contains
+    /// `bad`.
     #[derive(Default)]
     struct CountingClient {
         gate: tokio::sync::Mutex<()>,

@@ -1,7 +1,7 @@
 //! Finds the raptor binary of the current version for a machine's architecture.
 //!
-//! The candidates are, in order: the running binary, an artefact of the cluster, and a download from the
-//! release.
+//! The candidates are, in order: the running binary, an artefact of the cluster, and a download
+//! from the release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,14 +60,15 @@ const RELEASED_ARCHITECTURES: [ReleasedArchitecture; 3] = [
     },
 ];
 
-/// Finds raptor binaries for other architectures, and caches the results. The machines of a batch thus share
-/// one prompt, and one download or failure for each architecture.
+/// Finds raptor binaries for other architectures, and caches the results. The machines of a batch
+/// thus share one prompt, and one download or failure for each architecture.
 #[derive(Default)]
 pub(super) struct BinaryFinder(Mutex<BinarySearchCache>);
 
 #[derive(Default)]
 struct BinarySearchCache {
-    /// Whether the user has agreed to download binaries, or `None` if the user has not been asked yet.
+    /// Whether the user has agreed to download binaries, or `None` if the user has not been asked
+    /// yet.
     has_agreed: Option<bool>,
     /// The result of each search, keyed by architecture.
     found: BTreeMap<String, Result<FoundBinary, Arc<anyhow::Error>>>,
@@ -81,8 +82,8 @@ struct FoundBinary {
 }
 
 impl BinaryFinder {
-    /// Returns the raptor binary for a machine whose `uname -m` printed `uname_machine`. `machine` names it in
-    /// messages.
+    /// Returns the raptor binary for a machine whose `uname -m` printed `uname_machine`. `machine`
+    /// names it in messages.
     pub(super) async fn find(
         &self,
         executor: &MachineExecutor,
@@ -144,10 +145,11 @@ impl BinaryFinder {
 }
 
 impl MachineExecutor {
-    /// Returns the binary for `architecture` from the artefacts or from the latest upgrade, and downloads it
-    /// from the cluster if necessary.
+    /// Returns the binary for `architecture` from the artefacts or from the latest upgrade, and
+    /// downloads it from the cluster if necessary.
     ///
-    /// Returns `None` if there is no such binary, or if its file is missing, as it is after a restore.
+    /// Returns `None` if there is no such binary, or if its file is missing, as it is after a
+    /// restore.
     async fn binary_from_artefacts(
         &self,
         client: Option<&ApiClient>,
@@ -200,8 +202,9 @@ impl MachineExecutor {
         if is_trusted { Some(sha256) } else { None }
     }
 
-    /// Returns the released binary for `architecture`, and downloads it unless it is cached in the home
-    /// directory. Asks the user before the first download, and keeps the decision in `has_agreed`.
+    /// Returns the released binary for `architecture`, and downloads it unless it is cached in the
+    /// home directory. Asks the user before the first download, and keeps the decision in
+    /// `has_agreed`.
     async fn binary_from_release(
         &self,
         machine: &str,
@@ -217,8 +220,8 @@ impl MachineExecutor {
              settings release.url and release.public_key)",
         )?;
 
-        // The file name includes the signing key, because a download that one key verified is not trusted
-        // under another.
+        // The file name includes the signing key, because a download that one key verified is not
+        // trusted under another.
         let signer = digest_of(release.public_key.as_bytes());
         let directory = self.home().binaries_directory();
         let path = directory.join(format!("raptor-{RELEASE_VERSION}-{architecture}-{signer:.12}"));

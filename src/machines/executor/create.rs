@@ -1,7 +1,8 @@
-//! Creates one machine, from the machine request until the members see it, and rolls back if that fails.
+//! Creates one machine, from the machine request until the members see it, and rolls back if that
+//! fails.
 //!
-//! Machines of the `local` driver are groups of processes on this host, and this module starts them. Machines
-//! that are reached through SSH continue in `existing_host`.
+//! Machines of the `local` driver are groups of processes on this host, and this module starts
+//! them. Machines that are reached through SSH continue in `existing_host`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -60,7 +61,8 @@ pub(super) struct RollbackState {
     pub(super) access: Option<MachineAccess>,
     /// Whether provisioning has started, so that something may have changed on the machine.
     pub(super) has_started_provisioning: bool,
-    /// Whether this machine bootstraps the cluster, either as the first choice or after another machine failed.
+    /// Whether this machine bootstraps the cluster, either as the first choice or after another
+    /// machine failed.
     pub(super) is_founder: bool,
     /// Whether this machine has bootstrapped the cluster, so that the other machines may join.
     has_founded: Arc<AtomicBool>,
@@ -74,7 +76,8 @@ pub(super) struct RollbackState {
     /// A summary of the changes to a machine that was already a member. `None` for a new member.
     pub(super) repair_summary: Option<String>,
     pub(super) rollback: Rollback,
-    /// The guard that counts the machine as in progress. `None` once the machine only waits for the members.
+    /// The guard that counts the machine as in progress. `None` once the machine only waits for the
+    /// members.
     pub(super) guard: Option<InFlightGuard>,
 }
 
@@ -93,8 +96,8 @@ impl RollbackState {
 }
 
 impl BatchContext {
-    /// Sets up one machine, and rolls back if that fails or is interrupted. First waits for a permit, unless
-    /// `guard` already has one.
+    /// Sets up one machine, and rolls back if that fails or is interrupted. First waits for a
+    /// permit, unless `guard` already has one.
     pub(super) async fn set_up_or_roll_back(
         &self,
         job: MachineToAdd,
@@ -204,8 +207,8 @@ impl BatchContext {
             let name = login.known_hosts_name();
             let is_first_contact = known.keys(&name).is_ok_and(|keys| keys.is_empty());
             let result = self.set_up_remote(job, login, state).await;
-            // A host key that only this failed attempt has recorded would block a reinstalled machine at the
-            // same address.
+            // A host key that only this failed attempt has recorded would block a reinstalled
+            // machine at the same address.
             if result.is_err() && is_first_contact && job.host_keys().is_empty() {
                 let _ = known.forget(&name);
             }
@@ -284,8 +287,8 @@ impl BatchContext {
         Ok(())
     }
 
-    /// Initialises the `home` of a local machine, starts its agent and waits until it has joined. Does nothing
-    /// if the job is not meant to join.
+    /// Initialises the `home` of a local machine, starts its agent and waits until it has joined.
+    /// Does nothing if the job is not meant to join.
     async fn set_up_local(
         &self,
         job: &MachineToAdd,
@@ -304,7 +307,8 @@ impl BatchContext {
         let response = response.await?;
         state.node = Some(response.node_id);
 
-        // An agent that is already running does not reread its file, so it gets the endpoints through its API.
+        // An agent that is already running does not reread its file, so it gets the endpoints
+        // through its API.
         let mut undelivered = None;
         if !state.is_founder {
             progress.stage(name, "joining the cluster");
@@ -352,9 +356,11 @@ impl BatchContext {
         }
     }
 
-    /// Records a machine whose agent has started in the document, and waits until the members see it.
+    /// Records a machine whose agent has started in the document, and waits until the members see
+    /// it.
     ///
-    /// `founder_client` is a client for the machine's own agent if this machine bootstraps the cluster.
+    /// `founder_client` is a client for the machine's own agent if this machine bootstraps the
+    /// cluster.
     pub(super) async fn finish_join(
         &self,
         job: &MachineToAdd,
@@ -385,8 +391,8 @@ impl BatchContext {
                     write_document_changes(&founder, "request the first machines", changes).await?;
                 }
             }
-            // Write the record before the gate opens, because from then on an interruption leaves this machine
-            // as it is.
+            // Write the record before the gate opens, because from then on an interruption leaves
+            // this machine as it is.
             write_joined(&with_batching(founder.clone()), &history_note, job, &record).await?;
             self.gate.open(founder);
             state.has_founded.store(true, Ordering::Relaxed);
@@ -476,8 +482,8 @@ impl BatchContext {
         })
     }
 
-    /// Evicts and destroys a created machine whose setup has failed, after saving the end of its log. Leaves
-    /// existing machines alone.
+    /// Evicts and destroys a created machine whose setup has failed, after saving the end of its
+    /// log. Leaves existing machines alone.
     async fn roll_back_created(
         &self,
         job: &MachineToAdd,
@@ -503,8 +509,8 @@ impl BatchContext {
             state.rollback.log_end = self.log_end(job, machine).await;
         }
 
-        // A recorded machine may be older than this job, and hold data. Its rule removes it after checking its
-        // disk.
+        // A recorded machine may be older than this job, and hold data. Its rule removes it after
+        // checking its disk.
         if job.is_recorded {
             return;
         }
@@ -547,7 +553,8 @@ impl BatchContext {
         state.rollback.left.push(Leftover::PartialChanges);
     }
 
-    /// Destroys the machine that the driver has created for `job`. Returns `false` if there was none.
+    /// Destroys the machine that the driver has created for `job`. Returns `false` if there was
+    /// none.
     async fn destroy_created(
         &self,
         job: &MachineToAdd,
@@ -591,11 +598,12 @@ pub(super) async fn request_admission(
 /// The maximum number of bytes of an agent's log that are searched for a startup error.
 const LOG_SEARCH_BYTES_MAX: u64 = 64 * 1024;
 
-/// A guard that is held while a thread writes to a machine's home directory. The thread continues even if its
-/// task is cancelled, so a rollback must wait for the lock.
+/// A guard that is held while a thread writes to a machine's home directory. The thread continues
+/// even if its task is cancelled, so a rollback must wait for the lock.
 pub type HomeLockGuard = OwnedMutexGuard<()>;
 
-/// Runs [`initialise::initialise`] on a blocking thread, and holds `home_lock` until that thread has finished.
+/// Runs [`initialise::initialise`] on a blocking thread, and holds `home_lock` until that thread
+/// has finished.
 ///
 /// # Errors
 ///
@@ -613,11 +621,13 @@ pub async fn initialise(
     spawn_blocking(work).await.context(step)?.context(step)
 }
 
-/// Runs [`initialise::adopt`] on a blocking thread, and holds `home_lock` until that thread has finished.
+/// Runs [`initialise::adopt`] on a blocking thread, and holds `home_lock` until that thread has
+/// finished.
 ///
 /// # Errors
 ///
-/// Fails if the home directory is not initialised, cannot be locked or written, or belongs to another cluster.
+/// Fails if the home directory is not initialised, cannot be locked or written, or belongs to
+/// another cluster.
 pub async fn adopt(home: Home, bootstrap: BootstrapInfo, home_lock: HomeLockGuard) -> Result<()> {
     let step = "write its cluster data";
     let work = move || {
@@ -627,10 +637,11 @@ pub async fn adopt(home: Home, bootstrap: BootstrapInfo, home_lock: HomeLockGuar
     spawn_blocking(work).await.context(step)?.map(drop).context(step)
 }
 
-/// Starts the supervisor of the agent in `home` as a detached process. Returns the offset in the agent's log,
-/// in bytes, at which the output of this start begins.
+/// Starts the supervisor of the agent in `home` as a detached process. Returns the offset in the
+/// agent's log, in bytes, at which the output of this start begins.
 ///
-/// The supervisor runs in its own session, and writes `agent/supervisor.json` before it starts the agent.
+/// The supervisor runs in its own session, and writes `agent/supervisor.json` before it starts the
+/// agent.
 ///
 /// # Errors
 ///
@@ -644,8 +655,8 @@ pub fn start_local_supervisor(home: &Home) -> Result<u64> {
     Ok(log_start)
 }
 
-/// Returns the first error in an agent's log after the byte offset `start`, as a message for the user. Returns
-/// `None` if there is none, or if the log is unreadable.
+/// Returns the first error in an agent's log after the byte offset `start`, as a message for the
+/// user. Returns `None` if there is none, or if the log is unreadable.
 pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
     let mut file = File::open(log).ok()?;
     file.seek(SeekFrom::Start(start)).ok()?;
@@ -674,8 +685,8 @@ pub fn spawn_detached_destroy(operator: &Home, own: &Home, name: &Name) -> Resul
     spawn_detached(command, step)
 }
 
-/// Returns a command that runs the current binary with `--home home`, and appends its output to the log of the
-/// agent in `own`.
+/// Returns a command that runs the current binary with `--home home`, and appends its output to the
+/// log of the agent in `own`.
 fn raptor_command(home: &Home, own: &Home, step: &'static str) -> Result<Command> {
     let log_path = own.log_file();
     rotate_log(&log_path).context(step)?;
@@ -698,8 +709,8 @@ fn raptor_command(home: &Home, own: &Home, step: &'static str) -> Result<Command
 
 /// Returns the home directory from which the agent in `home` creates further machines.
 ///
-/// For a local machine this is the home directory that contains it, because all local machines of a host must
-/// be in one directory. For other machines it is `home` itself.
+/// For a local machine this is the home directory that contains it, because all local machines of a
+/// host must be in one directory. For other machines it is `home` itself.
 pub fn home_for_new_machines(home: &Home) -> Home {
     let above = home.root().parent().and_then(Path::parent);
     let root = above.and_then(Path::parent);

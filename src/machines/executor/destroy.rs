@@ -1,7 +1,7 @@
 //! Destroys machines and evicts members.
 //!
-//! A machine that a user added is never destroyed. raptor is uninstalled from it instead, through SSH or
-//! through its agent. If raptor stays installed, the outcome says so.
+//! A machine that a user added is never destroyed. raptor is uninstalled from it instead, through
+//! SSH or through its agent. If raptor stays installed, the outcome says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,7 +46,8 @@ use crate::ssh::{
 /// The reason in the tombstone of a machine that a user has destroyed.
 const DESTROYED_REASON: &str = "destroyed by a user";
 
-/// The note for the user when an agent uninstalls itself, and so cannot report which data it has kept.
+/// The note for the user when an agent uninstalls itself, and so cannot report which data it has
+/// kept.
 const KEPT_DATA_NOTE: &str = "any volumes, recovery keys and last copies of snapshots stay there; look in \
                            /var/lib/raptor and at `docker volume ls`";
 
@@ -68,7 +69,8 @@ struct DestroyJob {
 pub struct DestroyContext<'a> {
     /// The plan whose `Evict`, `Destroy` and `Forget` steps are performed.
     pub plan: &'a Plan,
-    /// The cluster's machine records, from which SSH addresses and the data for tombstones are taken.
+    /// The cluster's machine records, from which SSH addresses and the data for tombstones are
+    /// taken.
     pub known: &'a MachineRecords,
     /// The id of the cluster. Machines that turn out to belong to another cluster are left alone.
     pub cluster: ClusterId,
@@ -83,10 +85,11 @@ pub struct DestroyContext<'a> {
     pub uninstalls: bool,
     /// Whether to keep a member that has become the owner of some data since the plan was made.
     pub keeps_new_owners: bool,
-    /// The member that runs on this host, if the command runs as root. It is uninstalled without SSH.
+    /// The member that runs on this host, if the command runs as root. It is uninstalled without
+    /// SSH.
     pub own: Option<NodeId>,
-    /// The snapshot repositories to delete when raptor is uninstalled, keyed by member. All other repositories
-    /// stay.
+    /// The snapshot repositories to delete when raptor is uninstalled, keyed by member. All other
+    /// repositories stay.
     pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
 
@@ -101,8 +104,8 @@ pub enum DestroyResult {
     OfOtherCluster(ClusterId),
 }
 
-/// Destroys the machine that `driver` created for a request. If `cluster` is given, a machine of another
-/// cluster is left alone.
+/// Destroys the machine that `driver` created for a request. If `cluster` is given, a machine of
+/// another cluster is left alone.
 ///
 /// # Errors
 ///
@@ -175,7 +178,8 @@ struct DestroyOptions {
     cluster: ClusterId,
     uninstalls: bool,
     keeps_new_owners: bool,
-    /// Whether the member must learn that the cluster is being removed, because it follows scaling rules.
+    /// Whether the member must learn that the cluster is being removed, because it follows scaling
+    /// rules.
     must_learn_of_removal: bool,
     ends_cluster: bool,
     /// Whether this machine is the last member of a cluster that is being removed.
@@ -236,8 +240,8 @@ impl DestroyJob {
         }
     }
 
-    /// Returns the warning for a machine that `--force` forgets after `error`. It tells the user what may
-    /// remain, and how to remove it.
+    /// Returns the warning for a machine that `--force` forgets after `error`. It tells the user
+    /// what may remain, and how to remove it.
     fn remains(&self, error: &anyhow::Error) -> String {
         let cause = executor::error_text(error);
         match &self.destroy {
@@ -266,7 +270,8 @@ impl DestroyJob {
         self.outcome(Err(failure))
     }
 
-    /// Returns whether `other` holds further steps for the same machine, so that the two jobs can be merged.
+    /// Returns whether `other` holds further steps for the same machine, so that the two jobs can
+    /// be merged.
     fn can_merge_with(&self, other: &Self) -> bool {
         self.name == other.name
             && !(self.evict.is_some() && other.evict.is_some())
@@ -281,8 +286,8 @@ impl DestroyJob {
 }
 
 impl MachineExecutor {
-    /// Performs the `Evict`, `Destroy` and `Forget` steps of a plan in parallel, and returns one outcome for
-    /// each machine. The member behind `client` is removed last.
+    /// Performs the `Evict`, `Destroy` and `Forget` steps of a plan in parallel, and returns one
+    /// outcome for each machine. The member behind `client` is removed last.
     pub async fn destroy_all(
         &self,
         context: &DestroyContext<'_>,
@@ -293,15 +298,16 @@ impl MachineExecutor {
         let jobs = destroy_jobs(context.plan, context.known);
         let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
 
-        // Only its host can destroy a guest, so guests go first, while their hosts are still members.
+        // Only its host can destroy a guest, so guests go first, while their hosts are still
+        // members.
         let (guests, others) = first.into_iter().partition(|job| self.is_guest_of_member(job));
         let mut outcomes = Vec::new();
         for jobs in [guests, others] {
             outcomes.extend(self.destroy_in_parallel(jobs, context, false, client.as_ref()).await);
         }
 
-        // If the connected member is destroyed, its document goes with it and needs no update. If it stays,
-        // it must learn that it was evicted.
+        // If the connected member is destroyed, its document goes with it and needs no update. If
+        // it stays, it must learn that it was evicted.
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
         for job in last {
             if some_failed && (job.destroy.is_some() || context.ends_cluster) {
@@ -309,7 +315,8 @@ impl MachineExecutor {
                 continue;
             }
 
-            // Check here, because the job may get no client below, and could then not check for itself.
+            // Check here, because the job may get no client below, and could then not check for
+            // itself.
             if context.keeps_new_owners
                 && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
             {
@@ -324,8 +331,8 @@ impl MachineExecutor {
         outcomes
     }
 
-    /// Runs `jobs` in parallel, and returns their outcomes in the same order. `is_last` tells whether they
-    /// remove the last member of the cluster.
+    /// Runs `jobs` in parallel, and returns their outcomes in the same order. `is_last` tells
+    /// whether they remove the last member of the cluster.
     async fn destroy_in_parallel(
         &self,
         jobs: Vec<DestroyJob>,
@@ -375,8 +382,8 @@ impl MachineExecutor {
         job.outcome(Err(error.with_hint("run the command again to get a new plan".to_owned())))
     }
 
-    /// Removes one machine and reports its progress. With `--force`, a machine that cannot be removed is
-    /// forgotten.
+    /// Removes one machine and reports its progress. With `--force`, a machine that cannot be
+    /// removed is forgotten.
     async fn destroy_one(
         &self,
         job: DestroyJob,
@@ -422,8 +429,8 @@ impl MachineExecutor {
         MachineOutcome { notes, ..job.outcome(result) }
     }
 
-    /// Removes a machine that could not be destroyed from the document. It leaves a tombstone, so that the
-    /// members still destroy the machine if they find it.
+    /// Removes a machine that could not be destroyed from the document. It leaves a tombstone, so
+    /// that the members still destroy the machine if they find it.
     async fn abandon(&self, job: &DestroyJob, client: Option<&ApiClient>) -> Result<String> {
         self.evict(job, client, false).await?;
         self.forget(job, client).await?;
@@ -435,8 +442,8 @@ impl MachineExecutor {
         Ok("forgotten".to_owned())
     }
 
-    /// Uninstalls raptor from a machine that a user added, evicts it, and returns a summary. Appends to `notes`
-    /// what stays on the machine.
+    /// Uninstalls raptor from a machine that a user added, evicts it, and returns a summary.
+    /// Appends to `notes` what stays on the machine.
     ///
     /// The record is removed last, so that `raptor destroy` can be repeated after an interruption.
     async fn remove_member(
@@ -511,8 +518,8 @@ impl MachineExecutor {
         }
     }
 
-    /// Evicts the member of `job`, if it has one. With `may_be_gone`, an unreachable cluster is not an error,
-    /// because it may have disappeared with this member.
+    /// Evicts the member of `job`, if it has one. With `may_be_gone`, an unreachable cluster is not
+    /// an error, because it may have disappeared with this member.
     async fn evict(
         &self,
         job: &DestroyJob,
@@ -593,8 +600,8 @@ impl MachineExecutor {
         Ok(result)
     }
 
-    /// Evicts the member of `job`, destroys its machine if a driver created it, and writes the tombstone.
-    /// Returns a summary for the user.
+    /// Evicts the member of `job`, destroys its machine if a driver created it, and writes the
+    /// tombstone. Returns a summary for the user.
     async fn destroy_machine(
         &self,
         job: &DestroyJob,
@@ -649,7 +656,8 @@ impl MachineExecutor {
     }
 }
 
-/// Returns the error for a local machine that can only be destroyed from the home directory that created it.
+/// Returns the error for a local machine that can only be destroyed from the home directory that
+/// created it.
 fn wrong_home_error(machine_home: &Path) -> anyhow::Error {
     let error = anyhow!(
         "the machine's directory {} belongs to another raptor home directory",
@@ -669,8 +677,8 @@ async fn reason_to_keep(job: &DestroyJob, client: Option<&ApiClient>) -> Option<
     client?.call(&request).await.err().map(|error| error.to_string())
 }
 
-/// Closes the ports that the services of a local machine have published. The gateway of this host outlives its
-/// members.
+/// Closes the ports that the services of a local machine have published. The gateway of this host
+/// outlives its members.
 async fn close_ports(job: &DestroyJob) {
     let Some(record) = &job.record else { return };
     if let (Some(MachineAccess::Local { home }), Some(node)) = (&record.access, record.node) {
@@ -681,8 +689,8 @@ async fn close_ports(job: &DestroyJob) {
     }
 }
 
-/// Returns the current IP addresses of the member `node`, except loopback addresses. The list is empty if they
-/// are unknown.
+/// Returns the current IP addresses of the member `node`, except loopback addresses. The list is
+/// empty if they are unknown.
 async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAddr> {
     let Some(client) = client else { return Vec::new() };
     let members = client.members().await.unwrap_or_default();
@@ -697,8 +705,8 @@ async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAd
     addresses
 }
 
-/// Writes the `changes` that remove a machine's record. Succeeds if the cluster is gone, because the record is
-/// then gone too.
+/// Writes the `changes` that remove a machine's record. Succeeds if the cluster is gone, because
+/// the record is then gone too.
 async fn write_removal(client: &ApiClient, name: &str, changes: Vec<FieldChange>) -> Result<()> {
     let note = format!("machine {name} removed");
     match client.write_document(&WriteRequest { note, changes }).await {
@@ -748,15 +756,17 @@ async fn has_latest_document(client: &ApiClient, node: NodeId) -> bool {
     member.is_none_or(|member| member.status == Status::Alive)
 }
 
-/// Returns whether the member `node` has left the cluster by itself, as it does after `raptor clean`.
+/// Returns whether the member `node` has left the cluster by itself, as it does after
+/// `raptor clean`.
 async fn has_left(client: Option<&ApiClient>, node: Option<NodeId>) -> bool {
     let Some(client) = client else { return false };
     let members = client.members().await.unwrap_or_default();
     members.iter().any(|member| Some(member.id) == node && member.status == Status::Left)
 }
 
-/// Returns the error for a machine that stays a member because raptor could not be uninstalled. The cluster is
-/// kept until raptor is gone from all its machines, so that `destroy --all` can be repeated.
+/// Returns the error for a machine that stays a member because raptor could not be uninstalled. The
+/// cluster is kept until raptor is gone from all its machines, so that `destroy --all` can be
+/// repeated.
 fn still_member_error(reason: &str) -> anyhow::Error {
     let hint = "run `raptor destroy --all` again once the machine is reachable, or after running `sudo raptor \
          clean` there; if it is gone for good, add --force";
@@ -785,8 +795,8 @@ fn unaware_of_removal_error(remains: &UninstallError) -> anyhow::Error {
     )
 }
 
-/// A shell script that runs the script in `$1` detached and after a second, so that it outlives the agent that
-/// starts it.
+/// A shell script that runs the script in `$1` detached and after a second, so that it outlives the
+/// agent that starts it.
 const RUN_DETACHED: &str = r#"set -- sh -c "$1"
 if command -v setsid >/dev/null 2>&1; then set -- setsid "$@"; fi
 (sleep 1; exec "$@") </dev/null >/dev/null 2>&1 &"#;
@@ -798,7 +808,8 @@ const REMOVAL_TIME: Duration = Duration::from_secs(1);
 /// The longest wait for an agent to uninstall itself, including the deletion of its files.
 const SELF_UNINSTALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many of a machine's current addresses are tried, besides the address with which it was added.
+/// How many of a machine's current addresses are tried, besides the address with which it was
+/// added.
 const ADDRESSES_MAX: usize = 3;
 
 /// The reason why raptor was not uninstalled from a machine.
@@ -806,12 +817,14 @@ const ADDRESSES_MAX: usize = 3;
 pub enum UninstallError {
     /// The login or the uninstall script failed, for the given reason.
     Raptor(String),
-    /// A different machine, or a new installation, is now at the address. Nothing was changed there.
+    /// A different machine, or a new installation, is now at the address. Nothing was changed
+    /// there.
     OtherMachine,
 }
 
 impl UninstallError {
-    /// Returns the result for the user if the member is evicted despite this error, including how to clean up.
+    /// Returns the result for the user if the member is evicted despite this error, including how
+    /// to clean up.
     pub fn summary(&self) -> String {
         match self {
             Self::Raptor(reason) => {
@@ -827,8 +840,9 @@ impl UninstallError {
 }
 
 impl MachineExecutor {
-    /// Logs in to a machine that a user added, stops its agent, and deletes everything that raptor installed.
-    /// `addresses` are the machine's current IP addresses, which are tried besides the recorded one.
+    /// Logs in to a machine that a user added, stops its agent, and deletes everything that raptor
+    /// installed. `addresses` are the machine's current IP addresses, which are tried besides the
+    /// recorded one.
     pub(super) async fn uninstall(
         &self,
         cluster: ClusterId,
@@ -870,8 +884,9 @@ impl MachineExecutor {
     }
 }
 
-/// Returns the SSH destinations to try, in order, for a machine that was added as `destination`. The original
-/// destination comes first, unless it is an IP address that the machine no longer reports.
+/// Returns the SSH destinations to try, in order, for a machine that was added as `destination`.
+/// The original destination comes first, unless it is an IP address that the machine no longer
+/// reports.
 fn candidate_destinations(
     destination: &SshDestination,
     addresses: &[IpAddr],
@@ -889,8 +904,8 @@ fn candidate_destinations(
     candidate_destinations
 }
 
-/// Logs in to `target`, and checks that the machine belongs to neither another cluster nor another member than
-/// `node`.
+/// Logs in to `target`, and checks that the machine belongs to neither another cluster nor another
+/// member than `node`.
 async fn log_in_to_member(
     target: SshTarget,
     cluster: ClusterId,
@@ -916,8 +931,8 @@ async fn log_in_to_member(
 
 /// Returns whether `host` is known to belong to a cluster other than `cluster`.
 ///
-/// The check is needed because any member can write a foreign address into a record, and the user's keys may be
-/// able to log in there.
+/// The check is needed because any member can write a foreign address into a record, and the user's
+/// keys may be able to log in there.
 pub(crate) async fn belongs_to_another_cluster(
     host: &dyn Host,
     cluster: ClusterId,
@@ -931,8 +946,8 @@ pub(crate) async fn belongs_to_another_cluster(
     file.and_then(|file| file.genesis).is_some_and(|genesis| genesis.cluster_id() != cluster)
 }
 
-/// Returns whether `host` runs the agent of a member other than `node`. This can happen because addresses
-/// change, and machines from one image may share their SSH host keys.
+/// Returns whether `host` runs the agent of a member other than `node`. This can happen because
+/// addresses change, and machines from one image may share their SSH host keys.
 async fn runs_another_member(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
     let mut command = InstallPaths::default().agent_command("status", needs_sudo);
     command.argv.extend(["--output".to_owned(), "json".to_owned()]);
@@ -941,8 +956,8 @@ async fn runs_another_member(host: &dyn Host, node: NodeId, needs_sudo: bool) ->
     status.is_some_and(|status| status.node != node)
 }
 
-/// Asks the agent of `node` to uninstall raptor, for machines without SSH access. Returns whether the script
-/// was started.
+/// Asks the agent of `node` to uninstall raptor, for machines without SSH access. Returns whether
+/// the script was started.
 pub(super) async fn uninstall_through_agent(
     client: &ApiClient,
     node: NodeId,
@@ -953,8 +968,8 @@ pub(super) async fn uninstall_through_agent(
     if !matches!(client.run_on_member(node, argv).await, Ok(Some(0))) {
         return false;
     }
-    // Wait until the script is done. Otherwise it could delete the new files of a machine that is added again
-    // at once.
+    // Wait until the script is done. Otherwise it could delete the new files of a machine that is
+    // added again at once.
     let ended = async {
         while matches!(client.run_on_member(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -972,17 +987,17 @@ pub(super) async fn uninstall_from_this_host(
     uninstall_on(&LocalHost::new("this machine", "/"), false, redundant).await
 }
 
-/// The timeout for the uninstall script. The script waits up to a minute for containers to stop, and then
-/// deletes snapshot repositories, which may be large.
+/// The timeout for the uninstall script. The script waits up to a minute for containers to stop,
+/// and then deletes snapshot repositories, which may be large.
 pub(crate) const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` snapshot repositories
-/// are deleted.
+/// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` snapshot
+/// repositories are deleted.
 ///
 /// # Errors
 ///
-/// Returns [`UninstallError::Raptor`] if the script cannot be run, does not finish, or cannot remove some
-/// files.
+/// Returns [`UninstallError::Raptor`] if the script cannot be run, does not finish, or cannot
+/// remove some files.
 pub async fn uninstall_on(
     host: &dyn Host,
     needs_sudo: bool,

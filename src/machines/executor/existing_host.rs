@@ -1,7 +1,7 @@
 //! Adds a machine through SSH: provisions it, and lets it join the cluster.
 //!
-//! The machine may be a former member with a new key, or a copy of a member's disk. If UDP is blocked, it is
-//! linked to the cluster through the SSH connections of this host.
+//! The machine may be a former member with a new key, or a copy of a member's disk. If UDP is
+//! blocked, it is linked to the cluster through the SSH connections of this host.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,8 +48,8 @@ const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BatchContext {
-    /// Logs in to a machine, provisions it and lets it join the cluster. If that fails, an existing machine is
-    /// rolled back.
+    /// Logs in to a machine, provisions it and lets it join the cluster. If that fails, an existing
+    /// machine is rolled back.
     pub(super) async fn set_up_remote(
         &self,
         job: &MachineToAdd,
@@ -134,8 +134,8 @@ impl BatchContext {
         Ok(())
     }
 
-    /// Returns a copy of `spec` with the raptor binary for the machine's architecture, if `error` is an
-    /// architecture mismatch. Fails with `error` otherwise.
+    /// Returns a copy of `spec` with the raptor binary for the machine's architecture, if `error`
+    /// is an architecture mismatch. Fails with `error` otherwise.
     async fn with_binary_for_machine(
         &self,
         spec: &ProvisionSpec,
@@ -158,8 +158,8 @@ impl BatchContext {
         challenge: &Challenge,
     ) -> Result<ProvisionSpec> {
         let provision = &self.executor.config().provision;
-        // A binary that is not for Linux fits no machine. The probe then fails, and reports the architecture
-        // that is needed.
+        // A binary that is not for Linux fits no machine. The probe then fails, and reports the
+        // architecture that is needed.
         let (architecture, binary) = match own_architecture() {
             Some(own) if job.join => (own, self.executor.own_binary()?),
             _ => (std::env::consts::OS.to_owned(), RaptorBinary::default()),
@@ -201,13 +201,14 @@ impl BatchContext {
         })
     }
 
-    /// Returns the JSON input of `raptor agent init` for the machine. Provisioning later adds the final name
-    /// and the cluster to create.
+    /// Returns the JSON input of `raptor agent init` for the machine. Provisioning later adds the
+    /// final name and the cluster to create.
     async fn init(&self, job: &MachineToAdd, target: &SshTarget) -> Map<String, Value> {
         let destination = &target.destination;
         let (user, port) = match job.origin {
             MachineSource::Created => (destination.user.clone(), destination.port),
-            // The destination may be an alias in this user's `ssh_config`, which other users do not have.
+            // The destination may be an alias in this user's `ssh_config`, which other users do not
+            // have.
             MachineSource::ExistingHost { .. } => configured_login(target).await,
         };
         let mut init = Map::new();
@@ -243,8 +244,8 @@ pub(super) struct Membership {
     pub(super) node: NodeId,
     /// Whether the machine was already a member. A failed repair must not evict it.
     pub(super) was_member: bool,
-    /// Why the cluster gave the machine a different name than requested, or `None` if there is nothing to
-    /// report.
+    /// Why the cluster gave the machine a different name than requested, or `None` if there is
+    /// nothing to report.
     pub(super) note: Option<String>,
 }
 
@@ -265,8 +266,8 @@ impl JoiningMachine<'_> {
 
     /// Rolls back an existing machine after `error`, and returns the error.
     ///
-    /// A machine that a driver created is destroyed next, together with its logs. For such a machine, only the
-    /// end of the log is saved.
+    /// A machine that a driver created is destroyed next, together with its logs. For such a
+    /// machine, only the end of the log is saved.
     async fn roll_back_after(
         &self,
         run: ProvisionRun<'_>,
@@ -296,7 +297,8 @@ impl JoiningMachine<'_> {
         error
     }
 
-    /// Installs the agent, has the cluster admit its key, starts it, and waits until the members see it.
+    /// Installs the agent, has the cluster admit its key, starts it, and waits until the members
+    /// see it.
     async fn enter(&self, run: &mut ProvisionRun<'_>, state: &mut RollbackState) -> Result<()> {
         run.upload_binary().await?;
         let is_founder = self.job.join && self.batch.claim_founder_role(self.job, state)?;
@@ -308,8 +310,8 @@ impl JoiningMachine<'_> {
         self.wait_until_seen(&response, &bootstrap, state).await
     }
 
-    /// Verifies the machine's key and adds it to the cluster, or lets the machine bootstrap the cluster.
-    /// Returns the data with which its agent starts.
+    /// Verifies the machine's key and adds it to the cluster, or lets the machine bootstrap the
+    /// cluster. Returns the data with which its agent starts.
     async fn admit(
         &self,
         name: &Name,
@@ -343,8 +345,8 @@ impl JoiningMachine<'_> {
                 } else {
                     self.choose_name(&client, name, node, state).await?
                 };
-                // Record this before sending the request, because after an interruption it is unknown whether
-                // the request succeeded.
+                // Record this before sending the request, because after an interruption it is
+                // unknown whether the request succeeded.
                 state.record_join_identity(&name, Membership { node, was_member, note: None });
                 let request = admit_request(self.job, &name, node, response.endpoints.clone());
                 (request_admission(&client, request).await?, name, was_member)
@@ -359,8 +361,8 @@ impl JoiningMachine<'_> {
         Ok(bootstrap)
     }
 
-    /// Returns the name under which a machine that is not a member joins. A former member that it replaces is
-    /// evicted.
+    /// Returns the name under which a machine that is not a member joins. A former member that it
+    /// replaces is evicted.
     async fn choose_name(
         &self,
         client: &ApiClient,
@@ -376,8 +378,8 @@ impl JoiningMachine<'_> {
         machine.reclaim_former_name(client, self.job).await
     }
 
-    /// Returns whether the machine's key already belongs to a member, and renames that member if the user gave
-    /// a new name. Fails if the machine is a copy of another member.
+    /// Returns whether the machine's key already belongs to a member, and renames that member if
+    /// the user gave a new name. Fails if the machine is a copy of another member.
     async fn was_member(&self, client: &ApiClient, name: &Name, node: NodeId) -> Result<bool> {
         let members = client.members().await.context("join the cluster")?;
         let Some(member) = members.iter().find(|member| member.id == node) else {
@@ -437,7 +439,8 @@ impl JoiningMachine<'_> {
         }
     }
 
-    /// Bootstraps the cluster on this machine, which already has a key, after the original founder has failed.
+    /// Bootstraps the cluster on this machine, which already has a key, after the original founder
+    /// has failed.
     async fn bootstrap_cluster(&self, name: &Name, state: &mut RollbackState) -> Result<Genesis> {
         const STEP: &str = "bootstrap the cluster";
         self.batch.record_founder(self.job, state)?;
@@ -490,8 +493,8 @@ fn peers_of(bootstrap: &BootstrapInfo) -> BTreeSet<NodeId> {
 }
 
 impl BatchContext {
-    /// Evicts a machine whose provisioning has failed, unless it is the founder or was a member before. Returns
-    /// whether it was evicted.
+    /// Evicts a machine whose provisioning has failed, unless it is the founder or was a member
+    /// before. Returns whether it was evicted.
     pub(super) async fn evict_failed_machine(
         &self,
         membership: &Membership,
@@ -516,11 +519,11 @@ pub(super) struct RekeyedMachine<'a> {
     pub(super) host_keys: &'a [String],
 }
 
-/// Returns the member that the machine was before it lost its key, for example through `raptor clean` or a
-/// reinstallation.
+/// Returns the member that the machine was before it lost its key, for example through
+/// `raptor clean` or a reinstallation.
 ///
-/// Nobody has the old key any more, so only members that are down are considered. Copies of a disk share their
-/// SSH host keys, so a matching host key counts only together with a matching name.
+/// Nobody has the old key any more, so only members that are down are considered. Copies of a disk
+/// share their SSH host keys, so a matching host key counts only together with a matching name.
 fn former_member<'m>(
     members: &'m [Member],
     known: &MachineRecords,
@@ -544,8 +547,8 @@ fn former_member<'m>(
 }
 
 impl RekeyedMachine<'_> {
-    /// Returns the name that the machine had in the cluster before, unless the user chose a name or the machine
-    /// is new. If its old key is still a member, that member is evicted.
+    /// Returns the name that the machine had in the cluster before, unless the user chose a name or
+    /// the machine is new. If its old key is still a member, that member is evicted.
     pub(super) async fn reclaim_former_name(
         &self,
         client: &ApiClient,
@@ -605,8 +608,8 @@ pub(super) async fn runs_on_host(
     }
 }
 
-/// How long the members may take to see a machine through UDP before a relay is opened. This is less than half
-/// of the total timeout for joining.
+/// How long the members may take to see a machine through UDP before a relay is opened. This is
+/// less than half of the total timeout for joining.
 const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -622,8 +625,8 @@ pub(super) struct RelayCandidate<'a> {
 }
 
 impl RelayCandidate<'_> {
-    /// Opens a relay between the machine's agent `node` and a member if they do not connect through UDP in
-    /// time. Never returns: the caller drops the future when the members see the machine.
+    /// Opens a relay between the machine's agent `node` and a member if they do not connect through
+    /// UDP in time. Never returns: the caller drops the future when the members see the machine.
     ///
     /// Machines that a driver creates get no relay, because their driver explains what blocks UDP.
     pub(super) async fn relay_if_needed(self, node: NodeId) {
@@ -648,7 +651,8 @@ impl RelayCandidate<'_> {
         std::future::pending::<()>().await;
     }
 
-    /// Copies mesh traffic between the agent `node` and the member behind `client` until the relay closes.
+    /// Copies mesh traffic between the agent `node` and the member behind `client` until the relay
+    /// closes.
     async fn run_relay(&self, client: &ApiClient, node: NodeId) -> Result<()> {
         let location = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
         let own = open_agent(location).await?;
@@ -660,9 +664,11 @@ impl RelayCandidate<'_> {
         Ok(())
     }
 
-    /// If the machine is joining through a temporary relay, waits until it has received the cluster's document.
+    /// If the machine is joining through a temporary relay, waits until it has received the
+    /// cluster's document.
     ///
-    /// Closing the relay cuts the machine off, and without the document it could not serve any command.
+    /// Closing the relay cuts the machine off, and without the document it could not serve any
+    /// command.
     pub(super) async fn wait_for_document(&self, node: NodeId) -> Result<()> {
         if !self.is_open.load(Ordering::Relaxed) {
             return Ok(());
@@ -675,7 +681,8 @@ impl RelayCandidate<'_> {
         wait_until_alive(&own, node).await
     }
 
-    /// Returns what the user must do to keep a relayed machine connected, or `None` if no relay was needed.
+    /// Returns what the user must do to keep a relayed machine connected, or `None` if no relay was
+    /// needed.
     pub(super) fn advice(&self) -> Option<String> {
         let MachineSource::ExistingHost { destination, via } = &self.job.origin else {
             return None;

@@ -1,8 +1,9 @@
 //! Cleans up the machine requests of a batch whose machines could not be created.
 //!
-//! If the machine certainly does not exist, its request is withdrawn. Otherwise the request is marked for
-//! removal: it then blocks no rule, and its machine can still be found. A command that is killed can do
-//! neither, so rules count a command's requests only while the command renews them.
+//! If the machine certainly does not exist, its request is withdrawn. Otherwise the request is
+//! marked for removal: it then blocks no rule, and its machine can still be found. A command that
+//! is killed can do neither, so rules count a command's requests only while the command renews
+//! them.
 
 use std::time::Duration;
 
@@ -21,23 +22,26 @@ use crate::ssh::{Command, Host, InstallPaths};
 
 const REMOVAL_REASON: &str = "it could not be created";
 
-/// How often open machine requests are renewed. Together with [`RENEW_TIMEOUT`], this stays well below the 30 s
-/// for which rules count a request.
+/// How often open machine requests are renewed. Together with [`RENEW_TIMEOUT`], this stays well
+/// below the 30 s for which rules count a request.
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many lines of a machine's log are saved for the user before the machine is destroyed.
 const LOG_LINES: usize = 12;
 
-/// The timeout for reading a failed machine's log. It is short, because the machine may be unresponsive.
+/// The timeout for reading a failed machine's log. It is short, because the machine may be
+/// unresponsive.
 pub(super) const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MachineExecutor {
-    /// Checks that each driver of `jobs` can create machines. Call this before any request is recorded.
+    /// Checks that each driver of `jobs` can create machines. Call this before any request is
+    /// recorded.
     ///
     /// # Errors
     ///
-    /// Fails if a driver cannot be opened or its check fails, for example because Docker is not running.
+    /// Fails if a driver cannot be opened or its check fails, for example because Docker is not
+    /// running.
     pub async fn check_drivers(&self, jobs: &[MachineToAdd]) -> Result<()> {
         for (name, driver) in self.open_drivers_for(jobs)? {
             // The local driver needs nothing but the home directory.
@@ -110,8 +114,8 @@ async fn renew(client: &ApiClient, requests: &MachineRecords) -> Result<()> {
     write_document_changes(client, "machines are still being created", changes).await
 }
 
-/// Withdraws the request of each failed machine from the document, or marks it for removal if the machine may
-/// still exist. Adds the result to the machine's rollback report.
+/// Withdraws the request of each failed machine from the document, or marks it for removal if the
+/// machine may still exist. Adds the result to the machine's rollback report.
 pub(super) async fn record_failures(
     client: &ApiClient,
     requests: &MachineRecords,
@@ -141,7 +145,8 @@ fn failed(outcomes: &mut [MachineOutcome]) -> Vec<(RequestId, &mut Rollback)> {
     failed
 }
 
-/// Returns the document changes for a failed request: a tombstone if its machine is gone, or else a removal mark.
+/// Returns the document changes for a failed request: a tombstone if its machine is gone, or else a
+/// removal mark.
 fn failure_changes(
     request_id: RequestId,
     record: &MachineRecord,
@@ -165,8 +170,8 @@ pub(super) fn last_lines(log: &str) -> Vec<String> {
     log.lines().skip(skipped).map(str::to_owned).collect()
 }
 
-/// Returns the last lines of the agent's log on `host`, or of the provisioning log if no agent has run. The
-/// list is empty if the log cannot be read in time.
+/// Returns the last lines of the agent's log on `host`, or of the provisioning log if no agent has
+/// run. The list is empty if the log cannot be read in time.
 pub(super) async fn fetch_remote_log_tail(host: &dyn Host, needs_sudo: bool) -> Vec<String> {
     let paths = InstallPaths::default();
     let agent = format!("{}/agent/agent.log", paths.home());

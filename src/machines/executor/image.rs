@@ -1,9 +1,9 @@
-//! Creates an image of a provisioned machine without its identity. Machines created from the image need no
-//! further provisioning.
+//! Creates an image of a provisioned machine without its identity. Machines created from the image
+//! need no further provisioning.
 //!
-//! The image is taken from a temporary machine. Before that machine is requested, a cleanup record is written
-//! to the home directory. The command keeps the record locked, so an unlocked record belongs to a killed
-//! command.
+//! The image is taken from a temporary machine. Before that machine is requested, a cleanup record
+//! is written to the home directory. The command keeps the record locked, so an unlocked record
+//! belongs to a killed command.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -30,8 +30,8 @@ use crate::provision::install::release_name;
 use crate::provision::{ProvisionRun, ProvisionSpec, RaptorBinary, Requirements};
 use crate::ssh::{FileContent, Host, InstallPaths, Script, Upload};
 
-/// A shell script that removes everything that identifies a machine. The host keys and the authorized keys are
-/// created again at the next boot.
+/// A shell script that removes everything that identifies a machine. The host keys and the
+/// authorized keys are created again at the next boot.
 const REMOVE_IDENTITY_SCRIPT: &str = "set -eu
 rm -rf /etc/ssh/ssh_host_* /root/.ssh/authorized_keys /var/lib/raptor-machine /var/lib/raptor/agent \\
     /var/lib/raptor/provision.lock /var/log/raptor /var/lib/apt/lists/* /var/cache/apt/archives/*.deb \\
@@ -42,15 +42,16 @@ if [ -e /etc/machine-id ]; then : >/etc/machine-id; fi
 const STEP: &str = "create an image";
 
 impl MachineExecutor {
-    /// Creates a temporary machine of `compute_type`, provisions it as `server_type`, and saves it as `image`.
+    /// Creates a temporary machine of `compute_type`, provisions it as `server_type`, and saves it
+    /// as `image`.
     ///
-    /// The temporary machine is destroyed even after a failure. Temporary machines of killed commands are
-    /// destroyed first.
+    /// The temporary machine is destroyed even after a failure. Temporary machines of killed
+    /// commands are destroyed first.
     ///
     /// # Errors
     ///
-    /// Fails if the compute type does not support images, if creating, provisioning or destroying a machine
-    /// fails, or if the user interrupts.
+    /// Fails if the compute type does not support images, if creating, provisioning or destroying a
+    /// machine fails, or if the user interrupts.
     pub async fn create_image(
         &self,
         compute_type: &str,
@@ -173,8 +174,8 @@ impl MachineExecutor {
         Ok(Arc::new(log_in(target, retry, self.progress().as_ref(), None).await?))
     }
 
-    /// Uploads the raptor binary to its release directory, so that adding a machine from the image needs no
-    /// upload.
+    /// Uploads the raptor binary to its release directory, so that adding a machine from the image
+    /// needs no upload.
     async fn upload_binary(&self, host: &dyn Host, binary: RaptorBinary) -> Result<()> {
         let release = release_name(&binary.version, &binary.sha256);
         let upload = Upload {
@@ -198,7 +199,8 @@ const RECORDS_MAX: usize = 256;
 
 const DESTROY_STEP: &str = "destroy the leftovers of a killed command";
 
-/// The content of the file that identifies a temporary machine, so that a later command can destroy it.
+/// The content of the file that identifies a temporary machine, so that a later command can destroy
+/// it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct CleanupRecord {
     version: u32,
@@ -206,8 +208,8 @@ struct CleanupRecord {
     request_id: RequestId,
 }
 
-/// The locked cleanup record of a temporary machine. If it is dropped without [`TemporaryMachine::delete_record`], the
-/// next command destroys the machine.
+/// The locked cleanup record of a temporary machine. If it is dropped without
+/// [`TemporaryMachine::delete_record`], the next command destroys the machine.
 #[derive(Debug)]
 pub(super) struct TemporaryMachine {
     path: PathBuf,
@@ -251,7 +253,8 @@ impl TemporaryMachine {
 
 impl Drop for TemporaryMachine {
     fn drop(&mut self) {
-        // A child process that is being spawned shares the file, so closing it may not release the lock yet.
+        // A child process that is being spawned shares the file, so closing it may not release the
+        // lock yet.
         let _ = self.lock.unlock();
     }
 }
@@ -265,8 +268,8 @@ fn abandoned_records(directory: &Path) -> Vec<(CleanupRecord, TemporaryMachine)>
     paths.take(RECORDS_MAX).filter_map(try_lock_record).collect()
 }
 
-/// Locks and reads a cleanup record. Returns `None` if another command holds the lock, or if the file is
-/// invalid.
+/// Locks and reads a cleanup record. Returns `None` if another command holds the lock, or if the
+/// file is invalid.
 fn try_lock_record(path: PathBuf) -> Option<(CleanupRecord, TemporaryMachine)> {
     let lock = File::open(&path).ok()?;
     lock.try_lock().ok()?;
@@ -284,8 +287,8 @@ impl MachineExecutor {
     ///
     /// # Errors
     ///
-    /// Returns the first error of a driver, after trying all machines. The records of the remaining machines
-    /// are kept.
+    /// Returns the first error of a driver, after trying all machines. The records of the remaining
+    /// machines are kept.
     pub async fn destroy_leftovers(&self) -> Result<usize> {
         let mut count = 0;
         let mut first_error = None;

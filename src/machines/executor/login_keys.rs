@@ -1,12 +1,12 @@
 //! Manages the SSH keys of new machines: the keys that may log in, and the host key.
 //!
-//! The cluster has one login key of its own. Each member, and each host that runs `raptor spawn`, also writes
-//! its public key to the document, so that any of them can finish the work on a machine. Their private keys
-//! never leave their hosts.
+//! The cluster has one login key of its own. Each member, and each host that runs `raptor spawn`,
+//! also writes its public key to the document, so that any of them can finish the work on a
+//! machine. Their private keys never leave their hosts.
 //!
-//! The first host key of a cloud machine is passed in its user data, so that the first connection can be
-//! verified. But the provider stores user data, and every process on the machine can read it. So as soon as the
-//! machine is a member, it generates a new host key that never leaves it.
+//! The first host key of a cloud machine is passed in its user data, so that the first connection
+//! can be verified. But the provider stores user data, and every process on the machine can read
+//! it. So as soon as the machine is a member, it generates a new host key that never leaves it.
 
 use std::time::Duration;
 
@@ -25,18 +25,18 @@ use crate::executor::create::RollbackState;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};
 
-/// The prefix of an SSH key's owner in the document if that owner is not a member. A digest of the key follows
-/// the prefix. A member's key is stored under its node id instead.
+/// The prefix of an SSH key's owner in the document if that owner is not a member. A digest of the
+/// key follows the prefix. A member's key is stored under its node id instead.
 pub const USER_OWNER_PREFIX: &str = "user-";
 
 const KEYS_MAX: usize = 64;
 
 impl MachineExecutor {
-    /// Returns the public keys that may log in to a new machine of a compute type. The list is empty if the
-    /// compute type does not use raptor's SSH keys.
+    /// Returns the public keys that may log in to a new machine of a compute type. The list is
+    /// empty if the compute type does not use raptor's SSH keys.
     ///
-    /// It contains the key of this home directory, the cluster's key, and the keys in the document behind
-    /// `client`.
+    /// It contains the key of this home directory, the cluster's key, and the keys in the document
+    /// behind `client`.
     ///
     /// # Errors
     ///
@@ -58,8 +58,8 @@ impl MachineExecutor {
         Ok(std::iter::once(own).chain(cluster_public_key).chain(others).collect())
     }
 
-    /// Writes this host's public SSH key to the document, unless it is there or the compute type does not use
-    /// it. Also creates the cluster's SSH key if a new one is due.
+    /// Writes this host's public SSH key to the document, unless it is there or the compute type
+    /// does not use it. Also creates the cluster's SSH key if a new one is due.
     ///
     /// # Errors
     ///
@@ -92,21 +92,21 @@ impl MachineExecutor {
     }
 }
 
-/// Returns the document changes that revoke the public key `line` of `owner`. New machines no longer get the
-/// key, and existing machines remove it.
+/// Returns the document changes that revoke the public key `line` of `owner`. New machines no
+/// longer get the key, and existing machines remove it.
 pub fn revocation_changes(owner: &str, line: &str) -> [FieldChange; 2] {
     [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user_key_owner(line)).set(line)]
 }
 
-/// Returns the owner name for a key that belongs to no member: [`USER_OWNER_PREFIX`] and the start of the key's
-/// SHA-256.
+/// Returns the owner name for a key that belongs to no member: [`USER_OWNER_PREFIX`] and the start
+/// of the key's SHA-256.
 fn user_key_owner(key: &str) -> String {
     let digest = sha2::Sha256::digest(key);
     format!("{USER_OWNER_PREFIX}{}", data_encoding::HEXLOWER.encode(&digest[..8]))
 }
 
-/// Returns the public SSH keys of current members and of users. Malformed keys are skipped, because each key
-/// becomes a line of `authorized_keys`.
+/// Returns the public SSH keys of current members and of users. Malformed keys are skipped, because
+/// each key becomes a line of `authorized_keys`.
 fn trusted_keys(document: &Value) -> impl Iterator<Item = &str> {
     let members = document.get("members");
     let is_trusted = move |owner: &str| {
@@ -128,8 +128,8 @@ ssh-keygen -q -t ed25519 -N '' -C raptor -f .raptor_host_key
 cut -d ' ' -f 1,2 .raptor_host_key.pub
 ";
 
-/// A shell script that replaces the SSH host key with the generated one, and reloads sshd. Open sessions
-/// continue.
+/// A shell script that replaces the SSH host key with the generated one, and reloads sshd. Open
+/// sessions continue.
 const ACTIVATE_HOST_KEY: &str = "set -eu
 cd /etc/ssh
 chmod 0644 .raptor_host_key.pub
@@ -151,8 +151,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const ROTATE_STEP: &str = "replace its SSH host key";
 
 impl BatchContext {
-    /// Gives a cloud machine a new SSH host key. The document lists both keys until a login with the new key
-    /// has succeeded, so that an interruption locks nobody out.
+    /// Gives a cloud machine a new SSH host key. The document lists both keys until a login with
+    /// the new key has succeeded, so that an interruption locks nobody out.
     pub(super) async fn renew_host_key(
         &self,
         job: &MachineToAdd,
@@ -178,7 +178,8 @@ impl BatchContext {
         self.record_host_keys(job, state, vec![key]).await
     }
 
-    /// Replaces the SSH host keys in the machine's record and in `state`. Does nothing if there is no cluster.
+    /// Replaces the SSH host keys in the machine's record and in `state`. Does nothing if there is
+    /// no cluster.
     async fn record_host_keys(
         &self,
         job: &MachineToAdd,
@@ -198,8 +199,8 @@ impl BatchContext {
     }
 }
 
-/// Runs one script of the host key rotation, and returns its standard output. A non-zero exit status is an
-/// error.
+/// Runs one script of the host key rotation, and returns its standard output. A non-zero exit
+/// status is an error.
 async fn run_script(host: &dyn Host, text: &str, sudo: bool) -> Result<String> {
     let mut script = Script::new(ROTATE_STEP, text);
     script.sudo = sudo;

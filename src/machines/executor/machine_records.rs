@@ -1,5 +1,5 @@
-//! Identifies a machine that is added: verifies the key that it claims, and finds its record. This module does
-//! no I/O.
+//! Identifies a machine that is added: verifies the key that it claims, and finds its record. This
+//! module does no I/O.
 //!
 //! A machine that is added again under another address keeps its single record.
 
@@ -17,21 +17,22 @@ use crate::executor::WithHint;
 use crate::executor::batch::{MachineSource, MachineToAdd, record_change};
 use crate::provision::RemoteAgentInitResponse;
 
-/// Returns the machine records in `document`, keyed by request id. Skips records that cannot be parsed.
+/// Returns the machine records in `document`, keyed by request id. Skips records that cannot be
+/// parsed.
 pub fn machines(document: &Value) -> MachineRecords {
     fields::machines().entries(document)
 }
 
-/// Returns the tombstones of destroyed machines in `document`, keyed by request id. Skips those that cannot be
-/// parsed.
+/// Returns the tombstones of destroyed machines in `document`, keyed by request id. Skips those
+/// that cannot be parsed.
 pub fn tombstones(document: &Value) -> Tombstones {
     fields::tombstones().entries(document)
 }
 
 /// Returns the document changes that record a machine that has joined.
 ///
-/// For a created machine only the new fields are written, so that concurrent changes survive. For an existing
-/// machine, all records in `known` that name the same member are merged into one.
+/// For a created machine only the new fields are written, so that concurrent changes survive. For
+/// an existing machine, all records in `known` that name the same member are merged into one.
 pub(super) fn joined_changes(
     job: &MachineToAdd,
     record: &MachineRecord,
@@ -52,7 +53,8 @@ pub(super) fn joined_changes(
     };
     let same = || known.iter().filter(|(id, other)| is_same(**id, other));
 
-    // Prefer the record of a created machine, because its driver needs that request id to destroy it.
+    // Prefer the record of a created machine, because its driver needs that request id to destroy
+    // it.
     let created = same().find(|(_, other)| other.compute_type != ADOPTED_COMPUTE_TYPE);
     let kept = created.or_else(|| same().min_by_key(|(id, other)| (other.created_at, **id)));
     let kept_id = kept.map_or(job.request_id, |(id, _)| *id);
@@ -81,8 +83,8 @@ pub(super) fn joined_changes(
 
 const STEP: &str = "join the cluster";
 
-/// Checks that a machine has signed `challenge` with the key that it claims. Otherwise it could claim a
-/// member's key.
+/// Checks that a machine has signed `challenge` with the key that it claims. Otherwise it could
+/// claim a member's key.
 pub(super) fn verify_key_ownership(
     challenge: &Challenge,
     response: &RemoteAgentInitResponse,
@@ -154,8 +156,8 @@ mod tests {
         key(number.into()).node_id()
     }
 
-    /// Returns the record of an existing machine at `address`. `created_at` is in milliseconds since the Unix
-    /// epoch.
+    /// Returns the record of an existing machine at `address`. `created_at` is in milliseconds
+    /// since the Unix epoch.
     fn record(name: &str, address: &str, member: u8, created_at: u64) -> MachineRecord {
         serde_json::from_value(json!({
             "name": name, "compute_type": ADOPTED_COMPUTE_TYPE, "server_type": "headless",

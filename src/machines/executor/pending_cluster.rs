@@ -1,4 +1,5 @@
-//! Keeps the requests for a cluster's first machines in `founding.json`, until the cluster has a document.
+//! Keeps the requests for a cluster's first machines in `founding.json`, until the cluster has a
+//! document.
 
 use anyhow::{Context as _, Result};
 use raptor_model::{ClusterId, MachineRecords, Name, RequestId};
@@ -10,8 +11,8 @@ use crate::config::Home;
 
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// A cluster that is being bootstrapped. It is saved in the home directory, so that an interrupted attempt can
-/// be resumed or cleaned up.
+/// A cluster that is being bootstrapped. It is saved in the home directory, so that an interrupted
+/// attempt can be resumed or cleaned up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingCluster {
     /// The version of the file format, currently 1.
@@ -20,14 +21,14 @@ pub struct PendingCluster {
     pub cluster: Name,
     /// A random number that makes the cluster's id unique.
     pub nonce: u64,
-    /// The public half of the recovery key, or `None` until that key exists. The private half is in the same
-    /// home directory.
+    /// The public half of the recovery key, or `None` until that key exists. The private half is in
+    /// the same home directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
     /// The machines that have been requested so far, keyed by request id.
     pub machines: MachineRecords,
-    /// The machine that was chosen to bootstrap the cluster. A resumed attempt must use the same one, because
-    /// it may already have the first document.
+    /// The machine that was chosen to bootstrap the cluster. A resumed attempt must use the same
+    /// one, because it may already have the first document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founder: Option<RequestId>,
 }
@@ -77,13 +78,14 @@ impl PendingCluster {
         Ok(write_atomic(&path, &text)?)
     }
 
-    /// Deletes the file of a pending cluster. Call this once its machine requests are in the document.
+    /// Deletes the file of a pending cluster. Call this once its machine requests are in the
+    /// document.
     pub fn forget(home: &Home, cluster: &Name) {
         // A leftover file is harmless: the machines in it are found by their request ids.
         let path = home.pending_requests_file(cluster);
         let _ = std::fs::remove_file(&path);
-        // This fails harmlessly while another cluster is being bootstrapped, because the directory is not
-        // empty.
+        // This fails harmlessly while another cluster is being bootstrapped, because the directory
+        // is not empty.
         let _ = path.parent().map(std::fs::remove_dir);
     }
 }

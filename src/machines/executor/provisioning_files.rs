@@ -1,4 +1,5 @@
-//! Prepares what is copied to machines: the modules of a server type, and the running raptor binary.
+//! Prepares what is copied to machines: the modules of a server type, and the running raptor
+//! binary.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,13 +23,13 @@ const STEP: &str = "read the server type";
 const RENDERED_DIRECTORY: &str = ".filled/";
 
 impl MachineExecutor {
-    /// Returns the modules of a server type and all modules that they require, in the order in which they are
-    /// applied. Their variables are resolved and their templates are rendered.
+    /// Returns the modules of a server type and all modules that they require, in the order in
+    /// which they are applied. Their variables are resolved and their templates are rendered.
     ///
     /// # Errors
     ///
-    /// Fails if the server type or a module is unknown, if a variable has no valid value, or if a script or
-    /// template is invalid.
+    /// Fails if the server type or a module is unknown, if a variable has no valid value, or if a
+    /// script or template is invalid.
     pub fn module_inputs(&self, server_type: &str) -> Result<Vec<ModuleInput>> {
         let types = &self.config().server_types;
         let entry = types.get(server_type).ok_or_else(|| {
@@ -48,8 +49,8 @@ impl MachineExecutor {
         Ok(inputs)
     }
 
-    /// Converts a module into the input for provisioning, and renders its templates with the variables in
-    /// `values`.
+    /// Converts a module into the input for provisioning, and renders its templates with the
+    /// variables in `values`.
     fn module_input(
         &self,
         module: &ProvisioningModule,
@@ -87,8 +88,8 @@ impl MachineExecutor {
         })
     }
 
-    /// Returns the values of a module's variables, keyed by name, including the built-in `RAPTOR_*` variables.
-    /// A value in the server type takes precedence over one in `provision.variables`.
+    /// Returns the values of a module's variables, keyed by name, including the built-in `RAPTOR_*`
+    /// variables. A value in the server type takes precedence over one in `provision.variables`.
     fn values(
         &self,
         module: &ProvisioningModule,
@@ -141,7 +142,8 @@ impl MachineExecutor {
     }
 }
 
-/// Sets those variables of `module` for which one of the modules in `all` requires a specific value.
+/// Sets those variables of `module` for which one of the modules in `all` requires a specific
+/// value.
 fn apply_overrides(
     module: &ProvisioningModule,
     all: &[&ProvisioningModule],
@@ -163,8 +165,8 @@ fn apply_overrides(
     Ok(())
 }
 
-/// Converts a step of a manifest into the input for provisioning. `default_timeout` applies if the step sets no
-/// timeout.
+/// Converts a step of a manifest into the input for provisioning. `default_timeout` applies if the
+/// step sets no timeout.
 fn step_spec(
     module: &ProvisioningModule,
     step: &ModuleStep,
@@ -190,7 +192,8 @@ fn file_spec(file: &PlacedFile) -> FileSpec {
     FileSpec {
         source: format!("{directory}{}", file.source),
         path: file.path.clone(),
-        // The fallback is never used, because an invalid mode is rejected when the manifest is read.
+        // The fallback is never used, because an invalid mode is rejected when the manifest is
+        // read.
         mode: file.mode_bits().unwrap_or(0o600),
         owner: file.owner.clone(),
     }

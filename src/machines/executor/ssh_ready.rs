@@ -1,5 +1,5 @@
-//! Retries the first SSH login to a machine. A new machine may reject logins for a while, and may still be
-//! running cloud-init after the first login.
+//! Retries the first SSH login to a machine. A new machine may reject logins for a while, and may
+//! still be running cloud-init after the first login.
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +19,12 @@ const CLOUD_INIT_TIMEOUT: Duration = Duration::from_secs(900);
 /// The time between two login attempts while a machine boots.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time between two login attempts after the key was rejected. sshd blocks a client that fails three times
-/// within 15 seconds.
+/// The time between two login attempts after the key was rejected. sshd blocks a client that fails
+/// three times within 15 seconds.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(6);
 
-/// The minimum time for which a new machine may reject raptor's key. cloud-init may install the key after sshd
-/// has started.
+/// The minimum time for which a new machine may reject raptor's key. cloud-init may install the key
+/// after sshd has started.
 const REFUSED_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// How long login attempts may fail before their error is shown in the progress.
@@ -33,11 +33,12 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 /// How long to keep trying if sshd temporarily blocks our address.
 const TURNED_AWAY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The time between two login attempts while sshd blocks our address. Each attempt opens several connections.
+/// The time between two login attempts while sshd blocks our address. Each attempt opens several
+/// connections.
 const TURNED_AWAY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long a running machine may be unreachable. Its address may have belonged to another machine a moment
-/// ago, and the network needs time to notice.
+/// How long a running machine may be unreachable. Its address may have belonged to another machine
+/// a moment ago, and the network needs time to notice.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between two login attempts while the machine is unreachable.
@@ -53,10 +54,12 @@ pub(super) struct LoginRetry {
 }
 
 impl LoginRetry {
-    /// The policy for existing machines, which retries only while sshd temporarily drops connections.
+    /// The policy for existing machines, which retries only while sshd temporarily drops
+    /// connections.
     const NONE: Self = Self { boot: Duration::ZERO, reach: Duration::ZERO };
 
-    /// Returns the policy for a machine that was just created, and may take the time `boot` to start.
+    /// Returns the policy for a machine that was just created, and may take the time `boot` to
+    /// start.
     pub(super) fn for_new_machine(boot: Duration) -> Self {
         Self { boot, reach: UNREACHABLE_TIMEOUT }
     }
@@ -73,8 +76,8 @@ impl LoginRetry {
         Self { boot: self.boot.min(limit), ..self }
     }
 
-    /// Returns the pause before the next login attempt, or `None` to give up. `elapsed` is the time since the
-    /// first attempt.
+    /// Returns the pause before the next login attempt, or `None` to give up. `elapsed` is the time
+    /// since the first attempt.
     fn pause(self, cause: &SshCause, elapsed: Duration) -> Option<Duration> {
         let is_unreachable =
             matches!(cause, SshCause::Unreachable { .. } | SshCause::Refused { .. });
@@ -103,10 +106,11 @@ impl BatchContext {
     }
 }
 
-/// Logs in to `target`, and retries as long as `retry` allows. `job` is used only for the hints in errors.
+/// Logs in to `target`, and retries as long as `retry` allows. `job` is used only for the hints in
+/// errors.
 ///
-/// Retries are needed because a new machine has an address before its sshd runs, and its sshd runs before it
-/// has the right keys.
+/// Retries are needed because a new machine has an address before its sshd runs, and its sshd runs
+/// before it has the right keys.
 pub(super) async fn log_in(
     target: SshTarget,
     retry: LoginRetry,
@@ -160,8 +164,8 @@ pub(super) async fn log_in(
     }
 }
 
-/// Returns the hint for a machine whose host key has changed. It includes the command that adds a reinstalled
-/// machine again under its old name.
+/// Returns the hint for a machine whose host key has changed. It includes the command that adds a
+/// reinstalled machine again under its old name.
 fn reinstalled_hint(job: &MachineToAdd, target: &SshTarget) -> String {
     let record = &job.record;
     let mut command = vec!["raptor".to_owned(), "slave".to_owned()];

@@ -1,7 +1,8 @@
 //! Forwards a Unix socket on this host to the agent of another machine, over SSH.
 //!
-//! The socket is temporary, and is in a private directory. Each connection to it becomes a session of `raptor
-//! agent connect` on the other machine. The API client's connection pool is therefore a pool of SSH sessions.
+//! The socket is temporary, and is in a private directory. Each connection to it becomes a session
+//! of `raptor agent connect` on the other machine. The API client's connection pool is therefore a
+//! pool of SSH sessions.
 
 use std::fs::Permissions;
 use std::io;
@@ -27,8 +28,8 @@ use crate::ssh::{Host, SshCause};
 /// (`MaxSessions`).
 const SESSIONS_MAX: usize = 8;
 
-/// A temporary Unix socket that leads to a remote agent over SSH. The socket closes when this value and all its
-/// clients are dropped.
+/// A temporary Unix socket that leads to a remote agent over SSH. The socket closes when this value
+/// and all its clients are dropped.
 pub struct SshTunnel {
     _directory: TempDir,
     socket: PathBuf,
@@ -81,14 +82,16 @@ impl SessionError {
 }
 
 impl SshTunnel {
-    /// Opens a tunnel to the agent of a connected `host`. Set `sudo` if the agent runs as root and the login
-    /// user is not root.
+    /// Opens a tunnel to the agent of a connected `host`. Set `sudo` if the agent runs as root and
+    /// the login user is not root.
     ///
     /// # Errors
     ///
-    /// Fails if the socket cannot be created. A failed session is reported by [`Self::last_failure`] instead.
+    /// Fails if the socket cannot be created. A failed session is reported by
+    /// [`Self::last_failure`] instead.
     pub async fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
-        // The first session starts here, where no request's timeout limits a slow shell or a password prompt.
+        // The first session starts here, where no request's timeout limits a slow shell or a
+        // password prompt.
         let started_at = Instant::now();
         let first = Mutex::new(Some(host.connect_to_agent(sudo).await));
 
@@ -124,13 +127,14 @@ impl SshTunnel {
 
     /// Returns the error of the last failed SSH session, or `None` if none has failed.
     ///
-    /// A client sees only a closed connection, so it should call this for the cause. The error is stored before
-    /// the connection closes.
+    /// A client sees only a closed connection, so it should call this for the cause. The error is
+    /// stored before the connection closes.
     pub fn last_failure(&self) -> Option<SessionError> {
         lock(&self.failure).clone()
     }
 
-    /// Returns the message of the last failed session, but only if every other session would fail too.
+    /// Returns the message of the last failed session, but only if every other session would fail
+    /// too.
     pub(super) fn permanent_failure(&self) -> Option<String> {
         self.last_failure().filter(|failure| failure.is_permanent).map(|failure| failure.why)
     }
@@ -158,7 +162,8 @@ trait SessionOpener: Send + Sync {
 struct HostSessionOpener {
     host: Arc<dyn Host>,
     sudo: bool,
-    /// The session that was opened during the login. The first connection takes it instead of opening another.
+    /// The session that was opened during the login. The first connection takes it instead of
+    /// opening another.
     first: Mutex<Option<Result<BoxedStream, SshCause>>>,
 }
 
@@ -178,7 +183,8 @@ impl SessionOpener for HostSessionOpener {
     }
 }
 
-/// Returns the user's runtime directory, which the system removes at logout, or else the temporary directory.
+/// Returns the user's runtime directory, which the system removes at logout, or else the temporary
+/// directory.
 fn runtime_directory() -> PathBuf {
     std::env::var_os("XDG_RUNTIME_DIR")
         .map(PathBuf::from)
@@ -186,8 +192,8 @@ fn runtime_directory() -> PathBuf {
         .unwrap_or_else(std::env::temp_dir)
 }
 
-/// Accepts connections on `listener`, and forwards each through its own session. Stores the last error in
-/// `failure`.
+/// Accepts connections on `listener`, and forwards each through its own session. Stores the last
+/// error in `failure`.
 async fn serve(
     listener: UnixListener,
     opener: Arc<dyn SessionOpener>,
@@ -204,7 +210,8 @@ async fn serve(
             if let Err(cause) = forward_connection(&mut stream, opener.as_ref()).await {
                 *lock(&failure) = Some(SessionError::new(&cause, opener.machine()));
             }
-            // Close the connection only now, because the client reads the failure as soon as it is closed.
+            // Close the connection only now, because the client reads the failure as soon as it is
+            // closed.
             drop((stream, permit));
         });
     }
@@ -216,8 +223,8 @@ async fn forward_connection(
     opener: &dyn SessionOpener,
 ) -> Result<(), SshCause> {
     let mut remote = opener.open().await?;
-    // Either side may close first. If no agent was reached, the remote side reports it. Other errors are
-    // reported by the request in progress.
+    // Either side may close first. If no agent was reached, the remote side reports it. Other
+    // errors are reported by the request in progress.
     if let Err(error) = tokio::io::copy_bidirectional(local, &mut remote).await
         && let Ok(cause) = error.downcast::<SshCause>()
     {
@@ -292,8 +299,8 @@ mod tests {
         assert!(failure.is_binary_missing && failure.is_permanent, "{failure:?}");
     }
 
-    /// A fake agent that responds to HTTP requests with an empty list. The first responses wait until all
-    /// sessions are in use.
+    /// A fake agent that responds to HTTP requests with an empty list. The first responses wait
+    /// until all sessions are in use.
     struct Busy(Arc<tokio::sync::Barrier>);
 
     #[async_trait]

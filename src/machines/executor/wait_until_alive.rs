@@ -1,5 +1,5 @@
-//! Connects to an agent that was just started, and waits until the members see it. Also detects that the
-//! machine has died meanwhile, so that nobody waits in vain.
+//! Connects to an agent that was just started, and waits until the members see it. Also detects
+//! that the machine has died meanwhile, so that nobody waits in vain.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::executor::ssh_tunnel::{SshTunnel, TunnelError};
 use crate::infrastructure::Infrastructure;
 use crate::ssh::{Command, Host};
 
-/// How long the members may take to see one more machine. The timeout restarts whenever another member appears,
-/// because a busy host sees many new machines one after the other.
+/// How long the members may take to see one more machine. The timeout restarts whenever another
+/// member appears, because a busy host sees many new machines one after the other.
 const BECOME_ALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SEEN_INTERVAL: Duration = Duration::from_millis(20);
@@ -30,13 +30,14 @@ const SEEN_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 ///
-/// Fails if `node` is still not alive after 30 seconds in which no other member has become alive either.
+/// Fails if `node` is still not alive after 30 seconds in which no other member has become alive
+/// either.
 pub async fn wait_until_alive(client: &ApiClient, node: NodeId) -> Result<()> {
     wait_until_alive_in_batch(client, node, || false).await
 }
 
-/// Waits like [`wait_until_alive`], but the timeout does not run while `are_others_joining` returns `true`. The
-/// machine may be able to reach the cluster only through newer members.
+/// Waits like [`wait_until_alive`], but the timeout does not run while `are_others_joining` returns
+/// `true`. The machine may be able to reach the cluster only through newer members.
 pub(super) async fn wait_until_alive_in_batch(
     client: &ApiClient,
     node: NodeId,
@@ -77,8 +78,8 @@ pub(super) async fn wait_until_alive_in_batch(
 }
 
 impl BatchContext {
-    /// Adds the driver's advice to the `error` that the members do not see a machine, if the driver knows what
-    /// blocks it.
+    /// Adds the driver's advice to the `error` that the members do not see a machine, if the driver
+    /// knows what blocks it.
     pub(super) async fn add_driver_hint(
         &self,
         job: &MachineToAdd,
@@ -92,7 +93,8 @@ impl BatchContext {
     }
 }
 
-/// Returns whether a member is alive and has reported its facts, which may arrive a moment after its status.
+/// Returns whether a member is alive and has reported its facts, which may arrive a moment after
+/// its status.
 fn is_alive(member: &Member) -> bool {
     member.status == Status::Alive && member.protocol > 0
 }
@@ -122,8 +124,8 @@ impl<'a> LocalProcessWatch<'a> {
         Ok(Self { home, before, log_start: infrastructure.start_agent(home)? })
     }
 
-    /// Waits until all processes of the machine have exited, and returns an error that says why. If only the
-    /// agent dies, its supervisor restarts it.
+    /// Waits until all processes of the machine have exited, and returns an error that says why. If
+    /// only the agent dies, its supervisor restarts it.
     pub(super) async fn wait_for_exit(&self) -> anyhow::Error {
         let mut is_started = false;
         loop {
@@ -140,8 +142,8 @@ impl<'a> LocalProcessWatch<'a> {
     }
 }
 
-/// Waits until `host` fails two checks in a row, and returns the last error. A check fails if the open
-/// connection does not respond and no new connection can be made.
+/// Waits until `host` fails two checks in a row, and returns the last error. A check fails if the
+/// open connection does not respond and no new connection can be made.
 ///
 /// The agent's death is not detected, because the machine restarts its agent.
 pub(super) async fn wait_until_unreachable(host: &dyn Host) -> anyhow::Error {
@@ -164,12 +166,12 @@ pub(super) async fn wait_until_unreachable(host: &dyn Host) -> anyhow::Error {
     }
 }
 
-/// How long a new agent may take until its API responds. A host that starts a hundred agents at once is slow.
-/// The timeout is shortened if the agent logs a startup error.
+/// How long a new agent may take until its API responds. A host that starts a hundred agents at
+/// once is slow. The timeout is shortened if the agent logs a startup error.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long to keep waiting for an agent that has logged a startup error. Its supervisor tries again, and the
-/// previous agent may have caused the error.
+/// How long to keep waiting for an agent that has logged a startup error. Its supervisor tries
+/// again, and the previous agent may have caused the error.
 const STARTUP_ERROR_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OPEN_INTERVAL: Duration = Duration::from_millis(10);
@@ -208,12 +210,13 @@ pub enum OpenAgentError {
     NotStarted(String),
 }
 
-/// Connects to an agent that may still be starting, and waits up to two minutes until its API responds.
+/// Connects to an agent that may still be starting, and waits up to two minutes until its API
+/// responds.
 ///
 /// # Errors
 ///
-/// Fails if the agent does not respond in time, rejects the request or logs a startup error, or if SSH can
-/// never reach it.
+/// Fails if the agent does not respond in time, rejects the request or logs a startup error, or if
+/// SSH can never reach it.
 pub async fn open_agent(location: AgentLocation) -> Result<ApiClient, OpenAgentError> {
     match location {
         AgentLocation::Local { infrastructure, home, log_start } => {
@@ -230,8 +233,9 @@ pub async fn open_agent(location: AgentLocation) -> Result<ApiClient, OpenAgentE
     }
 }
 
-/// Polls the agent's status until it responds. `log` is the path of its log, and the byte offset from which to
-/// search for startup errors. `permanent_failure` returns a reason to give up at once.
+/// Polls the agent's status until it responds. `log` is the path of its log, and the byte offset
+/// from which to search for startup errors. `permanent_failure` returns a reason to give up at
+/// once.
 async fn wait_until_ready(
     client: &ApiClient,
     log: Option<(PathBuf, u64)>,
@@ -439,8 +443,8 @@ mod tests {
         assert_eq!(startup_error_in(&log, start + 100), None);
     }
 
-    /// Accepts one request and responds with an error. The test only checks that the client waits for a
-    /// response.
+    /// Accepts one request and responds with an error. The test only checks that the client waits
+    /// for a response.
     async fn refuse_one(socket: &Path) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = tokio::net::UnixListener::bind(socket).unwrap();

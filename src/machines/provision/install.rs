@@ -1,9 +1,9 @@
-//! Generates the shell code that installs the raptor binary, starts the agent, rolls back a failed run, and
-//! uninstalls raptor. This module does no I/O.
+//! Generates the shell code that installs the raptor binary, starts the agent, rolls back a failed
+//! run, and uninstalls raptor. This module does no I/O.
 //!
-//! Releases are installed side by side, and the symlink `current` selects the active one. A running agent is
-//! stopped as late as possible, and is started again however the script exits. Uninstalling keeps what
-//! provisioning modules have installed.
+//! Releases are installed side by side, and the symlink `current` selects the active one. A running
+//! agent is stopped as late as possible, and is started again however the script exits.
+//! Uninstalling keeps what provisioning modules have installed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,8 +22,8 @@ use crate::provision::service::{Service, all_service_files, remove_services_scri
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
-/// Returns the directory name of an installed release, such as `0.1.0-01234567`: the version, and the first
-/// eight digits of the binary's SHA-256.
+/// Returns the directory name of an installed release, such as `0.1.0-01234567`: the version, and
+/// the first eight digits of the binary's SHA-256.
 pub fn release_name(version: &str, sha256: &str) -> String {
     let version: String = version
         .chars()
@@ -38,8 +38,8 @@ pub fn release_name(version: &str, sha256: &str) -> String {
     format!("{version}-{}", sha256.chars().take(8).collect::<String>())
 }
 
-/// Returns shell code that makes an uploaded `release` the active one. It runs the binary first, so that a
-/// binary that cannot run on the machine never becomes active.
+/// Returns shell code that makes an uploaded `release` the active one. It runs the binary first, so
+/// that a binary that cannot run on the machine never becomes active.
 pub(crate) fn activate_release_script(release: &str) -> String {
     let release = quote(release);
     format!(
@@ -52,7 +52,8 @@ pub(crate) fn activate_release_script(release: &str) -> String {
     )
 }
 
-/// Shell code that links the `raptor` command to the active release, unless the user has put a file there.
+/// Shell code that links the `raptor` command to the active release, unless the user has put a file
+/// there.
 pub(super) const LINK_COMMAND_SCRIPT: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
                                        must link \"$binary\" \"$command\"\nfi";
 
@@ -73,8 +74,8 @@ pub(crate) fn prune_releases_script(keep: &[&str]) -> String {
 pub(super) const AGENT_CHECK_COMMAND: &str = "\"$binary\" --home \"$home\" agent status -o json \
                                   >\"$work/status\" 2>\"$work/out\" </dev/null 8>&-";
 
-/// Shell code that puts the snapshots on Docker's disk if that disk is much larger and there are no snapshots
-/// yet.
+/// Shell code that puts the snapshots on Docker's disk if that disk is much larger and there are no
+/// snapshots yet.
 pub(super) const PLACE_SNAPSHOTS_SCRIPT: &str = include_str!("place_snapshots.sh");
 
 /// The key under which a script reports why the agent does not start.
@@ -95,8 +96,8 @@ impl AgentSetup<'_> {
         release_name(&self.binary.version, &self.binary.sha256)
     }
 
-    /// Adds the commands that activate the release and run `raptor agent init` with the input `init`. The
-    /// script reports the output as the value `init`.
+    /// Adds the commands that activate the release and run `raptor agent init` with the input
+    /// `init`. The script reports the output as the value `init`.
     pub(super) fn add_install_commands(&self, builder: &mut ScriptBuilder, init: &Value) {
         builder.add(&activate_release_script(&self.release()));
         builder.add("title 'agent init'");
@@ -115,8 +116,9 @@ impl AgentSetup<'_> {
         builder.add("say value init \"$(tr -d '\\n' <\"$work/init\")\"");
     }
 
-    /// Adds the commands that store the cluster's `bootstrap` data, install and start the service, and wait
-    /// until the agent responds. A healthy agent is restarted only if something has changed.
+    /// Adds the commands that store the cluster's `bootstrap` data, install and start the service,
+    /// and wait until the agent responds. A healthy agent is restarted only if something has
+    /// changed.
     pub(super) fn add_start_commands(
         &self,
         builder: &mut ScriptBuilder,
@@ -140,7 +142,8 @@ impl AgentSetup<'_> {
 
         builder.add("title 'starting the agent'");
         for file in &self.service.files {
-            // Skip the cron entry on a machine without a cron directory, where nothing would read it.
+            // Skip the cron entry on a machine without a cron directory, where nothing would read
+            // it.
             if file.path.contains("/cron.d/") {
                 builder.add("if [ -d \"$root/etc/cron.d\" ]; then");
                 builder.add_write_file(&file.path, file.mode, &file.text);
@@ -184,15 +187,16 @@ impl AgentSetup<'_> {
         builder.add_flush();
     }
 
-    /// Returns shell code for a `command` that may need the lock on the agent's home directory. The command is
-    /// first tried while the agent runs. If that fails, the agent is stopped and the command is repeated.
+    /// Returns shell code for a `command` that may need the lock on the agent's home directory. The
+    /// command is first tried while the agent runs. If that fails, the agent is stopped and the
+    /// command is repeated.
     fn stopping_agent_if_needed(&self, command: &str) -> String {
         let (revive, stop) = (self.restart_agent_on_exit(), &self.service.stop);
         format!("if ! {{ {command}; }}; then\n{revive}\n{stop}\n{command} || fail \"$?\"\nfi")
     }
 
-    /// Returns shell code that makes the script start the agent again when it exits, if an agent was running
-    /// before.
+    /// Returns shell code that makes the script start the agent again when it exits, if an agent
+    /// was running before.
     fn restart_agent_on_exit(&self) -> String {
         match self.facts.agent {
             Some(_) => format!("revive={}", quote(&self.service.revive)),
@@ -209,7 +213,8 @@ fn no_autostart_note(layout: &InstallPaths) -> String {
     )
 }
 
-/// Returns the shell-quoted path of the machine description that the agent applies at its next start.
+/// Returns the shell-quoted path of the machine description that the agent applies at its next
+/// start.
 pub(super) fn next_description_path(layout: &InstallPaths) -> String {
     quote(&Home::new(layout.home()).next_description_file().display().to_string())
 }
@@ -319,8 +324,8 @@ impl UndoAction {
     }
 }
 
-/// Returns the actions that undo a provisioning run up to `checkpoint`, in order. The provisioning log is kept,
-/// because it explains the failure.
+/// Returns the actions that undo a provisioning run up to `checkpoint`, in order. The provisioning
+/// log is kept, because it explains the failure.
 pub(crate) fn rollback_actions(
     facts: &HostFacts,
     checkpoint: &Checkpoint,
@@ -388,10 +393,12 @@ pub(crate) fn rollback_actions(
     actions
 }
 
-/// The prefix of the lines in the output of [`uninstall_script`] that name what could not be removed.
+/// The prefix of the lines in the output of [`uninstall_script`] that name what could not be
+/// removed.
 const LEFT_PREFIX: &str = "@raptor left ";
 
-/// The prefix of the lines in the output of [`uninstall_script`] that name what was kept on purpose.
+/// The prefix of the lines in the output of [`uninstall_script`] that name what was kept on
+/// purpose.
 const KEPT_PREFIX: &str = "@raptor kept ";
 
 /// The entries that provisioning and the agent create in raptor's home directory.
@@ -414,8 +421,8 @@ const JOURNAL_LIMIT: &str = "/etc/systemd/journald.conf.d/raptor.conf";
 /// removes them only if no user runs raptor with the same home directory.
 const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
-/// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because it belongs
-/// to the installation only if it links to the installed binary.
+/// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because
+/// it belongs to the installation only if it links to the installed binary.
 pub fn installed_paths(layout: &InstallPaths) -> Vec<String> {
     let mut traces = all_service_files(layout);
     let library = format!("{}/", layout.install_directory());
@@ -433,8 +440,8 @@ pub fn installed_paths(layout: &InstallPaths) -> Vec<String> {
 /// Returns a script that stops the agent and removes raptor. It continues after errors, and
 /// [`UninstallReport::parse`] reads its output.
 ///
-/// The script removes [`installed_paths`], the `redundant` snapshot repositories, the `raptor` command if it links to
-/// the installed binary, and the home directory if that is then empty.
+/// The script removes [`installed_paths`], the `redundant` snapshot repositories, the `raptor`
+/// command if it links to the installed binary, and the home directory if that is then empty.
 pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId>) -> String {
     let home = quote(&layout.home());
     let mut all: Vec<String> = installed_paths(layout).iter().map(|path| quote(path)).collect();
@@ -443,7 +450,8 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
             .iter()
             .map(|repository| quote(&format!("{}/snapshots/{repository}", layout.home()))),
     );
-    // Looking for Vagrant's machines creates this directory. Without machines it holds only a cache.
+    // Looking for Vagrant's machines creates this directory. Without machines it holds only a
+    // cache.
     let vagrant = quote(&format!("{}/vagrant", layout.home()));
     let known = AGENT_SSH_ENTRIES.map(|name| format!("{home}/{name}"));
 
@@ -512,8 +520,8 @@ impl UninstallReport {
         None
     }
 
-    /// Returns messages that tell the user what was kept: one for each item, and a final warning. The list is
-    /// empty if nothing was kept.
+    /// Returns messages that tell the user what was kept: one for each item, and a final warning.
+    /// The list is empty if nothing was kept.
     pub fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.kept.iter().map(|item| format!("kept {item}")).collect();
         if !notes.is_empty() {

@@ -1,7 +1,8 @@
 //! Checks a machine before anything is changed on it. This module does no I/O.
 //!
-//! [`probe_script`] collects facts on the machine, [`parse`] reads them, and [`check_requirements`] compares them with the
-//! requirements. [`elf_header`] tells which machines can run a binary (System V ABI, "Object Files").
+//! [`probe_script`] collects facts on the machine, [`parse`] reads them, and [`check_requirements`]
+//! compares them with the requirements. [`elf_header`] tells which machines can run a binary
+//! (System V ABI, "Object Files").
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +17,8 @@ use crate::provision::service::{InitSystem, all_service_files};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
-/// The maximum length of one value in the probe's output, in bytes. The agent's status is the longest value.
+/// The maximum length of one value in the probe's output, in bytes. The agent's status is the
+/// longest value.
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
 
 /// The duration of a probe from which sudo is suspected of being slow.
@@ -47,8 +49,8 @@ pub(crate) enum RootAccess {
 pub(crate) struct HostFacts {
     pub hostname: String,
     pub user: String,
-    /// Whether `/etc/hosts` contains the machine's hostname. Otherwise `sudo` queries a name server at each
-    /// call.
+    /// Whether `/etc/hosts` contains the machine's hostname. Otherwise `sudo` queries a name server
+    /// at each call.
     pub has_hosts_entry: bool,
     /// The name of the kernel, such as `Linux`.
     pub kernel: String,
@@ -65,7 +67,8 @@ pub(crate) struct HostFacts {
     pub os_version: String,
     /// The `PRETTY_NAME` in os-release.
     pub os_name: String,
-    /// The command of the package manager, such as `apt-get` or `dnf`. `None` if no known one was found.
+    /// The command of the package manager, such as `apt-get` or `dnf`. `None` if no known one was
+    /// found.
     pub package_manager: Option<String>,
     pub init: InitSystem,
     /// The free space for raptor's binaries in bytes, if known.
@@ -79,8 +82,8 @@ pub(crate) struct HostFacts {
     /// Whether the directory for raptor's releases exists.
     pub has_library: bool,
     pub has_home: bool,
-    /// Whether the agent's state directory exists. A home directory that holds only the machine's own settings
-    /// has none.
+    /// Whether the agent's state directory exists. A home directory that holds only the machine's
+    /// own settings has none.
     pub has_agent_directory: bool,
     /// Whether a file exists at the path of the `raptor` command.
     pub has_command: bool,
@@ -91,7 +94,8 @@ pub(crate) struct HostFacts {
     pub sha256: Option<String>,
     /// The status of the running agent as JSON, or `None` if no agent responded.
     pub agent: Option<Value>,
-    /// The cluster id in the machine's `agent.json`. `None` if there is none, or if the machine was evicted.
+    /// The cluster id in the machine's `agent.json`. `None` if there is none, or if the machine was
+    /// evicted.
     pub membership: Option<String>,
 }
 
@@ -118,8 +122,8 @@ pub(crate) fn probe_script(layout: &InstallPaths) -> String {
     )
 }
 
-/// Parses the output of the probe script. Unrelated lines, such as a login message, are ignored, and a missing
-/// key means that the fact is unknown.
+/// Parses the output of the probe script. Unrelated lines, such as a login message, are ignored,
+/// and a missing key means that the fact is unknown.
 pub(crate) fn parse(output: &[u8]) -> Result<HostFacts, ProbeError> {
     let text = String::from_utf8_lossy(output);
     let values: BTreeMap<&str, &str> = text
@@ -177,8 +181,8 @@ pub(crate) fn parse(output: &[u8]) -> Result<HostFacts, ProbeError> {
     })
 }
 
-/// Returns the cluster id in the content of `agent.json`, which exists even if no agent runs. Returns `None`
-/// for an evicted machine.
+/// Returns the cluster id in the content of `agent.json`, which exists even if no agent runs.
+/// Returns `None` for an evicted machine.
 fn membership(file: &str) -> Option<String> {
     let file: Value = serde_json::from_str(file).ok()?;
     let genesis: Genesis = serde_json::from_value(file.get("genesis")?.clone()).ok()?;
@@ -190,8 +194,8 @@ fn membership(file: &str) -> Option<String> {
 }
 
 impl HostFacts {
-    /// Returns an explanation for the user if the probe was slow and the machine cannot resolve its own name,
-    /// which makes sudo slow.
+    /// Returns an explanation for the user if the probe was slow and the machine cannot resolve its
+    /// own name, which makes sudo slow.
     pub(crate) fn slow_sudo_hint(&self, took: Duration) -> Option<String> {
         if took < SLOW_PROBE || self.has_hosts_entry {
             return None;
@@ -204,8 +208,8 @@ impl HostFacts {
         ))
     }
 
-    /// Returns the id of the cluster that the machine belongs to, according to its agent or else its
-    /// `agent.json`.
+    /// Returns the id of the cluster that the machine belongs to, according to its agent or else
+    /// its `agent.json`.
     pub fn cluster(&self) -> Option<&str> {
         let running = self.agent.as_ref().and_then(|agent| agent.get("cluster_id")?.as_str());
         running.or(self.membership.as_deref())
@@ -231,7 +235,8 @@ pub struct Requirements {
     pub free_bytes: u64,
     /// The current time on this host, with which the machine's clock is compared.
     pub now: Timestamp,
-    /// The largest acceptable clock difference. It is limited because signatures and tickets contain times.
+    /// The largest acceptable clock difference. It is limited because signatures and tickets
+    /// contain times.
     pub clock_skew_max: Duration,
     /// The cluster that the machine joins. A machine that is a member of any other cluster is
     /// rejected. With `None`, a member of any cluster is rejected.
@@ -352,8 +357,8 @@ impl fmt::Display for HostProblem {
     }
 }
 
-/// Compares a machine with the requirements, and returns the warnings. If any problem is more than a warning,
-/// returns all problems as the error.
+/// Compares a machine with the requirements, and returns the warnings. If any problem is more than
+/// a warning, returns all problems as the error.
 pub(crate) fn check_requirements(
     facts: &HostFacts,
     needed: &Requirements,
@@ -407,8 +412,8 @@ pub(crate) fn check_requirements(
         problems.push(HostProblem::NewerRaptor { version: version.to_owned() });
     }
 
-    // Check this last. The caller fixes it by fetching another binary, which is pointless for a machine that
-    // is rejected anyway.
+    // Check this last. The caller fixes it by fetching another binary, which is pointless for a
+    // machine that is rejected anyway.
     if let Some(own) = &needed.architecture
         && own != binary::normalise_architecture(&facts.architecture)
         && problems.iter().all(HostProblem::is_warning)

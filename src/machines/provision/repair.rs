@@ -1,7 +1,7 @@
 //! Brings back the agent of a member when no other member is reachable.
 //!
-//! Provisioning needs a running cluster. This restores only what the agent needs to start: its binary and its
-//! service. The member's key and data stay as they are.
+//! Provisioning needs a running cluster. This restores only what the agent needs to start: its
+//! binary and its service. The member's key and data stay as they are.
 
 use std::fs::File;
 
@@ -27,10 +27,12 @@ pub enum RepairOutcome {
     NotInstalled,
 }
 
-/// Installs the agent's service again and starts it. The binary is replaced only if it does not run.
+/// Installs the agent's service again and starts it. The binary is replaced only if it does not
+/// run.
 ///
 /// # Errors
-/// Fails if the host is unreachable, if a step fails there, or if it needs a binary for another architecture.
+/// Fails if the host is unreachable, if a step fails there, or if it needs a binary for another
+/// architecture.
 pub async fn repair_agent(host: &dyn Host, sudo: bool) -> Result<RepairOutcome> {
     let layout = InstallPaths::default();
     let output = run(host, sudo, probe::probe_script(&layout)).await?;

@@ -1,11 +1,11 @@
-//! Runs the provisioning of one machine: the probe, the upload, a script that installs, and a script that
-//! starts the agent.
+//! Runs the provisioning of one machine: the probe, the upload, a script that installs, and a
+//! script that starts the agent.
 //!
-//! The cluster admits the machine between the two scripts. The first script is split after each module that
-//! could lock the operator out.
+//! The cluster admits the machine between the two scripts. The first script is split after each
+//! module that could lock the operator out.
 //!
-//! The upload takes most of the time, so it starts during the probe. A new machine may first have to wait for
-//! cloud-init, which still runs after the first login.
+//! The upload takes most of the time, so it starts during the probe. A new machine may first have
+//! to wait for cloud-init, which still runs after the first login.
 
 use std::ops::Range;
 use std::path::Path;
@@ -38,7 +38,8 @@ use crate::ssh::{
 /// The time that a script gets in addition to the timeouts of its steps.
 const SCRIPT_MARGIN: Duration = Duration::from_secs(120);
 
-/// How long a script may wait for the package manager's lock. A new machine often installs packages by itself.
+/// How long a script may wait for the package manager's lock. A new machine often installs packages
+/// by itself.
 const PACKAGE_LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
 
 /// One attempt to provision a machine. Repeating it is safe and fast.
@@ -58,7 +59,8 @@ pub struct ProvisionRun<'a> {
     name: Name,
     checkpoint: Checkpoint,
     notes: Vec<String>,
-    /// The result of the upload that started during the probe, until [`Self::upload_binary`] takes it.
+    /// The result of the upload that started during the probe, until [`Self::upload_binary`] takes
+    /// it.
     upload_result: Option<Result<UploadOutcome, HostError>>,
     /// Whether this run has actually transferred the binary.
     pub(super) uploaded: bool,
@@ -101,20 +103,20 @@ async fn preflight(
     }
 }
 
-/// Returns whether sudo may be needed, as far as is known before the probe. A script that already runs as root
-/// never calls sudo.
+/// Returns whether sudo may be needed, as far as is known before the probe. A script that already
+/// runs as root never calls sudo.
 fn needs_sudo(spec: &ProvisionSpec) -> bool {
     !spec.is_root || spec.requirements.has_sudo_password
 }
 
 impl<'a> ProvisionRun<'a> {
-    /// Checks whether the machine can be used, and starts a run. The raptor binary may be uploaded to a new
-    /// machine meanwhile.
+    /// Checks whether the machine can be used, and starts a run. The raptor binary may be uploaded
+    /// to a new machine meanwhile.
     ///
     /// # Errors
     ///
-    /// Fails if the probe cannot be run, if the machine does not meet the requirements, or if a module does not
-    /// support it. There is nothing to roll back then.
+    /// Fails if the probe cannot be run, if the machine does not meet the requirements, or if a
+    /// module does not support it. There is nothing to roll back then.
     pub async fn begin(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
@@ -167,7 +169,8 @@ impl<'a> ProvisionRun<'a> {
         Ok(run)
     }
 
-    /// Returns the name that was requested for the machine, or else the one derived from its hostname.
+    /// Returns the name that was requested for the machine, or else the one derived from its
+    /// hostname.
     pub fn machine_name(&self) -> &Name {
         &self.name
     }
@@ -208,15 +211,15 @@ impl<'a> ProvisionRun<'a> {
         Ok(())
     }
 
-    /// Applies the modules and creates the agent's key. Returns the output of `raptor agent init`, or `None` if
-    /// the machine gets no agent.
+    /// Applies the modules and creates the agent's key. Returns the output of `raptor agent init`,
+    /// or `None` if the machine gets no agent.
     ///
     /// `new_cluster` describes the cluster that this machine must bootstrap, if any.
     ///
     /// # Errors
     ///
-    /// Fails if a step fails or times out, if a new login fails after a risky module, if another run holds the
-    /// machine's lock, or if `raptor agent init` fails.
+    /// Fails if a step fails or times out, if a new login fails after a risky module, if another
+    /// run holds the machine's lock, or if `raptor agent init` fails.
     pub async fn install(
         &mut self,
         new_cluster: Option<Value>,
@@ -227,7 +230,8 @@ impl<'a> ProvisionRun<'a> {
 
         self.checkpoint.installing = true;
         let mut first = 0;
-        // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later modules.
+        // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later
+        // modules.
         for end in self.ends_of_risky_modules() {
             let mut builder = self.steps_script(first..end)?;
             builder.add("report_unconfirmed");
@@ -243,7 +247,8 @@ impl<'a> ProvisionRun<'a> {
             init.insert("found".to_owned(), new_cluster.unwrap_or_default());
             self.setup(join).add_install_commands(&mut builder, &Value::Object(init));
         } else {
-            // Flush now, because the script that starts the agent, and would flush, does not follow.
+            // Flush now, because the script that starts the agent, and would flush, does not
+            // follow.
             builder.add_flush();
         }
 
@@ -262,13 +267,13 @@ impl<'a> ProvisionRun<'a> {
         Ok(Some(response))
     }
 
-    /// Starts the agent with `bootstrap`, the cluster's response to its join request. Does nothing if the
-    /// machine gets no agent.
+    /// Starts the agent with `bootstrap`, the cluster's response to its join request. Does nothing
+    /// if the machine gets no agent.
     ///
     /// # Errors
     ///
-    /// Fails if the machine belongs to another cluster, if the service cannot be installed, or if the agent
-    /// does not respond in time.
+    /// Fails if the machine belongs to another cluster, if the service cannot be installed, or if
+    /// the agent does not respond in time.
     pub async fn start_agent(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
         let Some(join) = &self.spec.join else { return Ok(()) };
 
@@ -312,7 +317,8 @@ impl<'a> ProvisionRun<'a> {
         applied.filter_map(|index| self.steps.get(*index)).map(ProvisionStep::title).collect()
     }
 
-    /// Undoes the changes of this run as far as possible, and reports what was undone and what remains.
+    /// Undoes the changes of this run as far as possible, and reports what was undone and what
+    /// remains.
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
             // Undo nothing, because the other command may rely on these changes.
@@ -440,8 +446,8 @@ impl<'a> ProvisionRun<'a> {
         Ok(builder)
     }
 
-    /// Runs a provisioning script, and records the steps that it applied and its notes. `name` is the step in
-    /// errors that no module step accounts for.
+    /// Runs a provisioning script, and records the steps that it applied and its notes. `name` is
+    /// the step in errors that no module step accounts for.
     async fn script(&mut self, name: &str, text: String) -> Result<ScriptReport, ProvisionError> {
         let mut script = Script::new(name, text);
         script.sudo = self.sudo;
@@ -475,8 +481,8 @@ impl<'a> ProvisionRun<'a> {
     }
 }
 
-/// Returns a warning if the agent's JSON `status` says that its network interface could not be created. An
-/// interface that a setting disables causes no warning.
+/// Returns a warning if the agent's JSON `status` says that its network interface could not be
+/// created. An interface that a setting disables causes no warning.
 fn missing_interface_warning(status: &str) -> Option<String> {
     let status: Value = serde_json::from_str(status).ok()?;
     let error = status.get("interface_error")?.as_str()?;
@@ -520,8 +526,9 @@ pub(super) struct SpeculativeUpload<'a> {
 }
 
 impl<'a> SpeculativeUpload<'a> {
-    /// Prepares the upload. It does nothing unless the login user is root, because the probe must first find
-    /// out how other users become root. No existing file is replaced before [`Self::allow_and_wait`].
+    /// Prepares the upload. It does nothing unless the login user is root, because the probe must
+    /// first find out how other users become root. No existing file is replaced before
+    /// [`Self::allow_and_wait`].
     pub(super) fn new(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
@@ -575,8 +582,8 @@ pub(super) fn binary_upload(spec: &ProvisionSpec, binary: &RaptorBinary, sudo: b
     }
 }
 
-/// A script that waits for cloud-init if it is installed, and then configures apt to wait for its lock.
-/// cloud-init's status 2 means "done, with warnings".
+/// A script that waits for cloud-init if it is installed, and then configures apt to wait for its
+/// lock. cloud-init's status 2 means "done, with warnings".
 const CLOUD_INIT_SCRIPT: &str = r#"set -eu
 if command -v cloud-init >/dev/null 2>&1; then
     status=0
@@ -595,8 +602,8 @@ if [ -d /etc/apt/apt.conf.d ]; then
 fi
 "#;
 
-/// Waits until cloud-init has finished on a new machine. Fails if the script cannot be run or exceeds
-/// `timeout`. The script's exit status is not checked.
+/// Waits until cloud-init has finished on a new machine. Fails if the script cannot be run or
+/// exceeds `timeout`. The script's exit status is not checked.
 pub(crate) async fn wait_for_cloud_init(
     host: &dyn Host,
     needs_sudo: bool,
@@ -614,8 +621,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs the script with a fake cloud-init that exits with `status`. Returns whether it succeeded, and its
-    /// error output.
+    /// Runs the script with a fake cloud-init that exits with `status`. Returns whether it
+    /// succeeded, and its error output.
     fn run(status: u8) -> (bool, String) {
         let directory = tempfile::tempdir().unwrap();
         let program = directory.path().join("cloud-init");

@@ -1,8 +1,8 @@
-//! Builds the shell script that one SSH session runs on a machine, and parses its output. This module does no
-//! I/O.
+//! Builds the shell script that one SSH session runs on a machine, and parses its output. This
+//! module does no I/O.
 //!
-//! A script contains those steps of the server type's modules that apply to the machine. Each step first
-//! installs packages, then files, and then runs its own script.
+//! A script contains those steps of the server type's modules that apply to the machine. Each step
+//! first installs packages, then files, and then runs its own script.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub enum ScriptError {
     BadPath { module: String, path: String },
 }
 
-/// A provisioning script that is being assembled. It starts with the paths and the shell functions of
-/// `prelude.sh`.
+/// A provisioning script that is being assembled. It starts with the paths and the shell functions
+/// of `prelude.sh`.
 #[derive(Debug, Clone)]
 pub(crate) struct ScriptBuilder {
     text: String,
@@ -71,8 +71,8 @@ impl ScriptBuilder {
         ));
     }
 
-    /// Adds `steps` and the files of their modules. They are reported with indices from `first` on. Fails if
-    /// a module's files are too large or have invalid paths.
+    /// Adds `steps` and the files of their modules. They are reported with indices from `first` on.
+    /// Fails if a module's files are too large or have invalid paths.
     pub(crate) fn add_steps(
         &mut self,
         modules: &[ModuleInput],
@@ -100,9 +100,9 @@ impl ScriptBuilder {
         Ok(())
     }
 
-    /// Appends commands that tell the modules that a new login has succeeded, so that they keep their changes.
-    /// If a module has already reverted its change, the check of one of the `steps` fails, and so does the
-    /// script.
+    /// Appends commands that tell the modules that a new login has succeeded, so that they keep
+    /// their changes. If a module has already reverted its change, the check of one of the `steps`
+    /// fails, and so does the script.
     pub(crate) fn add_login_confirmation(
         &mut self,
         modules: &[ModuleInput],
@@ -135,8 +135,8 @@ impl ScriptBuilder {
         Ok(())
     }
 
-    /// Appends commands that set up a module's directory and run its check. If the check succeeds, the script
-    /// skips the module's steps.
+    /// Appends commands that set up a module's directory and run its check. If the check succeeds,
+    /// the script skips the module's steps.
     fn begin_module(&mut self, name: &str, module: Option<&ModuleInput>, steps: &[ProvisionStep]) {
         let directory = format!("\"$work\"/modules/{}", quote(name));
         self.add(&format!("RAPTOR_MODULE={directory}; export RAPTOR_MODULE; mkdir -p {directory}"));
@@ -230,8 +230,8 @@ impl ScriptReport {
     }
 }
 
-/// Returns the progress message in a line of a script's output: the title of a step that begins, or what the
-/// script waits for.
+/// Returns the progress message in a line of a script's output: the title of a step that begins, or
+/// what the script waits for.
 pub(crate) fn progress_title(line: &str) -> Option<&str> {
     let line = line.strip_prefix(LINE_PREFIX)?;
     line.strip_prefix("begin ").or_else(|| line.strip_prefix("waiting "))
@@ -313,14 +313,15 @@ pub(crate) struct ProvisionStep {
 }
 
 impl ProvisionStep {
-    /// Returns `module/name`, which identifies the step in messages and in the records on the machine.
+    /// Returns `module/name`, which identifies the step in messages and in the records on the
+    /// machine.
     pub fn title(&self) -> String {
         format!("{}/{}", self.module, self.name)
     }
 }
 
-/// Returns the steps of `modules` that apply to this machine, in order. Fails if a step has packages, but none
-/// for this machine's package manager.
+/// Returns the steps of `modules` that apply to this machine, in order. Fails if a step has
+/// packages, but none for this machine's package manager.
 pub(crate) fn applicable_steps(
     modules: &[ModuleInput],
     probe: &HostFacts,
@@ -360,8 +361,8 @@ pub(crate) fn applicable_steps(
 /// The reason why a module cannot be applied to a machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedHostError {
-    /// A step lists packages only for the package managers in `known`, and the machine's `system` has none of
-    /// those.
+    /// A step lists packages only for the package managers in `known`, and the machine's `system`
+    /// has none of those.
     #[error("{step} has no packages for {system}, only for {}", known.join(", "))]
     NoPackages {
         /// The step as `module/name`.
@@ -382,8 +383,8 @@ pub(crate) fn module_fingerprint(module: &ModuleInput, steps: &[ProvisionStep]) 
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// Returns a hash over everything that affects a step. Each part is preceded by its length, so that different
-/// steps never produce the same input.
+/// Returns a hash over everything that affects a step. Each part is preceded by its length, so that
+/// different steps never produce the same input.
 fn stamp(module: &ModuleInput, step: &ProvisionStep) -> String {
     let mut hash = Sha256::new();
     let mut add = |part: &[u8]| {
@@ -402,7 +403,8 @@ fn stamp(module: &ModuleInput, step: &ProvisionStep) -> String {
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// Returns the shell code that exports a module's variables. Every script of the module starts with it.
+/// Returns the shell code that exports a module's variables. Every script of the module starts with
+/// it.
 fn environment(module: &ModuleInput) -> String {
     let mut text = String::new();
     for (name, value) in &module.variables {
@@ -435,7 +437,8 @@ fn check_script(module: &ModuleInput, step: &StepSpec, manager: &str) -> Option<
     Some(with_environment(module, &text))
 }
 
-/// Returns the script that installs a step's packages and files, and then runs its own `apply` script.
+/// Returns the script that installs a step's packages and files, and then runs its own `apply`
+/// script.
 fn apply_script(module: &ModuleInput, step: &StepSpec, manager: &str) -> String {
     let mut text = ". \"$RAPTOR_TOOLS\"\n".to_owned();
     if let Some(packages) = step.packages.get(manager).filter(|packages| !packages.is_empty()) {
@@ -452,7 +455,8 @@ fn apply_script(module: &ModuleInput, step: &StepSpec, manager: &str) -> String 
     with_environment(module, &text)
 }
 
-/// Returns the script that restores a step's files and runs its own `undo` script, or `None` if it has neither.
+/// Returns the script that restores a step's files and runs its own `undo` script, or `None` if it
+/// has neither.
 fn undo_step_script(module: &ModuleInput, step: &StepSpec) -> Option<String> {
     if step.undo.is_none() && step.files.is_empty() {
         return None;

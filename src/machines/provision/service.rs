@@ -1,8 +1,8 @@
-//! Generates the files and the shell code that run the agent as a service, for each init system. This module
-//! does no I/O.
+//! Generates the files and the shell code that run the agent as a service, for each init system.
+//! This module does no I/O.
 //!
-//! systemd sandboxes the agent. The processes of users run in their own units without the sandbox: see
-//! `docs/decisions/0005-agent-confined-programs-not.md`.
+//! systemd sandboxes the agent. The processes of users run in their own units without the sandbox:
+//! see `docs/decisions/0005-agent-confined-programs-not.md`.
 
 use raptor_sys::docker::PODMAN_SOCKET;
 use raptor_sys::systemd::{ENGINE_UNITS, TASK_SLICE};
@@ -51,8 +51,8 @@ pub struct ServiceFile {
 pub struct Service {
     /// The files to install. The service counts as installed if the first one exists.
     pub files: Vec<ServiceFile>,
-    /// Shell code that runs before the service is started. It can set the variable `changed` to force a
-    /// restart.
+    /// Shell code that runs before the service is started. It can set the variable `changed` to
+    /// force a restart.
     pub prepare: String,
     /// Shell code that starts or restarts the service.
     pub start: String,
@@ -68,8 +68,8 @@ pub struct Service {
     pub remove: String,
 }
 
-/// Returns the agent's service for an init system. If `layout` is below a test directory, no init system would
-/// find the service, so raptor's own supervisor is used.
+/// Returns the agent's service for an init system. If `layout` is below a test directory, no init
+/// system would find the service, so raptor's own supervisor is used.
 pub fn service(init: InitSystem, layout: &InstallPaths) -> Service {
     match init {
         InitSystem::Systemd if layout.is_real() => systemd(layout),
@@ -88,8 +88,8 @@ pub(crate) fn all_service_files(layout: &InstallPaths) -> Vec<String> {
         .collect()
 }
 
-/// Returns shell code that stops and removes each kind of service that is installed. Below a test directory, it
-/// never calls a real init system.
+/// Returns shell code that stops and removes each kind of service that is installed. Below a test
+/// directory, it never calls a real init system.
 pub(crate) fn remove_services_script(layout: &InstallPaths) -> String {
     let mut kinds = vec![supervised(layout)];
     if layout.is_real() {
@@ -184,8 +184,8 @@ fn systemd(layout: &InstallPaths) -> Service {
 /// The error message that [`restart_script`] prints if the machine has no service to restart.
 pub const NOT_INSTALLED_MESSAGE: &str = "raptor is not installed there";
 
-/// Returns the systemd unit that blocks unencrypted traffic to members' addresses from early boot until the
-/// agent runs.
+/// Returns the systemd unit that blocks unencrypted traffic to members' addresses from early boot
+/// until the agent runs.
 fn plaintext_blocking_unit(layout: &InstallPaths) -> ServiceFile {
     let text = format!(
         "[Unit]\n\
@@ -231,8 +231,8 @@ pub fn restart_script(layout: &InstallPaths) -> String {
     )
 }
 
-/// Returns the service for `OpenRC`. It runs raptor's own supervisor, because `supervise-daemon` ignores exit
-/// statuses and would restart an evicted agent forever.
+/// Returns the service for `OpenRC`. It runs raptor's own supervisor, because `supervise-daemon`
+/// ignores exit statuses and would restart an evicted agent forever.
 fn openrc(layout: &InstallPaths) -> Service {
     let log = format!("{}/agent/agent.log", layout.home());
     let text = format!(
@@ -269,8 +269,8 @@ fn openrc(layout: &InstallPaths) -> Service {
     }
 }
 
-/// Returns the service for runit. It runs raptor's own supervisor, which does not restart an evicted agent. The
-/// directory of enabled services depends on the distribution.
+/// Returns the service for runit. It runs raptor's own supervisor, which does not restart an
+/// evicted agent. The directory of enabled services depends on the distribution.
 fn runit(layout: &InstallPaths) -> Service {
     let text = format!(
         "#!/bin/sh\n\
@@ -301,8 +301,8 @@ fn runit(layout: &InstallPaths) -> Service {
     }
 }
 
-/// Returns the service for machines without a supported init system: a script that starts raptor's own
-/// supervisor, and a cron entry that runs the script at boot.
+/// Returns the service for machines without a supported init system: a script that starts raptor's
+/// own supervisor, and a cron entry that runs the script at boot.
 fn supervised(layout: &InstallPaths) -> Service {
     let boot = format!("{}/boot", layout.install_directory());
     let binary = quote(&layout.active_binary());
@@ -346,8 +346,8 @@ fn supervised(layout: &InstallPaths) -> Service {
     }
 }
 
-/// The systemd settings for the agent's full sandbox. The agent can access only its home directory, its
-/// sockets, its terminals, its network device and the list of name servers.
+/// The systemd settings for the agent's full sandbox. The agent can access only its home directory,
+/// its sockets, its terminals, its network device and the list of name servers.
 const CONFINEMENT: &str = "\
     NoNewPrivileges=yes\n\
     CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_BIND_SERVICE\n\
@@ -388,8 +388,8 @@ const CONFINEMENT: &str = "\
     RemoveIPC=yes\n\
     UMask=0077\n";
 
-/// A systemd drop-in that disables those settings of [`CONFINEMENT`] that need namespaces. Its last lines also
-/// reset the paths from other drop-ins.
+/// A systemd drop-in that disables those settings of [`CONFINEMENT`] that need namespaces. Its last
+/// lines also reset the paths from other drop-ins.
 const WITHOUT_NAMESPACES: &str = "\
     # The agent failed with status 226/NAMESPACE: this machine cannot create namespaces, like a\n\
     # container without nesting. Running `raptor slave` again checks whether it can.\n\
@@ -418,7 +418,8 @@ fn drop_in_directory(layout: &InstallPaths) -> String {
     layout.under_root("/etc/systemd/system/raptor.service.d")
 }
 
-/// Returns the path of raptor's systemd drop-in. Its name sorts last, so it overrides other drop-ins.
+/// Returns the path of raptor's systemd drop-in. Its name sorts last, so it overrides other
+/// drop-ins.
 fn drop_in_file(layout: &InstallPaths) -> String {
     format!("{}/zz-raptor.conf", drop_in_directory(layout))
 }

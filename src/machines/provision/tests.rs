@@ -158,7 +158,8 @@ async fn agent_stopped_for_provisioning_is_restarted_after_a_failure() {
     let mut spec = world.spec();
     provision(&world.host, &spec, &no_progress()).await.unwrap();
     assert!(world.path("var/lib/raptor/running").exists());
-    // The agent is stopped so that the machine can leave its cluster, but `agent adopt` fails even then.
+    // The agent is stopped so that the machine can leave its cluster, but `agent adopt` fails even
+    // then.
     spec.requirements.force = true;
     fs::write(world.path("refuses"), "").unwrap();
     let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();

@@ -29,13 +29,15 @@ impl HostError {
         Self { machine: machine.to_owned(), step: step.into(), cause }
     }
 
-    /// Returns advice for the user on how to fix the error. The text is empty if there is no advice.
+    /// Returns advice for the user on how to fix the error. The text is empty if there is no
+    /// advice.
     pub fn hint(&self) -> String {
         self.cause.hint(&self.machine)
     }
 }
 
-/// The reason why a connection, a command or an upload failed. [`Self::hint`] gives advice for the user.
+/// The reason why a connection, a command or an upload failed. [`Self::hint`] gives advice for the
+/// user.
 #[derive(Debug, thiserror::Error)]
 pub enum SshCause {
     /// Nothing listens on the host's SSH port.
@@ -113,7 +115,8 @@ pub enum SshCause {
         /// The message of `ssh` or of the operating system.
         detail: String,
     },
-    /// The directory for the control sockets of SSH connections cannot be created, or is not private.
+    /// The directory for the control sockets of SSH connections cannot be created, or is not
+    /// private.
     #[error("cannot use the directory {} for SSH connections: {detail}", directory.display())]
     ControlDirectory {
         /// The path of the directory.
@@ -127,7 +130,8 @@ pub enum SshCause {
         /// The message of `ssh` or of the operating system.
         detail: String,
     },
-    /// sshd dropped the connection before the login, because it has too many or is blocking this client.
+    /// sshd dropped the connection before the login, because it has too many or is blocking this
+    /// client.
     #[error("the host's sshd temporarily refuses connections ({detail})")]
     DroppedBeforeLogin {
         /// The message of `ssh`.
@@ -275,7 +279,8 @@ pub enum SshCause {
     },
 }
 
-/// Formats a host's `message` as the end of an error sentence. Returns an empty string if there is no message.
+/// Formats a host's `message` as the end of an error sentence. Returns an empty string if there is
+/// no message.
 fn with_message(message: &str) -> String {
     if message.is_empty() { String::new() } else { format!(", and printed: {message}") }
 }
@@ -325,8 +330,8 @@ impl SshCause {
         }
     }
 
-    /// Returns whether the host or a jump host is temporarily dropping connections, so that a retry may
-    /// succeed.
+    /// Returns whether the host or a jump host is temporarily dropping connections, so that a retry
+    /// may succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::DroppedBeforeLogin { .. } => true,
@@ -335,8 +340,8 @@ impl SshCause {
         }
     }
 
-    /// Returns advice for the user on how to fix the error, or an empty string if there is none. `machine` is
-    /// the user's name for the host.
+    /// Returns advice for the user on how to fix the error, or an empty string if there is none.
+    /// `machine` is the user's name for the host.
     pub fn hint(&self, machine: &str) -> String {
         let hint = self.connection_hint(machine).or_else(|| self.key_hint(machine));
         hint.or_else(|| self.session_hint(machine)).unwrap_or_default()
@@ -466,8 +471,8 @@ fn shell_hint(machine: &str) -> String {
     )
 }
 
-/// Returns the advice to log in as another user, if the host's `message` names one. Cloud images greet root
-/// with `Please login as the user "admin" rather than the user "root".`
+/// Returns the advice to log in as another user, if the host's `message` names one. Cloud images
+/// greet root with `Please login as the user "admin" rather than the user "root".`
 fn suggest_user(machine: &str, message: &str) -> Option<String> {
     let lowercase = message.to_ascii_lowercase();
     let start = lowercase.find("login as ").or_else(|| lowercase.find("log in as "))?;

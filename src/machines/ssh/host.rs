@@ -1,5 +1,5 @@
-//! Defines the [`Host`] trait, the arguments and results of its methods, and the transport that carries their
-//! sessions.
+//! Defines the [`Host`] trait, the arguments and results of its methods, and the transport that
+//! carries their sessions.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -33,27 +33,30 @@ pub trait Host: Send + Sync {
     /// Returns the user's name for the machine.
     fn name(&self) -> &str;
 
-    /// Announces that the given number of calls will follow soon. A remote host then opens their sessions in
-    /// the background.
+    /// Announces that the given number of calls will follow soon. A remote host then opens their
+    /// sessions in the background.
     fn prewarm(&self, _sessions: usize) {}
 
-    /// Runs one command, and returns its output. A non-zero exit status is part of the output, and not an
-    /// error.
+    /// Runs one command, and returns its output. A non-zero exit status is part of the output, and
+    /// not an error.
     ///
     /// # Errors
     ///
-    /// Fails if the command cannot be started, times out or prints too much, or if the connection breaks.
+    /// Fails if the command cannot be started, times out or prints too much, or if the connection
+    /// breaks.
     async fn run(&self, command: Command) -> Result<CommandOutput, HostError>;
 
-    /// Runs a shell script in one session. The script starts only after all of it has arrived. A non-zero exit
-    /// status is not an error.
+    /// Runs a shell script in one session. The script starts only after all of it has arrived. A
+    /// non-zero exit status is not an error.
     ///
     /// # Errors
     ///
-    /// Fails if the script cannot be started, times out or prints too much, or if the connection breaks.
+    /// Fails if the script cannot be started, times out or prints too much, or if the connection
+    /// breaks.
     async fn script(&self, script: Script) -> Result<CommandOutput, HostError>;
 
-    /// Tests whether a new login would work, by opening a second, independent connection and closing it.
+    /// Tests whether a new login would work, by opening a second, independent connection and
+    /// closing it.
     ///
     /// # Errors
     ///
@@ -62,26 +65,27 @@ pub trait Host: Send + Sync {
         Ok(())
     }
 
-    /// Copies a file to the host atomically: writes it under a temporary name, verifies it, and renames it.
+    /// Copies a file to the host atomically: writes it under a temporary name, verifies it, and
+    /// renames it.
     ///
     /// # Errors
     ///
-    /// Fails if the source cannot be read, if the destination cannot be written, or if the transfer stalls or
-    /// damages the file.
+    /// Fails if the source cannot be read, if the destination cannot be written, or if the transfer
+    /// stalls or damages the file.
     async fn upload(&self, upload: Upload) -> Result<UploadOutcome, HostError>;
 
     /// Runs one command, and connects its standard input and output to the returned stream.
     ///
-    /// If the command fails, reading returns an error that wraps an [`SshCause`]. Bytes that are written after
-    /// the command has exited are discarded.
+    /// If the command fails, reading returns an error that wraps an [`SshCause`]. Bytes that are
+    /// written after the command has exited are discarded.
     ///
     /// # Errors
     ///
     /// Fails if `argv` is invalid, or if no session can be opened.
     async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError>;
 
-    /// Connects to the socket of the host's agent. Returns only after the login shell and sudo have started the
-    /// connection, so the caller's own timeouts need not allow for them.
+    /// Connects to the socket of the host's agent. Returns only after the login shell and sudo have
+    /// started the connection, so the caller's own timeouts need not allow for them.
     ///
     /// # Errors
     ///
@@ -156,8 +160,8 @@ impl Script {
     }
 }
 
-/// The exit status and the output of a command or script. Output of the login shell and of sudo is not
-/// included.
+/// The exit status and the output of a command or script. Output of the login shell and of sudo is
+/// not included.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CommandOutput {
     /// The exit status, which is 128 + N if signal N terminated the command.
@@ -169,7 +173,8 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Returns the last lines of standard error, joined into one line and without control characters.
+    /// Returns the last lines of standard error, joined into one line and without control
+    /// characters.
     pub fn stderr_summary(&self) -> String {
         last_lines(&String::from_utf8_lossy(&self.stderr))
     }
@@ -202,8 +207,8 @@ pub struct Upload {
     pub sudo: bool,
     /// A callback for the number of bytes sent so far.
     pub observer: Option<ProgressObserver>,
-    /// A signal that the upload waits for before it transfers anything. Until then, the call can be dropped
-    /// without effect. With `None`, the transfer starts at once.
+    /// A signal that the upload waits for before it transfers anything. Until then, the call can be
+    /// dropped without effect. With `None`, the transfer starts at once.
     pub permission: Option<Arc<Notify>>,
 }
 
@@ -248,7 +253,8 @@ impl SudoPassword {
 
     /// Returns the password followed by a line break, as `sudo -S` reads it.
     pub(crate) fn line(&self) -> Zeroizing<Vec<u8>> {
-        // Allocate the final size at once, because growing would leave a copy of the password in memory.
+        // Allocate the final size at once, because growing would leave a copy of the password in
+        // memory.
         let mut line = Zeroizing::new(Vec::with_capacity(self.0.len() + 1));
         line.extend_from_slice(self.0.as_bytes());
         line.push(b'\n');
@@ -262,8 +268,8 @@ impl fmt::Debug for SudoPassword {
     }
 }
 
-/// The size to request for a session's input pipe, in bytes. The system may allow less (`pipe-max-size` in
-/// `pipe(7)`).
+/// The size to request for a session's input pipe, in bytes. The system may allow less
+/// (`pipe-max-size` in `pipe(7)`).
 const PIPE_BYTES: usize = 1024 * 1024;
 
 /// The raw streams and the exit status of one session on a host.
@@ -319,7 +325,8 @@ pub(crate) trait Transport: Send + Sync {
     fn prewarm(&self, _sessions: usize) {}
 }
 
-/// Creates a pipe for a session's input. Returns its writing end, and its reading end for another process.
+/// Creates a pipe for a session's input. Returns its writing end, and its reading end for another
+/// process.
 pub(crate) fn input_pipe() -> io::Result<(pipe::Sender, OwnedFd)> {
     let (sender, receiver) = pipe::pipe()?;
     // Ignore errors, because a smaller pipe only needs more writes.
@@ -327,9 +334,9 @@ pub(crate) fn input_pipe() -> io::Result<(pipe::Sender, OwnedFd)> {
     Ok((sender, receiver.into_blocking_fd()?))
 }
 
-/// Moves up to `length` bytes from the current position of `file` into `pipe` with `splice(2)`. Returns the
-/// number of bytes moved, which is 0 at the end of the file. Fails with `InvalidInput` if the file system does
-/// not support splicing.
+/// Moves up to `length` bytes from the current position of `file` into `pipe` with `splice(2)`.
+/// Returns the number of bytes moved, which is 0 at the end of the file. Fails with `InvalidInput`
+/// if the file system does not support splicing.
 pub(crate) async fn splice_into(
     pipe: &mut pipe::Sender,
     file: &File,

@@ -2,8 +2,8 @@
 
 use crate::ssh::host::Command;
 
-/// The paths of raptor's files on a machine. The default value has the real paths. Tests put them below a
-/// temporary directory.
+/// The paths of raptor's files on a machine. The default value has the real paths. Tests put them
+/// below a temporary directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InstallPaths {
     root: String,
@@ -26,8 +26,8 @@ impl InstallPaths {
         &self.root
     }
 
-    /// Returns the command that runs `raptor agent VERB` with the installed binary and the machine's home
-    /// directory.
+    /// Returns the command that runs `raptor agent VERB` with the installed binary and the
+    /// machine's home directory.
     pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
         let binary = self.active_binary();
         let home = self.home();
@@ -36,7 +36,8 @@ impl InstallPaths {
         command
     }
 
-    /// Returns the directory that holds the installed releases, the `current` symlink and the boot script.
+    /// Returns the directory that holds the installed releases, the `current` symlink and the boot
+    /// script.
     pub fn install_directory(&self) -> String {
         self.under_root("/usr/local/lib/raptor")
     }
@@ -61,8 +62,8 @@ impl InstallPaths {
         self.under_root("/var/lib/raptor")
     }
 
-    /// Returns the path of the sudoers file that lets login users reach the agent without a password. Its name
-    /// sorts last, because sudo follows the last matching rule.
+    /// Returns the path of the sudoers file that lets login users reach the agent without a
+    /// password. Its name sorts last, because sudo follows the last matching rule.
     pub fn sudoers_file(&self) -> String {
         self.under_root("/etc/sudoers.d/zz-raptor")
     }

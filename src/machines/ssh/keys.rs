@@ -1,7 +1,8 @@
 //! Unlocks the user's private SSH keys.
 //!
-//! Without a terminal, ssh silently skips a key that needs a passphrase. This module finds such keys, asks once
-//! for each passphrase, and keeps the unlocked key in a file that exists only in memory.
+//! Without a terminal, ssh silently skips a key that needs a passphrase. This module finds such
+//! keys, asks once for each passphrase, and keeps the unlocked key in a file that exists only in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,8 +38,8 @@ const KEYS_MAX: usize = 8;
 
 /// A temporary file for a secret, which exists as long as this value.
 ///
-/// On Linux the file is in memory. On macOS it is in the directory of the SSH control sockets, where the next
-/// command removes what a killed command has left.
+/// On Linux the file is in memory. On macOS it is in the directory of the SSH control sockets,
+/// where the next command removes what a killed command has left.
 #[derive(Debug)]
 pub struct SecretFile {
     file: File,
@@ -69,7 +70,8 @@ impl SecretFile {
         Ok(secret)
     }
 
-    /// Returns a path under which other processes of this user can open the file, while this process runs.
+    /// Returns a path under which other processes of this user can open the file, while this
+    /// process runs.
     pub fn path(&self) -> PathBuf {
         let in_memory = || format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd());
         self.on_disk.clone().unwrap_or_else(|| in_memory().into())
@@ -85,13 +87,14 @@ impl Drop for SecretFile {
     }
 }
 
-/// A callback that is given the path of a private key just before the user is asked for its passphrase.
+/// A callback that is given the path of a private key just before the user is asked for its
+/// passphrase.
 pub type PassphraseCallback = fn(&Path);
 
 /// Allows this process to ask for the passphrases of SSH keys at its terminal.
 ///
-/// This does nothing on macOS, where the unlocked key would be written to disk. Errors there recommend
-/// `ssh-add` instead.
+/// This does nothing on macOS, where the unlocked key would be written to disk. Errors there
+/// recommend `ssh-add` instead.
 pub fn allow_passphrase_prompts(announce: PassphraseCallback) {
     if Platform::CURRENT == Platform::Linux {
         let _set_before = ANNOUNCE.set(announce);
@@ -107,8 +110,8 @@ pub async fn unlock_before_connecting(target: &SshTarget) {
     }
 }
 
-/// Returns an unlocked copy of the private key in `file`, and asks for its passphrase the first time. Returns
-/// `None` if prompts are not allowed, or if unlocking has failed.
+/// Returns an unlocked copy of the private key in `file`, and asks for its passphrase the first
+/// time. Returns `None` if prompts are not allowed, or if unlocking has failed.
 pub(crate) async fn unlock(file: &Path) -> Option<Arc<SecretFile>> {
     let announce = ANNOUNCE.get()?;
     // Hold the lock during the prompt, so that concurrent callers get the same result.
@@ -122,7 +125,8 @@ pub(crate) async fn unlock(file: &Path) -> Option<Arc<SecretFile>> {
     key
 }
 
-/// Returns the key in `file` if it was unlocked before. Without a `file`, returns any key that was unlocked.
+/// Returns the key in `file` if it was unlocked before. Without a `file`, returns any key that was
+/// unlocked.
 pub(crate) async fn previously_unlocked(file: Option<&Path>) -> Option<Arc<SecretFile>> {
     ANNOUNCE.get()?;
     let keys = UNLOCKED_KEYS.lock().await;
@@ -132,8 +136,8 @@ pub(crate) async fn previously_unlocked(file: Option<&Path>) -> Option<Arc<Secre
     }
 }
 
-/// Copies a private key into a [`SecretFile`], and removes its passphrase with `ssh-keygen`, which prompts the
-/// user.
+/// Copies a private key into a [`SecretFile`], and removes its passphrase with `ssh-keygen`, which
+/// prompts the user.
 async fn decrypt_key(file: &Path) -> Option<SecretFile> {
     let is_short = std::fs::metadata(file).is_ok_and(|metadata| metadata.len() <= KEY_LENGTH_MAX);
     if !is_short {
@@ -154,8 +158,8 @@ async fn decrypt_key(file: &Path) -> Option<SecretFile> {
     None
 }
 
-/// Returns [`SshCause::KeyLocked`] for the first key of `target` that needs a passphrase and is not in an
-/// ssh-agent.
+/// Returns [`SshCause::KeyLocked`] for the first key of `target` that needs a passphrase and is not
+/// in an ssh-agent.
 pub(crate) async fn locked_key_error(target: &SshTarget) -> Option<SshCause> {
     for file in key_files(target).await {
         if is_locked(&file).await && !is_in_agent(&file).await {
@@ -175,7 +179,8 @@ async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
         locked.get_or_insert(file);
     }
 
-    // The ssh-agent may hold other keys. ssh offers those only if the target names no identity file.
+    // The ssh-agent may hold other keys. ssh offers those only if the target names no identity
+    // file.
     let (agent_has_keys, _) = run(Command::new("ssh-add").arg("-l")).await;
     if agent_has_keys && target.identity_file.is_none() {
         return None;
@@ -198,7 +203,8 @@ async fn is_locked(file: &Path) -> bool {
     !opens && message.contains("passphrase")
 }
 
-/// Returns whether the user's ssh-agent holds the key in `file`, so that ssh can use it without a passphrase.
+/// Returns whether the user's ssh-agent holds the key in `file`, so that ssh can use it without a
+/// passphrase.
 async fn is_in_agent(file: &Path) -> bool {
     let (_, output) = run(Command::new("ssh-keygen").arg("-lf").arg(file)).await;
     let (_, held) = run(Command::new("ssh-add").arg("-l")).await;
@@ -206,7 +212,8 @@ async fn is_in_agent(file: &Path) -> bool {
     fingerprint.is_some_and(|fingerprint| held.contains(fingerprint))
 }
 
-/// Runs `command`. Returns whether it succeeded, and its standard output followed by its standard error.
+/// Runs `command`. Returns whether it succeeded, and its standard output followed by its standard
+/// error.
 async fn run(command: &mut Command) -> (bool, String) {
     let Ok(output) = command.stdin(Stdio::null()).kill_on_drop(true).output().await else {
         return (false, String::new());

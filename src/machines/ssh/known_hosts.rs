@@ -1,7 +1,7 @@
 //! Manages raptor's own `known_hosts` file, and queries the user's SSH configuration with `ssh -G`.
 //!
-//! ssh itself adds keys to raptor's file (`accept-new`). This module adds keys that are known in advance, reads
-//! keys for the document, and removes the keys of destroyed machines.
+//! ssh itself adds keys to raptor's file (`accept-new`). This module adds keys that are known in
+//! advance, reads keys for the document, and removes the keys of destroyed machines.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,8 +35,8 @@ impl KnownHosts {
         Self { path: path.into() }
     }
 
-    /// Returns the keys that are recorded for the host `name`, each as `TYPE BASE64`. A missing file counts as
-    /// empty.
+    /// Returns the keys that are recorded for the host `name`, each as `TYPE BASE64`. A missing
+    /// file counts as empty.
     ///
     /// # Errors
     ///
@@ -139,8 +139,8 @@ fn without_host(text: &str, name: &str) -> String {
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Returns the known keys of a connected host, each as `TYPE BASE64`. The list is empty if ssh verified the
-/// host through a certificate authority, or if the lookup fails.
+/// Returns the known keys of a connected host, each as `TYPE BASE64`. The list is empty if ssh
+/// verified the host through a certificate authority, or if the lookup fails.
 pub(crate) async fn known_keys(target: &SshTarget) -> Vec<String> {
     let name = match &target.host_key_alias {
         Some(alias) => alias.clone(),
@@ -168,8 +168,8 @@ pub(crate) async fn known_keys(target: &SshTarget) -> Vec<String> {
     keys
 }
 
-/// Returns the jump hosts that the user's `ssh_config` sets for `target`, in the order in which they are
-/// passed. A `ProxyCommand` is returned as one descriptive entry.
+/// Returns the jump hosts that the user's `ssh_config` sets for `target`, in the order in which
+/// they are passed. A `ProxyCommand` is returned as one descriptive entry.
 pub(crate) async fn configured_jumps(target: &SshTarget) -> Vec<String> {
     let Some(config) = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await
     else {
@@ -190,8 +190,9 @@ pub(crate) async fn configured_jumps(target: &SshTarget) -> Vec<String> {
     Vec::new()
 }
 
-/// Returns the whole chain of jump hosts that the user's `ssh_config` sets for `target`, including the jump
-/// hosts of jump hosts. Connecting through them explicitly records their keys like those of any other host.
+/// Returns the whole chain of jump hosts that the user's `ssh_config` sets for `target`, including
+/// the jump hosts of jump hosts. Connecting through them explicitly records their keys like those
+/// of any other host.
 ///
 /// The list is empty if the configuration uses a `ProxyCommand`.
 pub(crate) async fn jumps_to_record(target: &SshTarget) -> Vec<SshDestination> {
@@ -210,7 +211,8 @@ pub(crate) async fn jumps_to_record(target: &SshTarget) -> Vec<SshDestination> {
     jumps
 }
 
-/// Returns the user name and the port that ssh uses for `target`, taking the user's `ssh_config` into account.
+/// Returns the user name and the port that ssh uses for `target`, taking the user's `ssh_config`
+/// into account.
 pub(crate) async fn configured_login(target: &SshTarget) -> (Option<String>, Option<u16>) {
     let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let (user, port) = login_in(&config.unwrap_or_default());
@@ -218,8 +220,8 @@ pub(crate) async fn configured_login(target: &SshTarget) -> (Option<String>, Opt
     (destination.user.clone().or(user), destination.port.or(port))
 }
 
-/// Returns the destination of `target` with the user name, host name and port from this user's `ssh_config`.
-/// The result also works on hosts that lack this configuration.
+/// Returns the destination of `target` with the user name, host name and port from this user's
+/// `ssh_config`. The result also works on hosts that lack this configuration.
 pub async fn resolved_destination(target: &SshTarget) -> SshDestination {
     let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let config = config.unwrap_or_default();
@@ -256,8 +258,8 @@ fn value_in(config: &str, key: &str) -> Option<String> {
     lines.find(|(word, _)| *word == key).map(|(_, value)| value.trim().to_owned())
 }
 
-/// Returns the name under which ssh looks up the host key of `target`. The user's `ssh_config` may change that
-/// name.
+/// Returns the name under which ssh looks up the host key of `target`. The user's `ssh_config` may
+/// change that name.
 async fn configured_name(target: &SshTarget) -> Option<String> {
     let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await?;
     host_key_name_in(&config)
@@ -280,8 +282,8 @@ fn files() -> Vec<PathBuf> {
     users.chain(GLOBAL_FILES.map(PathBuf::from)).filter(|file| file.is_file()).collect()
 }
 
-/// Returns `TYPE BASE64` from a `known_hosts` line. Returns `None` for a comment, or for a line with a marker
-/// such as `@cert-authority`.
+/// Returns `TYPE BASE64` from a `known_hosts` line. Returns `None` for a comment, or for a line
+/// with a marker such as `@cert-authority`.
 fn key_of(line: &str) -> Option<String> {
     let mut fields = line.split_whitespace();
     if fields.next()?.starts_with(['#', '@']) {

@@ -1,5 +1,5 @@
-//! Implements [`Host`](crate::ssh::Host) for the host on which raptor runs. It uses the same shell code as SSH,
-//! without a network.
+//! Implements [`Host`](crate::ssh::Host) for the host on which raptor runs. It uses the same shell
+//! code as SSH, without a network.
 
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -1,5 +1,6 @@
-//! Implements [`Host`](crate::ssh::Host) with the system's `ssh`, so that the user's configuration, keys,
-//! ssh-agent and jump hosts apply. One master process keeps the connection open for all sessions.
+//! Implements [`Host`](crate::ssh::Host) with the system's `ssh`, so that the user's configuration,
+//! keys, ssh-agent and jump hosts apply. One master process keeps the connection open for all
+//! sessions.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -48,8 +49,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 const STDERR_BYTES_MAX: usize = 16 * 1024;
 
-/// An open SSH connection to a host. Dropping it and its streams closes the connection and terminates its
-/// commands.
+/// An open SSH connection to a host. Dropping it and its streams closes the connection and
+/// terminates its commands.
 pub struct OpenSshHost {
     target: SshTarget,
     /// The destination as `[USER@]HOST[:PORT]`, under which its sudo password is kept.
@@ -58,12 +59,13 @@ pub struct OpenSshHost {
 }
 
 impl OpenSshHost {
-    /// Connects and logs in to `target`. Waits if too many handshakes are in progress, and asks for a key's
-    /// passphrase if that is needed and allowed.
+    /// Connects and logs in to `target`. Waits if too many handshakes are in progress, and asks for
+    /// a key's passphrase if that is needed and allowed.
     ///
     /// # Errors
     ///
-    /// Fails if the host is unreachable, if its host key is not accepted, or if it rejects the login.
+    /// Fails if the host is unreachable, if its host key is not accepted, or if it rejects the
+    /// login.
     pub async fn connect(mut target: SshTarget) -> Result<Self, HostError> {
         if target.secret_key.is_none() {
             target.secret_key = previously_unlocked(target.identity_file.as_deref()).await;
@@ -95,8 +97,8 @@ impl OpenSshHost {
         }
     }
 
-    /// Returns the host's keys from raptor's and the user's `known_hosts` files, each as `TYPE BASE64`. The
-    /// list is empty if a certificate authority verifies the host.
+    /// Returns the host's keys from raptor's and the user's `known_hosts` files, each as
+    /// `TYPE BASE64`. The list is empty if a certificate authority verifies the host.
     pub async fn host_keys(&self) -> Vec<String> {
         known_keys(&self.target).await
     }
@@ -119,8 +121,8 @@ impl SessionHost for OpenSshHost {
     }
 }
 
-/// Returns the pause before the next connection attempt. It is random, because other connections were dropped
-/// at the same moment.
+/// Returns the pause before the next connection attempt. It is random, because other connections
+/// were dropped at the same moment.
 fn retry_pause(retries: u32) -> Duration {
     let mut random = [0u8; 1];
     // If this fails, all connections merely wait equally long.
@@ -155,8 +157,8 @@ impl Connection {
             .map_err(|source| SshCause::LocalFile { path: target.known_hosts.clone(), source })?;
 
         let master = start_master(target).await.map_err(|cause| match cause {
-            // raptor has just written the conflicting line itself, so advising the user to remove it would not
-            // help.
+            // raptor has just written the conflicting line itself, so advising the user to remove
+            // it would not help.
             SshCause::HostKeyChanged { .. } | SshCause::HostKeyUnknown
                 if !target.host_keys.is_empty() =>
             {
@@ -185,15 +187,16 @@ impl Connection {
     }
 }
 
-/// Starts a master process for `target`. Retries if a busy host drops the connection, and once with a longer
-/// timeout if the host seems slow.
+/// Starts a master process for `target`. Retries if a busy host drops the connection, and once with
+/// a longer timeout if the host seems slow.
 async fn start_master(target: &SshTarget) -> Result<MasterProcess, SshCause> {
     let mut target = target.clone();
     let mut retries = 0;
     loop {
         let permit = acquire_handshake_permit(&target.via).await;
         match MasterProcess::start(&target).await {
-            // ssh has one timeout for a host that is off and for a slow one, so only its error tells them apart.
+            // ssh has one timeout for a host that is off and for a slow one, so only its error
+            // tells them apart.
             Err(cause)
                 if cause.may_be_slow_login() && target.stall_timeout() < target.login_timeout =>
             {
@@ -226,7 +229,8 @@ impl SessionFactory {
         Self { session, sessions: SessionLimit::new(), master: Arc::new(master), target }
     }
 
-    /// Opens a session. If the host allows no more sessions on this connection, opens it on a new connection.
+    /// Opens a session. If the host allows no more sessions on this connection, opens it on a new
+    /// connection.
     async fn open(self, command_line: String) -> Result<Channel, SshCause> {
         let target = Arc::clone(&self.target);
         match self.open_on_this_connection(command_line.clone()).await {
@@ -294,7 +298,8 @@ impl Transport for Connection {
     }
 }
 
-/// Converts the `error` of a session into its cause, and checks whether the whole connection is lost.
+/// Converts the `error` of a session into its cause, and checks whether the whole connection is
+/// lost.
 async fn session_failure(master: &MasterProcess, error: openssh::Error) -> SshCause {
     let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
     let detail = format!("{error}{}", reason.unwrap_or_default());
@@ -326,7 +331,8 @@ impl MasterProcess {
     /// Connects and waits until sessions can be opened.
     async fn start(target: &SshTarget) -> Result<Self, SshCause> {
         let started = Self::launch(target).await?;
-        // Wait a little longer than ssh's own timeout, because its error says which host has stalled.
+        // Wait a little longer than ssh's own timeout, because its error says which host has
+        // stalled.
         match timeout(target.login_timeout + EXIT_TIMEOUT, started.wait_for_socket()).await {
             Ok(true) => Ok(started),
             Ok(false) => Err(connect_failure(target, &started.collected_stderr().await).await),
@@ -361,8 +367,8 @@ impl MasterProcess {
         matches!(lock(&self.child).try_wait(), Ok(None))
     }
 
-    /// Returns whether the process is still running after a short wait. When a connection breaks, its sessions
-    /// fail a moment before the process exits.
+    /// Returns whether the process is still running after a short wait. When a connection breaks,
+    /// its sessions fail a moment before the process exits.
     async fn stays_alive(&self) -> bool {
         let has_exited = || std::future::ready(if self.is_alive() { None } else { Some(()) });
         retry_until(EXIT_TIMEOUT, POLL_INTERVAL, has_exited).await.is_none()
@@ -434,12 +440,13 @@ async fn collect_stderr(pipe: std::io::Result<Receiver>, stderr: Arc<Mutex<Vec<u
     }
 }
 
-/// The maximum length of the control directory's path, in bytes. A Unix socket's path has at most 107 bytes on
-/// Linux and 103 elsewhere. ssh temporarily adds 17 bytes, and the socket's name has at most 32.
+/// The maximum length of the control directory's path, in bytes. A Unix socket's path has at most
+/// 107 bytes on Linux and 103 elsewhere. ssh temporarily adds 17 bytes, and the socket's name has
+/// at most 32.
 const DIRECTORY_LENGTH_MAX: usize = 50;
 
-/// Returns an unused path in the private directory for control sockets, and creates that directory if
-/// necessary.
+/// Returns an unused path in the private directory for control sockets, and creates that directory
+/// if necessary.
 pub(crate) fn new_socket_path() -> Result<PathBuf, SshCause> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     static CLEANUP: Once = Once::new();
@@ -459,14 +466,14 @@ pub fn remove_unused_control_directory() {
     }
 }
 
-/// Returns the directory for control sockets: below the user's `runtime` directory if that is usable, or else
-/// below `/run` or `/tmp`.
+/// Returns the directory for control sockets: below the user's `runtime` directory if that is
+/// usable, or else below `/run` or `/tmp`.
 fn control_directory(runtime: Option<PathBuf>) -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
     if let Some(runtime) = runtime {
         let directory = runtime.join("raptor");
-        // `sudo` and `su` may keep another user's variable. That user could not use a directory that this
-        // process creates there.
+        // `sudo` and `su` may keep another user's variable. That user could not use a directory
+        // that this process creates there.
         let is_own = || {
             fs::metadata(&runtime).is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
         };
@@ -484,8 +491,8 @@ fn control_directory(runtime: Option<PathBuf>) -> PathBuf {
     control_directory_in(Path::new(if may_write_run { "/run" } else { "/tmp" }), user)
 }
 
-/// Returns the control directory of `user` within a directory that all users share. If someone else has taken
-/// the usual name, a name with a random suffix is used.
+/// Returns the control directory of `user` within a directory that all users share. If someone else
+/// has taken the usual name, a name with a random suffix is used.
 fn control_directory_in(shared: &Path, user: u32) -> PathBuf {
     let usual = shared.join(format!("raptor-{user}"));
     let owner =

@@ -1,9 +1,9 @@
-//! Starts child processes that die with this process, even if it is killed. This is the only module of the
-//! crate with unsafe code.
+//! Starts child processes that die with this process, even if it is killed. This is the only module
+//! of the crate with unsafe code.
 //!
-//! Linux ties the request to the *thread* that forked (`prctl(2)`, `PR_SET_PDEATHSIG`): the child gets the
-//! signal when that thread exits, not when the process does. So one thread starts all such children, and lives
-//! as long as the process.
+//! Linux ties the request to the *thread* that forked (`prctl(2)`, `PR_SET_PDEATHSIG`): the child
+//! gets the signal when that thread exits, not when the process does. So one thread starts all such
+//! children, and lives as long as the process.
 #![allow(unsafe_code)]
 
 use std::process::{Child, Command};
@@ -32,8 +32,8 @@ fn spawner_channel() -> io::Result<mpsc::Sender<ForkRequest>> {
         return Ok(lock(sender).clone());
     }
     let (sender, requests) = mpsc::channel::<ForkRequest>();
-    // Two concurrent first callers may both start a thread. The surplus thread exits when its sender is
-    // dropped, before it has started any child.
+    // Two concurrent first callers may both start a thread. The surplus thread exits when its
+    // sender is dropped, before it has started any child.
     thread::Builder::new().name("ssh-starter".to_owned()).spawn(move || {
         for mut request in requests {
             kill_on_parent_death(&mut request.command);
@@ -55,17 +55,19 @@ fn kill_on_parent_death(command: &mut Command) {
     let parent = rustix::process::getpid();
     let ask = move || {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-        // The parent may have died before the request was active; then nobody would send the signal.
+        // The parent may have died before the request was active; then nobody would send the
+        // signal.
         if rustix::process::getppid() == Some(parent) {
             Ok(())
         } else {
             Err(io::Error::from_raw_os_error(rustix::io::Errno::SRCH.raw_os_error()))
         }
     };
-    // SAFETY: `pre_exec` requires that the closure only does what is safe between fork and exec in a process
-    // that had several threads: no locks, no allocation, only async-signal-safe calls. `ask` makes two system
-    // calls (prctl, getppid) through rustix, which wraps them without locks or allocation; it captures one
-    // integer by value; its errors contain only an error number, which needs no allocation.
+    // SAFETY: `pre_exec` requires that the closure only does what is safe between fork and exec in
+    // a process that had several threads: no locks, no allocation, only async-signal-safe calls.
+    // `ask` makes two system calls (prctl, getppid) through rustix, which wraps them without locks
+    // or allocation; it captures one integer by value; its errors contain only an error number,
+    // which needs no allocation.
     unsafe {
         command.pre_exec(ask);
     }

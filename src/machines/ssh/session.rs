@@ -1,7 +1,7 @@
 //! Separates the output of a command on a host from what was printed before it started.
 //!
-//! The login, its shell startup files and sudo write to the same two streams as the command. The command
-//! therefore first prints a random mark on both streams.
+//! The login, its shell startup files and sudo write to the same two streams as the command. The
+//! command therefore first prints a random mark on both streams.
 
 use std::future::poll_fn;
 use std::io;
@@ -56,8 +56,8 @@ struct SessionOutput {
 }
 
 impl Session {
-    /// Wraps the streams of a command that prints `mark` first. Reading fails if the mark does not arrive
-    /// within `begin_timeout`.
+    /// Wraps the streams of a command that prints `mark` first. Reading fails if the mark does not
+    /// arrive within `begin_timeout`.
     pub(crate) fn new(
         channel: Channel,
         mark: &OutputMark,
@@ -105,8 +105,8 @@ impl Session {
         Ok(CommandOutput { status, stdout, stderr: stderr.own })
     }
 
-    /// Polls for the exit status and the standard error of the command. This replaces [`Self::finish`] for
-    /// callers that have read standard output themselves.
+    /// Polls for the exit status and the standard error of the command. This replaces
+    /// [`Self::finish`] for callers that have read standard output themselves.
     pub(crate) fn poll_exit(
         &mut self,
         context: &mut Context<'_>,
@@ -181,8 +181,8 @@ async fn read_bounded(
     }
 }
 
-/// Converts the I/O error of a session's stream into the [`SshCause`] that it wraps, or else into a lost
-/// connection.
+/// Converts the I/O error of a session's stream into the [`SshCause`] that it wraps, or else into a
+/// lost connection.
 pub(crate) fn stream_error(error: io::Error) -> SshCause {
     let other = |error: io::Error| SshCause::Disconnected { detail: error.to_string() };
     error.downcast::<SshCause>().unwrap_or_else(other)

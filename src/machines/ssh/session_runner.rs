@@ -1,5 +1,5 @@
-//! Implements [`Host`] on top of any transport: runs commands and scripts, and connects streams. Also limits
-//! the number of simultaneous handshakes and sessions.
+//! Implements [`Host`] on top of any transport: runs commands and scripts, and connects streams.
+//! Also limits the number of simultaneous handshakes and sessions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,22 +29,23 @@ use crate::ssh::shell::{
 use crate::ssh::sudo::{SudoAttempt, SudoAuth};
 use crate::ssh::upload::upload;
 
-/// The maximum number of simultaneous SSH handshakes. Each takes about 65 ms of CPU time with the default key
-/// exchange of OpenSSH 9.2, so more would only slow each other down.
+/// The maximum number of simultaneous SSH handshakes. Each takes about 65 ms of CPU time with the
+/// default key exchange of OpenSSH 9.2, so more would only slow each other down.
 pub(crate) const HANDSHAKES_MAX: usize = 32;
 
-/// The maximum number of simultaneous sessions on one connection. This is below sshd's default `MaxSessions` of
-/// 10.
+/// The maximum number of simultaneous sessions on one connection. This is below sshd's default
+/// `MaxSessions` of 10.
 pub(crate) const SESSIONS_MAX: usize = 8;
 
 static HANDSHAKES: Semaphore = Semaphore::const_new(HANDSHAKES_MAX);
 
-/// The maximum number of simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd
-/// randomly drops connections from the tenth on, and other users log in there too.
+/// The maximum number of simultaneous handshakes through one jump host. With the default
+/// `MaxStartups`, sshd randomly drops connections from the tenth on, and other users log in there
+/// too.
 pub(crate) const JUMP_HANDSHAKES_MAX: usize = 4;
 
-/// The semaphores that limit handshakes, keyed by jump host. Entries are never removed, because a process uses
-/// few jump hosts.
+/// The semaphores that limit handshakes, keyed by jump host. Entries are never removed, because a
+/// process uses few jump hosts.
 static JUMP_SEMAPHORES: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
 /// A view of a host with everything needed to run commands on it.
@@ -63,7 +64,8 @@ pub(crate) struct SessionRunner<'a> {
 pub(crate) trait SessionHost: Send + Sync {
     fn runner(&self) -> SessionRunner<'_>;
 
-    /// Implements [`Host::reconnect`]. The default does nothing, which suits a host without a connection.
+    /// Implements [`Host::reconnect`]. The default does nothing, which suits a host without a
+    /// connection.
     async fn test_new_connection(&self) -> Result<(), HostError> {
         Ok(())
     }
@@ -102,8 +104,8 @@ impl<T: SessionHost> Host for T {
     async fn connect_to_agent(&self, sudo: bool) -> Result<BoxedStream, SshCause> {
         let runner = self.runner();
 
-        // Try without the password of `--ask-sudo-pass` first. It may be meant for other hosts, while this
-        // login can reach the agent without a password.
+        // Try without the password of `--ask-sudo-pass` first. It may be meant for other hosts,
+        // while this login can reach the agent without a password.
         if runner.sudo.has_password_for_all() {
             let passwordless = SudoAuth::default();
             let result =
@@ -167,8 +169,8 @@ impl SessionRunner<'_> {
         loop {
             let attempt = self.sudo.password_to_try(self.login);
             let mut session = self.start(program, Some(&attempt)).await?;
-            // Without a prompt, do not wait for the start. That costs a round trip, and the caller gets the
-            // same error when it reads.
+            // Without a prompt, do not wait for the start. That costs a round trip, and the caller
+            // gets the same error when it reads.
             if !self.sudo.has_prompt() {
                 return Ok(session);
             }
@@ -182,8 +184,8 @@ impl SessionRunner<'_> {
         }
     }
 
-    /// Starts a command once. A sudo password is sent twice ahead of the command's input: once to test it, and
-    /// once for the real sudo.
+    /// Starts a command once. A sudo password is sent twice ahead of the command's input: once to
+    /// test it, and once for the real sudo.
     async fn start(
         self,
         program: &MarkedProgram,
@@ -214,15 +216,16 @@ impl SessionRunner<'_> {
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(mark.line().as_bytes());
-            // Ignore errors, because a session that exits before it has read the lines reports the reason
-            // itself.
+            // Ignore errors, because a session that exits before it has read the lines reports the
+            // reason itself.
             let _ = session.stdin.write_all(&lines).await;
             let _ = session.stdin.flush().await;
         }
         Ok(session)
     }
 
-    /// Runs the shell code in `program` until it exits or `limit` has passed, and returns its output.
+    /// Runs the shell code in `program` until it exits or `limit` has passed, and returns its
+    /// output.
     async fn execute(
         self,
         program: Zeroizing<String>,
@@ -234,8 +237,9 @@ impl SessionRunner<'_> {
         let mut session = self.start_session(&guarded_program(program.len()), sudo).await?;
 
         let work = async {
-            // Ignore write errors, because the exit status explains an early exit better than a broken pipe
-            // does. Keep standard input open, because closing it would terminate the command.
+            // Ignore write errors, because the exit status explains an early exit better than a
+            // broken pipe does. Keep standard input open, because closing it would terminate the
+            // command.
             let _ = session.stdin.write_all(program.as_bytes()).await;
             let _ = session.stdin.flush().await;
             session.finish(observer).await
@@ -244,7 +248,8 @@ impl SessionRunner<'_> {
     }
 }
 
-/// The standard input and output of a session as one stream. Dropping it closes the command's input.
+/// The standard input and output of a session as one stream. Dropping it closes the command's
+/// input.
 struct SessionStream {
     session: Session,
     /// Whether the exit status has been read, which is possible only once.
@@ -268,8 +273,8 @@ impl AsyncRead for SessionStream {
 }
 
 impl SessionStream {
-    /// Polls for the exit status after the command has closed its output. A failure becomes an I/O error that
-    /// wraps an [`SshCause`].
+    /// Polls for the exit status after the command has closed its output. A failure becomes an I/O
+    /// error that wraps an [`SshCause`].
     fn poll_ending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.has_ended {
             return Poll::Ready(Ok(()));
@@ -280,7 +285,8 @@ impl SessionStream {
             Ok(output) if output.status == 0 => None,
             Ok(output) => {
                 let message = output.stderr_summary();
-                // If the shell cannot run a command, its message starts with the mark. Remove that prefix.
+                // If the shell cannot run a command, its message starts with the mark. Remove that
+                // prefix.
                 let message = message
                     .rsplit_once(": exec: ")
                     .map_or(message.as_str(), |(_, message)| message);
@@ -299,8 +305,8 @@ impl AsyncWrite for SessionStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match Pin::new(&mut self.session.stdin).poll_write(context, bytes) {
-            // The command has exited. Reading returns its last output and its status, which explain more than
-            // the broken pipe does.
+            // The command has exited. Reading returns its last output and its status, which explain
+            // more than the broken pipe does.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Poll::Ready(Ok(bytes.len()))
             }
@@ -313,7 +319,8 @@ impl AsyncWrite for SessionStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Replace the pipe, because it closes only when it is dropped. Shutting it down does nothing.
+        // Replace the pipe, because it closes only when it is dropped. Shutting it down does
+        // nothing.
         let flushed = std::task::ready!(Pin::new(&mut self.session.stdin).poll_shutdown(context));
         self.session.stdin = SessionInput::Other(Box::new(tokio::io::sink()));
         Poll::Ready(flushed)
@@ -353,7 +360,8 @@ impl SessionLimit {
         Self(Arc::new(Semaphore::new(SESSIONS_MAX)))
     }
 
-    /// Waits until another session may be opened. The permit must be held until that session closes.
+    /// Waits until another session may be opened. The permit must be held until that session
+    /// closes.
     pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).acquire_owned().await.ok()
     }

@@ -6,8 +6,8 @@
 //! line, because it gets an empty one. It also works if such a file starts another shell, because
 //! that shell then runs the command line.
 //!
-//! Every program first writes a mark to both outputs. The text before the mark comes from the login, such as a
-//! greeting or a warning of sudo.
+//! Every program first writes a mark to both outputs. The text before the mark comes from the
+//! login, such as a greeting or a warning of sudo.
 //!
 //! All data in shell code must be quoted with [`quote`] (POSIX.1-2024, XCU 2.2).
 
@@ -16,11 +16,12 @@ pub use raptor_model::shell::quote;
 use crate::ssh::InstallPaths;
 use crate::ssh::error::SshCause;
 
-/// The last line of every script. [`GUARD`] does not start a script without it, because that script is
-/// incomplete.
+/// The last line of every script. [`GUARD`] does not start a script without it, because that script
+/// is incomplete.
 const END_MARKER: &str = "#raptor-end";
 
-/// The lines that precede a command line, to satisfy shell startup files that read from standard input.
+/// The lines that precede a command line, to satisfy shell startup files that read from standard
+/// input.
 const EMPTY_LINES: &str = "\n\n\n";
 
 /// A command that reads the first non-empty line of standard input, and runs it.
@@ -36,11 +37,12 @@ macro_rules! with_mark {
     };
 }
 
-/// Shell code that reads a script of `$1` bytes from standard input, and runs it in its own process group.
+/// Shell code that reads a script of `$1` bytes from standard input, and runs it in its own process
+/// group.
 ///
-/// If standard input closes before the script has finished, the group is killed: the caller has then dropped
-/// the call, was killed, or lost the connection. `head -c` must be the only reader before the watching `read`,
-/// because busybox's `head` reads ahead.
+/// If standard input closes before the script has finished, the group is killed: the caller has
+/// then dropped the call, was killed, or lost the connection. `head -c` must be the only reader
+/// before the watching `read`, because busybox's `head` reads ahead.
 const GUARD: &str = with_mark!(concat!(
     "p=$(head -c \"$1\"); case $p in *\"#raptor-end\") ;; *) exit 255;; esac; exec 3<&0; ",
     "if command -v setsid >/dev/null 2>&1; then s=setsid; g=-; else s=; g=; fi; ",
@@ -50,11 +52,12 @@ const GUARD: &str = with_mark!(concat!(
     "exec 3<&-; wait $c; r=$?; kill $w 2>/dev/null; exit $r",
 ));
 
-/// Shell code that receives a file. `$1` is its path, `$2` its mode, `$3` its length and `$4` its SHA-256.
+/// Shell code that receives a file. `$1` is its path, `$2` its mode, `$3` its length and `$4` its
+/// SHA-256.
 ///
-/// If the host already has the file, the code sets its mode and prints `same`. Otherwise it prints `send`,
-/// waits for the line `go`, reads the bytes and prints `done`. It writes nothing before `go`, and leaves no
-/// file behind if it fails.
+/// If the host already has the file, the code sets its mode and prints `same`. Otherwise it prints
+/// `send`, waits for the line `go`, reads the bytes and prints `done`. It writes nothing before
+/// `go`, and leaves no file behind if it fails.
 const RECEIVE: &str = with_mark!(concat!(
     "d=$1; t=; ",
     "sum() { if command -v sha256sum >/dev/null 2>&1; then sha256sum <\"$1\"; ",
@@ -74,8 +77,8 @@ const RECEIVE: &str = with_mark!(concat!(
 /// Shell code that runs its arguments as a command on the session's own streams.
 const BRIDGE: &str = with_mark!("exec \"$@\"");
 
-/// Expands to shell code for hosts on which sudo requires a terminal (`requiretty`). It runs `$2` under
-/// `script`, which provides a terminal, and preserves the session's streams.
+/// Expands to shell code for hosts on which sudo requires a terminal (`requiretty`). It runs `$2`
+/// under `script`, which provides a terminal, and preserves the session's streams.
 macro_rules! run_in_terminal {
     () => {
         concat!(
@@ -86,8 +89,9 @@ macro_rules! run_in_terminal {
     };
 }
 
-/// Expands to shell code that exports `SSH_CONNECTION` again at the start of the code in `$1`, because sudo
-/// drops that variable. Modules need it, so that they never ban the operator's address.
+/// Expands to shell code that exports `SSH_CONNECTION` again at the start of the code in `$1`,
+/// because sudo drops that variable. Modules need it, so that they never ban the operator's
+/// address.
 macro_rules! keep_ssh_connection {
     () => {
         concat!(
@@ -97,8 +101,8 @@ macro_rules! keep_ssh_connection {
     };
 }
 
-/// Shell code that runs `sh -c $1` as root: directly if the login user is root, or else through `sudo -n`. If
-/// all goes well, it calls sudo only once, because each call may be slow.
+/// Shell code that runs `sh -c $1` as root: directly if the login user is root, or else through
+/// `sudo -n`. If all goes well, it calls sudo only once, because each call may be slow.
 const ELEVATE: &str = concat!(
     "if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
@@ -111,12 +115,13 @@ const ELEVATE: &str = concat!(
 /// The command that [`ELEVATE`] runs in a terminal.
 const IN_TERMINAL: &str = "eval \"exec sudo -n sh -c $RAPTOR_LINE\" <&3 >&4 2>&5 3<&- 4>&- 5>&-";
 
-/// Shell code like [`ELEVATE`] that expects the sudo password on each of the first two lines of standard input.
+/// Shell code like [`ELEVATE`] that expects the sudo password on each of the first two lines of
+/// standard input.
 ///
-/// The first line is tested with `sudo true`, because after a wrong password sudo would treat the following
-/// input as further attempts. The second line is for the real sudo, which reads byte by byte and leaves the
-/// rest to the command. `-k` makes sure that sudo reads the line. If sudo needs no password, [`SKIP_PASSWORD_LINES`]
-/// skips the line.
+/// The first line is tested with `sudo true`, because after a wrong password sudo would treat the
+/// following input as further attempts. The second line is for the real sudo, which reads byte by
+/// byte and leaves the rest to the command. `-k` makes sure that sudo reads the line. If sudo needs
+/// no password, [`SKIP_PASSWORD_LINES`] skips the line.
 const ELEVATE_WITH_PASSWORD: &str = concat!(
     "IFS= read -r q; if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
@@ -145,13 +150,13 @@ pub(crate) enum Elevation {
     None,
     /// The command runs as root, through sudo without a password if necessary.
     Sudo,
-    /// The command runs as root, through sudo if necessary. The password is on the first two lines of standard
-    /// input.
+    /// The command runs as root, through sudo if necessary. The password is on the first two lines
+    /// of standard input.
     SudoWithPassword,
 }
 
-/// Returns the script that runs `argv` with `stdin` as its input. Fails for an empty `argv`, for NUL bytes, and
-/// for input that is not UTF-8.
+/// Returns the script that runs `argv` with `stdin` as its input. Fails for an empty `argv`, for
+/// NUL bytes, and for input that is not UTF-8.
 pub(crate) fn program_of_command(argv: &[String], stdin: &[u8]) -> Result<String, SshCause> {
     let invalid = |detail: &str| SshCause::Invalid { detail: detail.to_owned() };
     if argv.is_empty() {
@@ -167,7 +172,8 @@ pub(crate) fn program_of_command(argv: &[String], stdin: &[u8]) -> Result<String
     program_of_script(&format!("printf %s {} | {}", quote(text), quote_all(argv)))
 }
 
-/// Wraps `text` for [`GUARD`]. The braces make the shell read the whole script before it runs any of it.
+/// Wraps `text` for [`GUARD`]. The braces make the shell read the whole script before it runs any
+/// of it.
 pub(crate) fn program_of_script(text: &str) -> Result<String, SshCause> {
     if text.contains('\0') {
         return Err(SshCause::Invalid { detail: "the script contains a NUL byte".to_owned() });
@@ -184,8 +190,8 @@ impl OutputMark {
         Self(format!("raptor-{}", data_encoding::HEXLOWER.encode(&random)))
     }
 
-    /// Returns the mark as a line. The command prints this line first, and it also terminates the password
-    /// lines.
+    /// Returns the mark as a line. The command prints this line first, and it also terminates the
+    /// password lines.
     pub(crate) fn line(&self) -> String {
         format!("{}\n", self.0)
     }
@@ -218,8 +224,8 @@ pub(crate) fn receive_program(
     MarkedProgram { text: RECEIVE, arguments, uses_agent_access: false }
 }
 
-/// Returns the program that runs `argv` on the session's own streams. Fails if `argv` is empty or contains a
-/// NUL byte.
+/// Returns the program that runs `argv` on the session's own streams. Fails if `argv` is empty or
+/// contains a NUL byte.
 pub(crate) fn bridge_program(argv: &[String]) -> Result<MarkedProgram, SshCause> {
     program_of_command(argv, b"")?;
     Ok(MarkedProgram { text: BRIDGE, arguments: argv.to_vec(), uses_agent_access: false })
@@ -255,7 +261,8 @@ impl MarkedProgram {
         )
     }
 
-    /// Returns the complete command line for the login shell, which runs the program with `elevation`.
+    /// Returns the complete command line for the login shell, which runs the program with
+    /// `elevation`.
     pub(crate) fn command_line(&self, mark: &OutputMark, elevation: Elevation) -> String {
         let text = match elevation {
             Elevation::SudoWithPassword => format!("{SKIP_PASSWORD_LINES}{}", self.text),
@@ -284,8 +291,9 @@ pub(crate) fn spare_session_command() -> String {
     RUN_LINE_FROM_STDIN.to_owned()
 }
 
-/// Returns the input that makes a [`spare_session_command`] session run `command_line`. Returns `None` if the command has
-/// several lines or is not ASCII, because shells read such input differently.
+/// Returns the input that makes a [`spare_session_command`] session run `command_line`. Returns
+/// `None` if the command has several lines or is not ASCII, because shells read such input
+/// differently.
 pub(crate) fn spare_session_input(command_line: &str) -> Option<String> {
     let is_plain = command_line.is_ascii() && !command_line.contains(['\n', '\0']);
     if !is_plain {

@@ -1,8 +1,8 @@
-//! Converts the error output of `ssh`, of a login shell or of `sudo` into an [`SshCause`]. This module does no
-//! I/O.
+//! Converts the error output of `ssh`, of a login shell or of `sudo` into an [`SshCause`]. This
+//! module does no I/O.
 //!
-//! The recognised messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`). Unknown
-//! messages are shown unchanged.
+//! The recognised messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`).
+//! Unknown messages are shown unchanged.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub(crate) struct SshAttempt {
 
 /// Determines the cause from the error output of an `ssh` that exited before it was connected.
 pub(crate) fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
-    // With a jump host, ssh only sees a pipe. The messages of the inner ssh, which come first, say which host
-    // failed.
+    // With a jump host, ssh only sees a pipe. The messages of the inner ssh, which come first, say
+    // which host failed.
     if let Some(last) = attempt.jumps.last() {
         if stderr.contains("open failed: administratively prohibited") {
             return SshCause::ForwardingForbidden { jump: last.clone() };
@@ -56,16 +56,16 @@ pub(crate) fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
     classify_direct(stderr, attempt.connect_timeout)
 }
 
-/// Returns whether the error output of `ssh` suggests that it connected through a proxy command, as it does for
-/// a jump host.
+/// Returns whether the error output of `ssh` suggests that it connected through a proxy command, as
+/// it does for a jump host.
 pub(crate) fn mentions_proxy_pipe(stderr: &str) -> bool {
     ["by UNKNOWN", "to UNKNOWN", "exchange_identification:"]
         .iter()
         .any(|part| stderr.contains(part))
 }
 
-/// Returns the error output without the outer `ssh`'s complaints about its closed pipe. What remains comes from
-/// the connections to jump hosts.
+/// Returns the error output without the outer `ssh`'s complaints about its closed pipe. What
+/// remains comes from the connections to jump hosts.
 fn text_about_jumps(stderr: &str) -> String {
     let mut lines: Vec<&str> =
         meaningful_lines(stderr).filter(|line| !line.contains(" UNKNOWN port")).collect();
@@ -183,7 +183,8 @@ fn changed_key(stderr: &str) -> SshCause {
     }
 }
 
-/// Returns the part of `text` between the first `start` and the next `end`, or up to the end of `text`.
+/// Returns the part of `text` between the first `start` and the next `end`, or up to the end of
+/// `text`.
 fn between<'text>(text: &'text str, start: &str, end: &str) -> Option<&'text str> {
     let (_, rest) = text.split_once(start)?;
     Some(rest.split_once(end).map_or(rest, |(inner, _)| inner))

@@ -12,8 +12,8 @@ const ATTEMPTS_MAX: u32 = 3;
 
 /// The source of sudo passwords. The default value has no password, and never prompts.
 ///
-/// Clones share the passwords that the user has typed. A typed password is sent only to the login for which it
-/// was typed, because a hostile host could use it on the others.
+/// Clones share the passwords that the user has typed. A typed password is sent only to the login
+/// for which it was typed, because a hostile host could use it on the others.
 #[derive(Debug, Clone, Default)]
 pub struct SudoAuth {
     for_all: Option<SudoPassword>,
@@ -21,8 +21,8 @@ pub struct SudoAuth {
     typed: Arc<Mutex<TypedPasswords>>,
 }
 
-/// A callback that asks the user for a sudo password, and blocks meanwhile. It returns `None` if the user gives
-/// up.
+/// A callback that asks the user for a sudo password, and blocks meanwhile. It returns `None` if
+/// the user gives up.
 pub type SudoPrompt = fn(&SudoQuestion<'_>) -> Option<SudoPassword>;
 
 /// What a prompt for a sudo password needs to tell the user.
@@ -87,7 +87,8 @@ impl SudoAuth {
         typed.unwrap_or_else(|| SudoAttempt { password: self.for_all.clone(), number: 0 })
     }
 
-    /// Asks the user for another password after the attempt `failed`. Returns `false` if there is none to try.
+    /// Asks the user for another password after the attempt `failed`. Returns `false` if there is
+    /// none to try.
     pub(crate) fn ask_for_another_password(&self, login: &str, failed: &SudoAttempt) -> bool {
         let Some(prompt) = self.prompt else { return false };
 

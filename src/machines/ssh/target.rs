@@ -1,4 +1,5 @@
-//! Describes where and how to connect, and builds the command line for `ssh`. This module does no I/O.
+//! Describes where and how to connect, and builds the command line for `ssh`. This module does no
+//! I/O.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,25 +12,26 @@ use crate::ssh::keys::SecretFile;
 use crate::ssh::shell::quote_all;
 use crate::ssh::sudo::SudoAuth;
 
-/// The default of the setting `ssh.connect_timeout_ms`. It allows for an unresponsive name server, which delays a
-/// login by about 20 s.
+/// The default of the setting `ssh.connect_timeout_ms`. It allows for an unresponsive name server,
+/// which delays a login by about 20 s.
 pub(crate) const LOGIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// The minimum timeout for a host that sends nothing. Such a host is probably switched off, so it normally gets
-/// only a sixth of the login timeout.
+/// The minimum timeout for a host that sends nothing. Such a host is probably switched off, so it
+/// normally gets only a sixth of the login timeout.
 const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 const KEEPALIVE_INTERVAL_S: u64 = 5;
 
-/// A host to connect to, and the options for doing so. The user's `ssh_config`, ssh-agent and keys apply too.
+/// A host to connect to, and the options for doing so. The user's `ssh_config`, ssh-agent and keys
+/// apply too.
 #[derive(Debug, Clone)]
 pub struct SshTarget {
     /// The user's name for the machine, for all messages.
     pub name: String,
     /// The user name, host and port to log in to.
     pub destination: SshDestination,
-    /// The jump hosts, in the order in which they are passed. Empty for a direct connection, or if `ssh_config`
-    /// sets them.
+    /// The jump hosts, in the order in which they are passed. Empty for a direct connection, or if
+    /// `ssh_config` sets them.
     pub via: Vec<SshDestination>,
     /// The private key file to use instead of the user's default keys.
     pub identity_file: Option<PathBuf>,
@@ -41,19 +43,21 @@ pub struct SshTarget {
     pub options: Vec<String>,
     /// The path of raptor's own `known_hosts` file.
     pub known_hosts: PathBuf,
-    /// The name under which the host key is recorded, instead of the address. It distinguishes machines that
-    /// had the same address one after the other.
+    /// The name under which the host key is recorded, instead of the address. It distinguishes
+    /// machines that had the same address one after the other.
     pub host_key_alias: Option<String>,
-    /// The host keys that are known in advance, each as `TYPE BASE64`. Unless the list is empty, no other key
-    /// is accepted.
+    /// The host keys that are known in advance, each as `TYPE BASE64`. Unless the list is empty, no
+    /// other key is accepted.
     pub host_keys: Vec<String>,
-    /// How long authentication may take, and how long the login shell and sudo may take to start a command.
+    /// How long authentication may take, and how long the login shell and sudo may take to start a
+    /// command.
     pub login_timeout: Duration,
     /// Whether the host has accepted a connection and then stalled, so that ssh must wait longer.
     pub is_slow: bool,
     /// The source of the sudo password, for commands that need root.
     pub sudo: SudoAuth,
-    /// Whether ssh logs debug messages, which include what a host sends before it drops the connection.
+    /// Whether ssh logs debug messages, which include what a host sends before it drops the
+    /// connection.
     pub is_verbose: bool,
 }
 
@@ -96,8 +100,8 @@ impl SshTarget {
         }
     }
 
-    /// Returns the arguments for the `ssh` master process, which keeps the connection open and serves sessions
-    /// on `socket`.
+    /// Returns the arguments for the `ssh` master process, which keeps the connection open and
+    /// serves sessions on `socket`.
     pub(crate) fn master_arguments(&self, socket: &Path) -> Vec<OsString> {
         let mut arguments = vec!["-M".into(), "-N".into(), "-T".into(), "-S".into()];
         // ssh expands percent signs in the path of a socket.
@@ -108,8 +112,8 @@ impl SshTarget {
                 .map(str::to_owned),
         );
         options.extend(self.own_options());
-        // ssh uses the first value of an option. So the options for safety and non-interactive use come
-        // before the caller's, and all of them before the user's files.
+        // ssh uses the first value of an option. So the options for safety and non-interactive use
+        // come before the caller's, and all of them before the user's files.
         let mut words = self.file_arguments();
         words.extend(as_arguments(&options));
         words.extend(destination_arguments(&self.destination));
@@ -117,8 +121,8 @@ impl SshTarget {
         arguments
     }
 
-    /// Returns an `ssh` command for interactive use, which logs in with the same keys and trusts the same host
-    /// keys.
+    /// Returns an `ssh` command for interactive use, which logs in with the same keys and trusts
+    /// the same host keys.
     pub fn interactive_command(&self) -> Vec<String> {
         let mut options = vec![known_hosts_option(&self.known_hosts, self.host_keys.is_empty())];
         options.extend(self.options.iter().cloned().chain(self.own_options()));
@@ -161,8 +165,8 @@ impl SshTarget {
         words
     }
 
-    /// Returns the options for both the target and its jump hosts. Host key checking is strict unless
-    /// `host_keys` is empty.
+    /// Returns the options for both the target and its jump hosts. Host key checking is strict
+    /// unless `host_keys` is empty.
     fn common_options(&self, host_keys: &[String]) -> Vec<String> {
         let mut options = vec![
             "BatchMode=yes".to_owned(),
@@ -186,8 +190,9 @@ impl SshTarget {
         options
     }
 
-    /// Returns the `ProxyCommand` that connects through `hops`, or `None` if there are none. `ProxyJump` would
-    /// be shorter, but would not apply raptor's known hosts and key to the jump hosts.
+    /// Returns the `ProxyCommand` that connects through `hops`, or `None` if there are none.
+    /// `ProxyJump` would be shorter, but would not apply raptor's known hosts and key to the jump
+    /// hosts.
     fn proxy_command(&self, hops: &[SshDestination]) -> Option<String> {
         let (last, earlier) = hops.split_last()?;
         let mut options = self.common_options(&[]);

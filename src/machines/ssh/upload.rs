@@ -1,4 +1,5 @@
-//! Copies a file to a host in one session. The file is sent only if the host has none with the same SHA-256.
+//! Copies a file to a host in one session. The file is sent only if the host has none with the same
+//! SHA-256.
 
 use std::fs::File;
 use std::io;
@@ -85,8 +86,8 @@ async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<UploadOutcom
     Ok(UploadOutcome { skipped: response == "same" })
 }
 
-/// Reads the host's response to the offer of a file: `same`, `send`, or an empty string if the receiver has
-/// failed.
+/// Reads the host's response to the offer of a file: `same`, `send`, or an empty string if the
+/// receiver has failed.
 async fn first_line(stdout: &mut MarkedOutput) -> Result<String, SshCause> {
     let mut response = String::new();
     // Read byte by byte, because a buffered reader would consume output that is read later.
@@ -100,8 +101,8 @@ async fn first_line(stdout: &mut MarkedOutput) -> Result<String, SshCause> {
     Ok(response)
 }
 
-/// Sends the content of the file. It is not an error if the receiver exits early, because its exit status
-/// reports the reason.
+/// Sends the content of the file. It is not an error if the receiver exits early, because its exit
+/// status reports the reason.
 async fn stream(
     stdin: &mut SessionInput,
     bytes: UploadSource,
@@ -144,7 +145,8 @@ enum SpliceResult {
     Unsupported,
 }
 
-/// Moves a file into the session's pipe with `splice(2)`, which avoids copying it through this process.
+/// Moves a file into the session's pipe with `splice(2)`, which avoids copying it through this
+/// process.
 async fn splice_into(
     stdin: &mut SessionInput,
     file: &File,

@@ -1,5 +1,5 @@
-//! End-to-end encryption between two members: the two ciphers, how two machines agree on one, and its keys.
-//! Payloads are encrypted and decrypted in place.
+//! End-to-end encryption between two members: the two ciphers, how two machines agree on one, and
+//! its keys. Payloads are encrypted and decrypted in place.
 
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -63,8 +63,8 @@ pub struct Decrypted<'a> {
 }
 
 impl E2eSession {
-    /// Creates a session from the handshake's keys. Returns `None` only if the cipher rejects a key of the correct
-    /// length.
+    /// Creates a session from the handshake's keys. Returns `None` only if the cipher rejects a key
+    /// of the correct length.
     pub fn new(suite: Suite, keys: &DirectionKeys, ids: SessionIds, now: Moment) -> Option<Self> {
         Some(Self {
             peer: ids.peer,
@@ -89,9 +89,9 @@ impl E2eSession {
         self.counter.load(Ordering::Relaxed)
     }
 
-    /// Writes all headers except the hop's, and encrypts the payload in place. The payload starts after
-    /// [`PacketEncryptor::HEADROOM`](crate::PacketEncryptor::HEADROOM) bytes. Returns `None` once the key is used
-    /// up, or if the datagram is too short.
+    /// Writes all headers except the hop's, and encrypts the payload in place. The payload starts
+    /// after [`PacketEncryptor::HEADROOM`](crate::PacketEncryptor::HEADROOM) bytes. Returns `None`
+    /// once the key is used up, or if the datagram is too short.
     pub fn seal(&self, own: Ipv6Addr, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
         if datagram.len() < OVERHEAD {
             return None;
@@ -125,7 +125,8 @@ impl E2eSession {
         Some(())
     }
 
-    /// Decrypts a datagram with this session `counter` in place. Returns `None` if it is forged or replayed.
+    /// Decrypts a datagram with this session `counter` in place. Returns `None` if it is forged or
+    /// replayed.
     pub fn open<'a>(&self, counter: u64, datagram: &'a mut [u8]) -> Option<Decrypted<'a>> {
         if datagram.len() < OVERHEAD {
             return None;
@@ -154,7 +155,8 @@ const _: () = assert!(HEADROOM == SEALED_OFFSET + 1);
 pub enum Suite {
     /// ChaCha20-Poly1305 (RFC 8439), which every machine supports.
     ChaCha20Poly1305 = 1,
-    /// AES-GCM with a 256-bit key (NIST SP 800-38D), which is used if both CPUs have instructions for it.
+    /// AES-GCM with a 256-bit key (NIST SP 800-38D), which is used if both CPUs have instructions
+    /// for it.
     Aes256Gcm = 2,
 }
 
@@ -196,8 +198,8 @@ impl Suites {
     }
 }
 
-/// Returns whether the CPU has instructions for AES and for the multiplication in GCM. In software they are slower
-/// than `ChaCha20`.
+/// Returns whether the CPU has instructions for AES and for the multiplication in GCM. In software
+/// they are slower than `ChaCha20`.
 fn has_aes_instructions() -> bool {
     #[cfg(target_arch = "x86_64")]
     let has_aes =
@@ -220,8 +222,8 @@ impl Suite {
         }
     }
 
-    /// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label` and the cipher's number. Returns
-    /// `None` only if the cipher rejects a key of the correct length.
+    /// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label` and the cipher's
+    /// number. Returns `None` only if the cipher rejects a key of the correct length.
     pub fn derive_key(self, secret: &[u8; 32], label: &[u8]) -> Option<aead::LessSafeKey> {
         let bytes = derive(secret, &[label, &[self as u8]].concat());
         let algorithm = match self {
@@ -240,15 +242,16 @@ pub(super) fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
     key
 }
 
-/// Returns the nonce for a packet counter: four zero bytes, then the counter in little-endian order. Noise defines
-/// this nonce for ChaCha20-Poly1305, and the mesh uses it for both ciphers.
+/// Returns the nonce for a packet counter: four zero bytes, then the counter in little-endian
+/// order. Noise defines this nonce for ChaCha20-Poly1305, and the mesh uses it for both ciphers.
 pub fn nonce(counter: u64) -> aead::Nonce {
     let mut bytes = [0u8; aead::NONCE_LEN];
     bytes[4..].copy_from_slice(&counter.to_le_bytes());
     aead::Nonce::assume_unique_for_key(bytes)
 }
 
-/// The result of a handshake: one secret for each direction, from which all keys of a session are derived.
+/// The result of a handshake: one secret for each direction, from which all keys of a session are
+/// derived.
 pub struct DirectionKeys {
     /// The secret for packets that this machine sends.
     pub sending: Zeroizing<[u8; 32]>,

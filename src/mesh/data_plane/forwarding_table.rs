@@ -1,5 +1,5 @@
-//! The path of a data packet: the keys and routes that the mesh publishes, how a packet is encrypted,
-//! received or forwarded with them, and the events that go back to the mesh.
+//! The path of a data packet: the keys and routes that the mesh publishes, how a packet is
+//! encrypted, received or forwarded with them, and the events that go back to the mesh.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -16,8 +16,8 @@ use crate::data_plane::hop_mac::{CounterComparison, HopSigner, HopVerifier};
 use crate::output::Endpoint;
 use crate::wire::DATAGRAM_LENGTH_MAX;
 
-/// The length in bytes above which sending a datagram triggers a check of the path MTU. Ordinary pings are much
-/// shorter.
+/// The length in bytes above which sending a datagram triggers a check of the path MTU. Ordinary
+/// pings are much shorter.
 const LONG_DATAGRAM_BYTES: usize = 1_000;
 
 /// Counters of the data packets on one link. They are kept when the link's keys change.
@@ -66,12 +66,14 @@ impl Traffic {
         }
     }
 
-    /// Returns whether a long datagram was sent since the last call. Some paths drop long datagrams.
+    /// Returns whether a long datagram was sent since the last call. Some paths drop long
+    /// datagrams.
     pub(crate) fn take_long_datagram_flag(&self) -> bool {
         self.is_long.swap(false, Ordering::Relaxed)
     }
 
-    /// Records that a packet is about to be sent. Returns whether it is the first since the last pong.
+    /// Records that a packet is about to be sent. Returns whether it is the first since the last
+    /// pong.
     pub(super) fn mark_in_use(&self) -> bool {
         !self.is_in_use.load(Ordering::Relaxed) && !self.is_in_use.swap(true, Ordering::Relaxed)
     }
@@ -112,7 +114,8 @@ pub(super) struct InboundLink {
     pub(super) keys: Arc<HopVerifier>,
 }
 
-/// The lookup tables of the data plane. Addresses are stored as integers, which are faster to compare.
+/// The lookup tables of the data plane. Addresses are stored as integers, which are faster to
+/// compare.
 #[derive(Default)]
 pub(super) struct ForwardingTables {
     /// The keys that authenticate packets from neighbours, keyed by local index.
@@ -142,7 +145,8 @@ impl ForwardingTables {
     }
 }
 
-/// The keys, routes and sessions for data packets, shared by the mesh and the threads that move packets.
+/// The keys, routes and sessions for data packets, shared by the mesh and the threads that move
+/// packets.
 pub struct DataPlane {
     pub(super) own: Ipv6Addr,
     pub(super) rekey_after: Duration,
@@ -153,8 +157,8 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
-    /// Creates the data plane of the machine with the mesh address `own`. A session must be replaced after
-    /// `rekey_after`, and encrypts nothing after `reject_after`.
+    /// Creates the data plane of the machine with the mesh address `own`. A session must be
+    /// replaced after `rekey_after`, and encrypts nothing after `reject_after`.
     pub fn new(own: Ipv6Addr, rekey_after: Duration, reject_after: Duration) -> Self {
         Self {
             own,
@@ -178,8 +182,9 @@ impl DataPlane {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Returns whether events are waiting for [`Mesh::handle_plane_events`](crate::Mesh::handle_plane_events). The
-    /// threads that move packets check this after each batch, and wake the mesh.
+    /// Returns whether events are waiting for
+    /// [`Mesh::handle_plane_events`](crate::Mesh::handle_plane_events). The threads that move
+    /// packets check this after each batch, and wake the mesh.
     pub fn has_events(&self) -> bool {
         self.has_events.load(Ordering::Acquire)
     }
@@ -189,8 +194,8 @@ impl DataPlane {
         self.has_events.store(true, Ordering::Release);
     }
 
-    /// Replaces the entries for the link to `peer`. `outbound` is `None` while the link is down. `inbound` has the
-    /// keys with which packets from `peer` are accepted.
+    /// Replaces the entries for the link to `peer`. `outbound` is `None` while the link is down.
+    /// `inbound` has the keys with which packets from `peer` are accepted.
     pub fn set_link(
         &self,
         peer: Ipv6Addr,
@@ -208,8 +213,9 @@ impl DataPlane {
         };
     }
 
-    /// Returns the length of the longest payload to `destination` that needs no fragments, in bytes. For a route
-    /// with several hops this assumes an MTU of at most 1,500, because the MTU of the other links is unknown here.
+    /// Returns the length of the longest payload to `destination` that needs no fragments, in
+    /// bytes. For a route with several hops this assumes an MTU of at most 1,500, because the MTU
+    /// of the other links is unknown here.
     pub fn payload_max(&self, destination: Ipv6Addr) -> usize {
         let tables = self.read();
         let hop = tables.first_hop(destination);
@@ -229,8 +235,9 @@ impl DataPlane {
         self.write().routes = routes;
     }
 
-    /// Updates the sessions with `peer`. `encrypting` encrypts outgoing packets, and the sessions in `decrypting`
-    /// decrypt incoming packets. The sessions with the local indices in `removed` are deleted.
+    /// Updates the sessions with `peer`. `encrypting` encrypts outgoing packets, and the sessions
+    /// in `decrypting` decrypt incoming packets. The sessions with the local indices in `removed`
+    /// are deleted.
     pub fn set_sessions(
         &self,
         peer: Ipv6Addr,
@@ -259,8 +266,9 @@ impl DataPlane {
         self.tables.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns an encryptor for packets to `destination`, or `None` if there is no route or no usable session. A
-    /// missing or old session is requested from the mesh. The caller queues or drops the packet in the meantime.
+    /// Returns an encryptor for packets to `destination`, or `None` if there is no route or no
+    /// usable session. A missing or old session is requested from the mesh. The caller queues or
+    /// drops the packet in the meantime.
     pub fn encryptor_for(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
         let tables = self.read();
         let session = tables.sealing_session(destination).cloned();
@@ -353,8 +361,8 @@ impl DataPlane {
         }
     }
 
-    /// Verifies the hop's MAC and records the packet. Returns the neighbour that sent it, or `None` if it is
-    /// forged or replayed.
+    /// Verifies the hop's MAC and records the packet. Returns the neighbour that sent it, or `None`
+    /// if it is forged or replayed.
     fn check(
         &self,
         tables: &ForwardingTables,
@@ -369,7 +377,8 @@ impl DataPlane {
         Some(inbound.peer)
     }
 
-    /// Counts an authenticated packet, and raises events if it uses new keys or comes from a new address.
+    /// Counts an authenticated packet, and raises events if it uses new keys or comes from a new
+    /// address.
     pub(super) fn record_packet(
         &self,
         tables: &ForwardingTables,
@@ -430,7 +439,8 @@ impl DataPlane {
 /// by this number. That way, usually only one side starts the new handshake.
 const RESPONDER_REKEY_DELAY_DIVISOR: u32 = 12;
 
-/// Encrypts payloads for one destination. Keep it for one batch only, because keys and routes change.
+/// Encrypts payloads for one destination. Keep it for one batch only, because keys and routes
+/// change.
 pub struct PacketEncryptor {
     own: Ipv6Addr,
     session: Arc<E2eSession>,
@@ -440,7 +450,8 @@ pub struct PacketEncryptor {
 impl PacketEncryptor {
     /// The number of free bytes that a datagram needs before the payload, for the headers.
     pub const HEADROOM: usize = header::HEADROOM;
-    /// The number of free bytes that a datagram needs after the payload, for the authentication tag.
+    /// The number of free bytes that a datagram needs after the payload, for the authentication
+    /// tag.
     pub const TAILROOM: usize = header::TAILROOM;
 
     /// Returns the endpoint of the first hop, to which the datagrams must be sent.
@@ -448,13 +459,15 @@ impl PacketEncryptor {
         self.hop.endpoint
     }
 
-    /// Returns the length of the longest payload that fits into a datagram to the first hop, in bytes.
+    /// Returns the length of the longest payload that fits into a datagram to the first hop, in
+    /// bytes.
     pub fn payload_max(&self) -> usize {
         self.hop.datagram_max.saturating_sub(OVERHEAD)
     }
 
     /// Encrypts `datagram`, which consists of [`Self::HEADROOM`] free bytes, the payload and
-    /// [`Self::TAILROOM`] free bytes. Returns `None` if a key is used up or the datagram is too short.
+    /// [`Self::TAILROOM`] free bytes. Returns `None` if a key is used up or the datagram is too
+    /// short.
     pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
         self.session.seal(self.own, protocol, datagram)?;
         self.hop.keys.sign(datagram)?;
@@ -462,7 +475,8 @@ impl PacketEncryptor {
         Some(())
     }
 
-    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first hop.
+    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first
+    /// hop.
     pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
         self.hop.keys.fragment(datagram, self.hop.datagram_max)
     }
@@ -487,18 +501,19 @@ pub enum PacketAction<'a> {
         /// The fragments to send instead, if the datagram is longer than the path allows.
         fragments: Option<Fragments>,
     },
-    /// Handle this reassembled datagram as if it had arrived in one piece. The received datagram was its last
-    /// fragment.
+    /// Handle this reassembled datagram as if it had arrived in one piece. The received datagram
+    /// was its last fragment.
     Reassembled(Vec<u8>),
-    /// Pass the datagram to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram), because it is not a data
-    /// packet.
+    /// Pass the datagram to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram), because it is
+    /// not a data packet.
     Control,
-    /// Do nothing. The datagram is forged, replayed, invalid, unroutable, empty or an incomplete fragment.
+    /// Do nothing. The datagram is forged, replayed, invalid, unroutable, empty or an incomplete
+    /// fragment.
     Drop,
 }
 
-/// The maximum number of pending events of one kind. Further events are dropped, and later packets raise them
-/// again.
+/// The maximum number of pending events of one kind. Further events are dropped, and later packets
+/// raise them again.
 const EVENTS_MAX: usize = 256;
 
 /// A notification from the data plane to the mesh.
@@ -518,7 +533,8 @@ pub enum PlaneEvent {
     LinkUsed { peer: Ipv6Addr, index: u32, source: Endpoint },
     /// A neighbour's newest packet came from a new address.
     LinkMoved { peer: Ipv6Addr, index: u32, source: Endpoint },
-    /// The keys of the link to this neighbour have signed so many packets that they must be replaced.
+    /// The keys of the link to this neighbour have signed so many packets that they must be
+    /// replaced.
     LinkRekeyDue(Ipv6Addr),
     /// The first packet since the last pong was sent over the link to this neighbour.
     LinkInUse(Ipv6Addr),
@@ -550,7 +566,8 @@ impl PlaneEvent {
     }
 }
 
-/// The events that the mesh has not handled yet. Only the latest event of each kind is kept for each member.
+/// The events that the mesh has not handled yet. Only the latest event of each kind is kept for
+/// each member.
 #[derive(Debug, Default)]
 pub(super) struct PendingEvents([BTreeMap<Ipv6Addr, PlaneEvent>; 7]);
 

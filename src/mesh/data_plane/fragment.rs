@@ -1,6 +1,6 @@
-//! Fragments of datagrams that are longer than the path to a neighbour allows. The link makes them itself,
-//! because many routers and firewalls drop IP fragments, and because a path that drops long packets often
-//! reports no error. `docs/internals/mesh.md` describes the format.
+//! Fragments of datagrams that are longer than the path to a neighbour allows. The link makes them
+//! itself, because many routers and firewalls drop IP fragments, and because a path that drops long
+//! packets often reports no error. `docs/internals/mesh.md` describes the format.
 //!
 //! ```text
 //! version kind 0 0 | receiver index (4) | counter (8) | hop mac (16)
@@ -20,11 +20,12 @@ use crate::wire::{Reader, VERSION};
 pub(crate) const KIND_FRAGMENT: u8 = 6;
 pub const HEADER_LENGTH: usize = 40;
 const COUNT_MAX: usize = 32;
-/// The maximum number of incomplete datagrams from one neighbour. A new datagram replaces the oldest.
+/// The maximum number of incomplete datagrams from one neighbour. A new datagram replaces the
+/// oldest.
 const PENDING_MAX: usize = 16;
 
-/// The fragments of one datagram in one buffer, as generic segmentation offload needs them. All have the same
-/// length except the last, which can be shorter.
+/// The fragments of one datagram in one buffer, as generic segmentation offload needs them. All
+/// have the same length except the last, which can be shorter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fragments {
     /// The fragments with their headers, one after the other.
@@ -39,8 +40,8 @@ impl Fragments {
     }
 }
 
-/// Returns the number of fragments for a datagram of `length` bytes, and the payload length of each. Returns
-/// `None` if the datagram fits as it is, is too long, or needs too many fragments.
+/// Returns the number of fragments for a datagram of `length` bytes, and the payload length of
+/// each. Returns `None` if the datagram fits as it is, is too long, or needs too many fragments.
 pub(super) fn fragment_count_and_length(
     length: usize,
     datagram_max: usize,

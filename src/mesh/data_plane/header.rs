@@ -43,8 +43,8 @@ pub enum PayloadType {
     Stream = 2,
     /// An IPv4 or IPv6 packet.
     Ip = 3,
-    /// An IP packet whose TCP or UDP checksum the receiver must complete. The checksum field contains only the sum
-    /// of the pseudo-header.
+    /// An IP packet whose TCP or UDP checksum the receiver must complete. The checksum field
+    /// contains only the sum of the pseudo-header.
     IpPartial = 4,
 }
 
@@ -80,8 +80,8 @@ pub struct Header {
     pub counter: u64,
     pub ttl: u8,
     pub destination: Ipv6Addr,
-    /// The sender's mesh address. Only the end-to-end encryption proves it, so members on the path cannot verify
-    /// it.
+    /// The sender's mesh address. Only the end-to-end encryption proves it, so members on the path
+    /// cannot verify it.
     pub source: Ipv6Addr,
     /// The destination's index for the session.
     pub session: u32,

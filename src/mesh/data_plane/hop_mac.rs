@@ -16,14 +16,15 @@ use crate::data_plane::header::{MAC_OFFSET, OVERHEAD, ROUTE_OFFSET, SEALED_OFFSE
 use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
-/// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for AES-GCM with
-/// packets of up to 2 KiB.
+/// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for
+/// AES-GCM with packets of up to 2 KiB.
 pub(crate) const REKEY_AFTER_PACKETS: u64 = 1 << 27;
 /// A key is no longer used after this many packets: the limit of RFC 9001.
 pub(crate) const REJECT_AFTER_PACKETS: u64 = 1 << 28;
 
 const LABEL: &[u8] = b"raptor/1 hop";
-/// The number of bytes that the MAC covers: the headers without the MAC itself, and the encryption tag.
+/// The number of bytes that the MAC covers: the headers without the MAC itself, and the encryption
+/// tag.
 const COVERED_LENGTH: usize = MAC_OFFSET + (SEALED_OFFSET - ROUTE_OFFSET) + TAG_LENGTH;
 
 /// Adds the per-hop MAC to the data packets that this machine sends to one neighbour.
@@ -33,7 +34,8 @@ pub struct HopSigner {
     counter: AtomicU64,
 }
 
-/// Verifies the per-hop MAC of the data packets from one neighbour, rejects replays and reassembles fragments.
+/// Verifies the per-hop MAC of the data packets from one neighbour, rejects replays and reassembles
+/// fragments.
 pub struct HopVerifier {
     index: u32,
     key: MacKey,
@@ -43,13 +45,14 @@ pub struct HopVerifier {
 }
 
 impl HopSigner {
-    /// Derives the key from the handshake's `secret` for this direction. `index` is the neighbour's index for
-    /// the keys.
+    /// Derives the key from the handshake's `secret` for this direction. `index` is the neighbour's
+    /// index for the keys.
     pub fn new(secret: &[u8; 32], index: u32) -> Self {
         Self { index, key: MacKey::new(secret), counter: AtomicU64::new(0) }
     }
 
-    /// Writes the hop's header and MAC into an encrypted datagram. Returns `None` once the key is used up.
+    /// Writes the hop's header and MAC into an encrypted datagram. Returns `None` once the key is
+    /// used up.
     pub fn sign(&self, datagram: &mut [u8]) -> Option<()> {
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         if counter >= REJECT_AFTER_PACKETS {
@@ -62,8 +65,8 @@ impl HopSigner {
         Some(())
     }
 
-    /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns `None` if it fits as it is, or
-    /// once the key is used up.
+    /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns `None` if it fits
+    /// as it is, or once the key is used up.
     pub fn fragment(&self, datagram: &[u8], datagram_max: usize) -> Option<Fragments> {
         let (count, length) = fragment::fragment_count_and_length(datagram.len(), datagram_max)?;
         let count = u64::try_from(count).ok()?;
@@ -111,8 +114,8 @@ pub struct CounterComparison {
 }
 
 impl HopVerifier {
-    /// Derives the key from the handshake's `secret` for this direction. `index` is the local index for the
-    /// keys.
+    /// Derives the key from the handshake's `secret` for this direction. `index` is the local index
+    /// for the keys.
     pub fn new(secret: &[u8; 32], index: u32) -> Self {
         let key = MacKey::new(secret);
         let window = Mutex::default();
@@ -180,7 +183,8 @@ impl MacKey {
         Self(key)
     }
 
-    /// Returns the MAC over the headers and the encryption tag, or `None` if the datagram is too short.
+    /// Returns the MAC over the headers and the encryption tag, or `None` if the datagram is too
+    /// short.
     fn mac(&self, datagram: &[u8]) -> Option<u128> {
         if datagram.len() < OVERHEAD {
             return None;

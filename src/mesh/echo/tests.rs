@@ -89,7 +89,8 @@ fn echo_replies_are_rate_limited() {
     sim.run(seconds(2));
     let tokens: Vec<_> = (0..300).map(|_| send_echo(&mut sim, 0, 1, 9).unwrap()).collect();
     sim.run(Duration::from_millis(500));
-    // All requests arrived within a tenth of a millisecond, in which the limit allows less than one more response.
+    // All requests arrived within a tenth of a millisecond, in which the limit allows less than one
+    // more response.
     let responses = tokens.iter().filter(|token| response(&sim, 0, **token).is_some()).count();
     assert_eq!(responses, 200);
     sim.run(seconds(1));
@@ -121,8 +122,8 @@ fn forged_echo_replies_are_ignored() {
     let mut sim = chain(3, 43);
     let (token, request) = send_request(&mut sim, 0, 2);
     let address = |index: usize| key(index).node_id().address();
-    // Member 1 is on the path and knows the token. It cannot respond in the name of member 2 or pretend to be the
-    // destination.
+    // Member 1 is on the path and knows the token. It cannot respond in the name of member 2 or
+    // pretend to be the destination.
     let own = shared_key(&key(1), &key(0).node_id(), cluster(0));
     for ttl in 0..=9 {
         for kind in [KIND_RESPONSE, KIND_EXPIRED] {
@@ -162,7 +163,8 @@ fn altered_echo_requests_get_no_reply() {
         inject(&mut sim, 0, 2, &altered);
         inject(&mut sim, 0, 2, &request[..index]);
     }
-    // The unaltered request gets no response either if it comes from a non-member or from another member.
+    // The unaltered request gets no response either if it comes from a non-member or from another
+    // member.
     inject(&mut sim, 7, 2, &request);
     inject(&mut sim, 1, 2, &request);
     assert_eq!(sim.sent_count, before);

@@ -1,5 +1,5 @@
-//! Broadcasts of what SWIM does not cover: members that leave, and the members' facts. Each member forwards each
-//! broadcast a few times to random members, so that all members receive it.
+//! Broadcasts of what SWIM does not cover: members that leave, and the members' facts. Each member
+//! forwards each broadcast a few times to random members, so that all members receive it.
 //!
 //! Facts are verified before they are stored.
 
@@ -12,17 +12,18 @@ use serde::{Deserialize, Serialize};
 use crate::gossip::member_list::PrehashedMap;
 use crate::gossip::packet::{GossipPacket, PACKET_SIZE_MAX};
 
-/// The number of bytes available for broadcasts in a packet, after the header and the list's length.
+/// The number of bytes available for broadcasts in a packet, after the header and the list's
+/// length.
 const BROADCAST_BYTES_MAX: usize = PACKET_SIZE_MAX - 4;
 
-/// The maximum number of queued broadcasts. Beyond that, the broadcast that was sent most often is dropped.
-/// Members that missed it get it in a push-pull exchange.
+/// The maximum number of queued broadcasts. Beyond that, the broadcast that was sent most often is
+/// dropped. Members that missed it get it in a push-pull exchange.
 const QUEUE_LENGTH_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Broadcast {
-    /// A member has left. Like all updates of SWIM this is not signed: a member that is still alive refutes
-    /// it with a new generation.
+    /// A member has left. Like all updates of SWIM this is not signed: a member that is still alive
+    /// refutes it with a new generation.
     Left {
         address: Ipv6Addr,
         generation: u64,
@@ -59,8 +60,8 @@ impl BroadcastQueue {
         self.items.is_empty()
     }
 
-    /// Adds a broadcast that will be sent `transmissions` times. For facts too large for a packet, only their
-    /// version is sent.
+    /// Adds a broadcast that will be sent `transmissions` times. For facts too large for a packet,
+    /// only their version is sent.
     pub(super) fn add(&mut self, broadcast: &Broadcast, transmissions: u8) {
         let key = match broadcast {
             Broadcast::Left { address, .. } => BroadcastKey::Left(*address),
@@ -88,8 +89,8 @@ impl BroadcastQueue {
         self.items.remove(&BroadcastKey::Facts(address));
     }
 
-    /// Builds the next packet from as many broadcasts as fit, preferring those that were sent least often. Returns
-    /// `None` if there are none.
+    /// Builds the next packet from as many broadcasts as fit, preferring those that were sent least
+    /// often. Returns `None` if there are none.
     pub(super) fn next_packet(&mut self) -> Option<Vec<u8>> {
         let mut order: Vec<BroadcastKey> = self.items.keys().copied().collect();
         order.sort_by_key(|key| self.items.get(key).map_or(0, |item| u8::MAX - item.remaining));
@@ -124,11 +125,12 @@ impl BroadcastQueue {
     }
 }
 
-/// The maximum size of encoded [`SignedFacts`] in bytes: the facts, the key, the signature and the lengths.
+/// The maximum size of encoded [`SignedFacts`] in bytes: the facts, the key, the signature and the
+/// lengths.
 const BLOB_SIZE_MAX: usize = FACTS_SIZE_MAX + 256;
 
-/// Encoded signed facts. The address and version outside the signature allow skipping known facts without
-/// decoding them. They are checked against the signed content.
+/// Encoded signed facts. The address and version outside the signature allow skipping known facts
+/// without decoding them. They are checked against the signed content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EncodedFacts {
     pub(super) address: Ipv6Addr,
@@ -167,8 +169,8 @@ impl FactsTable {
         self.held.swap_remove(&address);
     }
 
-    /// Stores the facts in `encoded` if they are newer than the stored ones and signed by their owner.
-    /// Returns whether they were stored.
+    /// Stores the facts in `encoded` if they are newer than the stored ones and signed by their
+    /// owner. Returns whether they were stored.
     pub(super) fn store_if_newer(&mut self, encoded: &EncodedFacts) -> bool {
         if encoded.version <= self.version(encoded.address) {
             return false;
@@ -179,8 +181,8 @@ impl FactsTable {
         true
     }
 
-    /// Returns the facts in `encoded` if they are signed by their owner and differ from the stored facts, even if
-    /// they are older.
+    /// Returns the facts in `encoded` if they are signed by their owner and differ from the stored
+    /// facts, even if they are older.
     pub(super) fn verify_if_different(&self, encoded: &EncodedFacts) -> Option<Facts> {
         let is_held = self.held.get(&encoded.address).is_some_and(|held| held.blob == encoded.blob);
         if is_held { None } else { Self::verify(encoded) }

@@ -1,4 +1,5 @@
-//! The gossip state machine of one agent. It handles packets and timers, but uses no sockets or clocks.
+//! The gossip state machine of one agent. It handles packets and timers, but uses no sockets or
+//! clocks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -30,7 +31,8 @@ const REACH_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 /// How many times the notice to a suspected member is repeated.
 const NOTICE_REPEATS: u8 = 2;
-/// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
+/// A suspicion of a flapping member lasts this many times as long, because the member is probably
+/// slow again.
 const FLAPPING_SUSPICION_FACTOR: u32 = 4;
 /// The maximum number of times that a probe's timeout is restarted because the target's mesh links
 /// still work.
@@ -50,9 +52,9 @@ pub enum GossipOutput {
         /// The encoded packet, at most 1,300 bytes long.
         packet: Vec<u8>,
     },
-    /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the response to
-    /// [`Gossip::handle_exchange_response`], and send the message that it returns. Repeat this until it returns
-    /// `None`.
+    /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the
+    /// response to [`Gossip::handle_exchange_response`], and send the message that it returns.
+    /// Repeat this until it returns `None`.
     WantExchange {
         /// The member to exchange state with.
         with: NodeId,
@@ -71,9 +73,9 @@ pub enum GossipOutput {
         /// Whether the member's agent has restarted since its previous facts.
         has_restarted: bool,
     },
-    /// Another member holds facts about this member that differ from those it published last. They come from an
-    /// earlier run, or from another machine with the same key. If they are newer, sign this member's facts again
-    /// with a higher version, or nobody will accept them.
+    /// Another member holds facts about this member that differ from those it published last. They
+    /// come from an earlier run, or from another machine with the same key. If they are newer, sign
+    /// this member's facts again with a higher version, or nobody will accept them.
     OwnFacts(Box<Facts>),
     /// [`Gossip::is_flapping`] has become true.
     BeganToFlap,
@@ -87,8 +89,8 @@ struct PendingProbe {
 
 /// One agent's view of the members.
 ///
-/// Pass it packets, exchanges and the time. After every call, drain [`Gossip::poll_output`] and set a timer
-/// for [`Gossip::poll_timeout`]. Handle waiting packets before the timeout.
+/// Pass it packets, exchanges and the time. After every call, drain [`Gossip::poll_output`] and set
+/// a timer for [`Gossip::poll_timeout`]. Handle waiting packets before the timeout.
 pub struct Gossip {
     pub(super) me: NodeId,
     pub(super) address: Ipv6Addr,
@@ -106,7 +108,8 @@ pub struct Gossip {
     pub(super) has_left: bool,
     /// The members with the role worker, whose reports about other members are not trusted.
     pub(super) workers: BTreeSet<Ipv6Addr>,
-    /// When a worker reported each of these members as dead. A member is removed as soon as it sends a packet.
+    /// When a worker reported each of these members as dead. A member is removed as soon as it
+    /// sends a packet.
     pub(super) accused: BTreeMap<Ipv6Addr, Moment>,
     flapping_members: BTreeSet<Ipv6Addr>,
     suspicion_slowdowns: BTreeMap<NodeId, u32>,
@@ -118,8 +121,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Creates the state of an agent that knows no other member. `started_at` distinguishes this run from earlier
-    /// runs with the same key. `seed` should differ between agents.
+    /// Creates the state of an agent that knows no other member. `started_at` distinguishes this
+    /// run from earlier runs with the same key. `seed` should differ between agents.
     pub fn new(me: NodeId, started_at: Timestamp, settings: GossipSettings, seed: u64) -> Self {
         let settings = settings.clamped();
         let address = me.address();
@@ -152,8 +155,8 @@ impl Gossip {
         }
     }
 
-    /// Sets the members of the cluster, which may include this member. New members are contacted, and removed
-    /// members are forgotten. Packets from non-members are dropped.
+    /// Sets the members of the cluster, which may include this member. New members are contacted,
+    /// and removed members are forgotten. Packets from non-members are dropped.
     pub fn set_members(&mut self, now: Moment, members: &BTreeSet<NodeId>) {
         let mut others = members.clone();
         others.remove(&self.me);
@@ -189,8 +192,8 @@ impl Gossip {
         }
     }
 
-    /// Sets this member's own facts and sends them to the others. Older facts and those of another member are
-    /// ignored.
+    /// Sets this member's own facts and sends them to the others. Older facts and those of another
+    /// member are ignored.
     pub fn set_own_facts(&mut self, now: Moment, signed: &SignedFacts) {
         let Some(encoded) = EncodedFacts::pack(signed) else { return };
         if encoded.address == self.address && self.facts.store_if_newer(&encoded) {
@@ -230,12 +233,14 @@ impl Gossip {
         &self.suspicion_slowdowns
     }
 
-    /// Returns whether this member was repeatedly declared dead in the last minutes, although it was running.
+    /// Returns whether this member was repeatedly declared dead in the last minutes, although it
+    /// was running.
     pub fn is_flapping(&self, now: Moment) -> bool {
         self.health.is_flapping(now)
     }
 
-    /// Sets the members that report [`Self::is_flapping`]. They get more time to refute a suspicion.
+    /// Sets the members that report [`Self::is_flapping`]. They get more time to refute a
+    /// suspicion.
     pub fn set_flapping_members(&mut self, members: &BTreeSet<NodeId>) {
         self.flapping_members = members.iter().map(NodeId::address).collect();
     }
@@ -245,7 +250,8 @@ impl Gossip {
         if self.flapping_members.contains(&address) { FLAPPING_SUSPICION_FACTOR } else { 1 }
     }
 
-    /// Returns how long a suspected member gets to respond to one notice of the suspicion, without a slowdown.
+    /// Returns how long a suspected member gets to respond to one notice of the suspicion, without
+    /// a slowdown.
     pub fn refutation_time(&self) -> Duration {
         self.settings.suspicion / u32::from(NOTICE_REPEATS + 1)
     }
@@ -311,7 +317,8 @@ impl Gossip {
         }
     }
 
-    /// Returns how much longer to wait if `timer` is about a member that seems slow rather than dead.
+    /// Returns how much longer to wait if `timer` is about a member that seems slow rather than
+    /// dead.
     fn extend_timeout(
         &mut self,
         now: Moment,
@@ -319,8 +326,9 @@ impl Gossip {
         link_health: impl Fn(Ipv6Addr) -> LinkHealth,
     ) -> Option<Duration> {
         match timer {
-            // Indirect probes and a suspicion cost many more packets than the probe, and would add to an overload. A
-            // neighbour gets no extension, because its link notices a death later than the probe does.
+            // Indirect probes and a suspicion cost many more packets than the probe, and would add
+            // to an overload. A neighbour gets no extension, because its link notices a death later
+            // than the probe does.
             Timer::SendIndirectProbe { probed_id, .. } => {
                 let probe = self.pending_probe.as_mut()?;
                 if probe.target != probed_id.address
@@ -351,7 +359,8 @@ impl Gossip {
         }
     }
 
-    /// Sends the queued broadcasts to a few random members, and schedules the next round if any remain.
+    /// Sends the queued broadcasts to a few random members, and schedules the next round if any
+    /// remain.
     fn gossip_broadcasts(&mut self, now: Moment) {
         self.send_broadcasts(self.settings.gossip_fanout);
         if !self.broadcasts.is_empty() {
@@ -366,7 +375,8 @@ impl Gossip {
         }
     }
 
-    /// Contacts a few random members that are not alive, and schedules the next round with a backoff.
+    /// Contacts a few random members that are not alive, and schedules the next round with a
+    /// backoff.
     fn contact_missing_members(&mut self, now: Moment) {
         let unseen =
             self.pick_random(REACH_OUT_FANOUT, &[Status::Booting, Status::Failed, Status::Left]);
@@ -464,9 +474,9 @@ impl Gossip {
 
         let is_anybody_suspected = !self.members.with_status(Status::Suspect).is_empty();
         for (address, body) in effects.sends {
-            // A member that probes a suspected member tells it about the suspicion (Lifeguard's buddy system,
-            // section IV-C). An acknowledgement alone refutes nothing, and an update about a suspicion can be
-            // lost. Without this notice, a suspicion could last for ever.
+            // A member that probes a suspected member tells it about the suspicion (Lifeguard's
+            // buddy system, section IV-C). An acknowledgement alone refutes nothing, and an update
+            // about a suspicion can be lost. Without this notice, a suspicion could last for ever.
             if is_anybody_suspected
                 && let Some((identity, incarnation)) = self.swim.suspected_identity(address)
                 && SwimPacket::is_probe(&body)
@@ -487,7 +497,8 @@ impl Gossip {
         self.was_connected = is_connected;
     }
 
-    /// Applies the SWIM state of the member at `address` to the member list, and outputs any change of its status.
+    /// Applies the SWIM state of the member at `address` to the member list, and outputs any change
+    /// of its status.
     pub(super) fn update_status(&mut self, now: Moment, address: Ipv6Addr) {
         self.state_digest.touch(address);
         let Some(member) = self.swim.get(address) else { return };
@@ -513,8 +524,8 @@ impl Gossip {
         }
     }
 
-    /// Handles a packet from the mesh, which has authenticated `source`. Invalid packets and those from
-    /// unknown machines are dropped.
+    /// Handles a packet from the mesh, which has authenticated `source`. Invalid packets and those
+    /// from unknown machines are dropped.
     pub fn handle_packet(&mut self, now: Moment, source: NodeId, packet: &[u8]) {
         let Some(address) = self.members.address(source) else { return };
         if self.has_left {
@@ -557,7 +568,8 @@ impl Gossip {
         let known_third = packet
             .indirect_probe_peer()
             .is_none_or(|third| third == self.address || self.members.contains(third));
-        // A worker could acknowledge probes for a dead member for ever, and so prevent its failover.
+        // A worker could acknowledge probes for a dead member for ever, and so prevent its
+        // failover.
         let is_forged = self.workers.contains(&source)
             && matches!(packet.header.message, Message::ForwardedAck { .. });
         if sender.address != source || !known_third || is_forged {
@@ -604,7 +616,8 @@ impl Gossip {
         updates
     }
 
-    /// Sets this member's generation to `generation + 1`, unless it is already higher than `generation`.
+    /// Sets this member's generation to `generation + 1`, unless it is already higher than
+    /// `generation`.
     pub(super) fn supersede_generation(&mut self, generation: u64) {
         let is_past = generation < self.swim.me().generation;
         if !is_past && generation < GENERATION_MAX && !self.has_left {
@@ -612,8 +625,8 @@ impl Gossip {
         }
     }
 
-    /// Handles the notice that `source` suspects this member. Refutes the suspicion to all members, and responds
-    /// to `source` directly.
+    /// Handles the notice that `source` suspects this member. Refutes the suspicion to all members,
+    /// and responds to `source` directly.
     fn handle_suspicion(
         &mut self,
         now: Moment,
@@ -673,12 +686,12 @@ impl Gossip {
         is_news
     }
 
-    /// Stores another member's facts if they are new and valid, and returns whether it did. Facts about this
-    /// member are reported but never stored.
+    /// Stores another member's facts if they are new and valid, and returns whether it did. Facts
+    /// about this member are reported but never stored.
     pub(super) fn accept_facts(&mut self, encoded: &EncodedFacts) -> bool {
         if encoded.address == self.address {
-            // Older facts are reported too. Another machine with this key may have published them, and this
-            // member may have published newer facts before it heard of them.
+            // Older facts are reported too. Another machine with this key may have published them,
+            // and this member may have published newer facts before it heard of them.
             if let Some(facts) = self.facts.verify_if_different(encoded) {
                 self.outputs.push_back(GossipOutput::OwnFacts(Box::new(facts)));
             }

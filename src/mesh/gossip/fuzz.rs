@@ -28,7 +28,8 @@ fn agent() -> Gossip {
     gossip
 }
 
-/// Replaces some of the random bytes with members' addresses, so that the input passes the membership check.
+/// Replaces some of the random bytes with members' addresses, so that the input passes the
+/// membership check.
 fn with_addresses(input: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for byte in input {

@@ -1,8 +1,9 @@
 //! Judges whether this member is the cause of failed probes.
 //!
-//! The factor for timeouts is the "local health multiplier" of Lifeguard (Dadgar, Phillips and Currey, 2018, section
-//! IV-A). Unlike there, a failed probe counts only after its target has proved to be alive. Otherwise the last survivor
-//! of a cluster would be the slowest to notice that it is alone.
+//! The factor for timeouts is the "local health multiplier" of Lifeguard (Dadgar, Phillips and
+//! Currey, 2018, section IV-A). Unlike there, a failed probe counts only after its target has
+//! proved to be alive. Otherwise the last survivor of a cluster would be the slowest to notice that
+//! it is alone.
 
 use std::time::Duration;
 
@@ -89,8 +90,8 @@ impl LocalHealth {
         }
     }
 
-    /// Records this member's generation, which rises when the member learns that it was declared dead. Returns whether
-    /// the member has begun to flap.
+    /// Records this member's generation, which rises when the member learns that it was declared
+    /// dead. Returns whether the member has begun to flap.
     pub(super) fn record_generation(&mut self, now: Moment, generation: u64) -> bool {
         if std::mem::replace(&mut self.generation, generation) == generation {
             return false;

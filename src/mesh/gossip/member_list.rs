@@ -32,12 +32,14 @@ pub(super) struct MemberListChange {
 pub(super) struct MemberList {
     entries: PrehashedMap<Ipv6Addr, ListedMember>,
     addresses: PrehashedMap<NodeId, Ipv6Addr>,
-    /// The addresses of the members with each status, unordered, so that random members can be picked quickly.
+    /// The addresses of the members with each status, unordered, so that random members can be
+    /// picked quickly.
     by_status: [Vec<Ipv6Addr>; Status::ALL.len()],
 }
 
 impl MemberList {
-    /// Replaces the members with `nodes`, and returns which were added and removed. New members start as booting.
+    /// Replaces the members with `nodes`, and returns which were added and removed. New members
+    /// start as booting.
     pub(super) fn set(&mut self, now: Moment, nodes: &BTreeSet<NodeId>) -> MemberListChange {
         let mut change = MemberListChange::default();
         for node in nodes {
@@ -73,7 +75,8 @@ impl MemberList {
         addresses.len() - 1
     }
 
-    /// Removes the member at `index` from the list for `status`, and moves the list's last member to that index.
+    /// Removes the member at `index` from the list for `status`, and moves the list's last member
+    /// to that index.
     fn remove_from_status(&mut self, status: Status, index: usize) {
         let addresses = &mut self.by_status[status as usize];
         if index < addresses.len() {
@@ -152,12 +155,14 @@ impl MemberList {
     }
 }
 
-/// A hash map for keys that are already hashes: the addresses and keys of members. Every packet needs several
-/// lookups. The order of iteration depends only on insertions and removals, so simulations are reproducible.
+/// A hash map for keys that are already hashes: the addresses and keys of members. Every packet
+/// needs several lookups. The order of iteration depends only on insertions and removals, so
+/// simulations are reproducible.
 pub(super) type PrehashedMap<K, V> = IndexMap<K, V, BuildHasherDefault<LastBytesHasher>>;
 
-/// A hasher that uses the last eight bytes of a key as its hash. An attacker with many keys that share these bytes
-/// could make lookups linear, but would have to get all of the keys admitted first.
+/// A hasher that uses the last eight bytes of a key as its hash. An attacker with many keys that
+/// share these bytes could make lookups linear, but would have to get all of the keys admitted
+/// first.
 #[derive(Default)]
 pub(super) struct LastBytesHasher(u64);
 

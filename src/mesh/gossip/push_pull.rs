@@ -1,7 +1,9 @@
-//! The push-pull exchange, in which two members compare their states and each receives what it lacks.
+//! The push-pull exchange, in which two members compare their states and each receives what it
+//! lacks.
 //!
-//! A `Compare` request takes about twenty bytes, and nothing follows if both states are equal. Otherwise the
-//! response lists all entries, and a second round (`Reconcile`) transfers the differences in both directions.
+//! A `Compare` request takes about twenty bytes, and nothing follows if both states are equal.
+//! Otherwise the response lists all entries, and a second round (`Reconcile`) transfers the
+//! differences in both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -17,14 +19,15 @@ use crate::gossip::core::Gossip;
 use crate::gossip::member_list::{MemberList, PrehashedMap};
 use crate::gossip::swim::{MemberIdentity, Swim};
 
-/// The maximum number of updates from an exchange that are gossiped onwards. More updates mean that this member
-/// was away, and that the others already know them.
+/// The maximum number of updates from an exchange that are gossiped onwards. More updates mean that
+/// this member was away, and that the others already know them.
 const FORWARDED_UPDATES_MAX: usize = 16;
 
 /// Protocol version, the first byte of every message.
 const VERSION: u8 = 1;
 
-/// The maximum size of a message in bytes: enough for the entries of 10,000 members and [`FACTS_BUDGET`].
+/// The maximum size of a message in bytes: enough for the entries of 10,000 members and
+/// [`FACTS_BUDGET`].
 pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
 
 /// The maximum number of bytes of facts in one message. The rest follows in the next exchange.
@@ -125,7 +128,8 @@ pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<
 }
 
 impl Gossip {
-    /// Returns the first message of a state exchange, which contains a fingerprint of this member's state.
+    /// Returns the first message of a state exchange, which contains a fingerprint of this member's
+    /// state.
     pub fn exchange_request(&mut self) -> Vec<u8> {
         encode(&PushPullRequest::Compare { fingerprint: self.fingerprint() })
     }
@@ -134,8 +138,8 @@ impl Gossip {
     ///
     /// # Errors
     ///
-    /// Fails if `source` is not a member, or if the request is too large, malformed or of an unknown version.
-    /// Nothing from the request is applied.
+    /// Fails if `source` is not a member, or if the request is too large, malformed or of an
+    /// unknown version. Nothing from the request is applied.
     pub fn handle_exchange_request(
         &mut self,
         now: Moment,
@@ -165,13 +169,13 @@ impl Gossip {
         Ok(encode(&response))
     }
 
-    /// Handles the response from `source` in an exchange that this member has started. Returns the next request,
-    /// or `None` if the exchange is complete.
+    /// Handles the response from `source` in an exchange that this member has started. Returns the
+    /// next request, or `None` if the exchange is complete.
     ///
     /// # Errors
     ///
-    /// Fails if `source` is not a member, or if the response is too large, malformed or of an unknown version.
-    /// Nothing from the response is applied.
+    /// Fails if `source` is not a member, or if the response is too large, malformed or of an
+    /// unknown version. Nothing from the response is applied.
     pub fn handle_exchange_response(
         &mut self,
         now: Moment,
@@ -238,8 +242,8 @@ impl Gossip {
         digest
     }
 
-    /// Compares another member's entries with this member's, and returns the request that transfers the
-    /// differences.
+    /// Compares another member's entries with this member's, and returns the request that transfers
+    /// the differences.
     fn reconcile(&self, theirs: &[MemberEntry]) -> PushPullRequest {
         let by_address: BTreeMap<Ipv6Addr, &MemberEntry> =
             theirs.iter().map(|entry| (entry.address, entry)).collect();
@@ -356,11 +360,12 @@ fn known(
     Some(MemberEntry { address, known, facts: facts.version(address) })
 }
 
-/// A digest of the state that all members should agree on. Suspicions are left out because they change faster
-/// than exchanges happen.
+/// A digest of the state that all members should agree on. Suspicions are left out because they
+/// change faster than exchanges happen.
 ///
-/// It is the sum of one hash for each member, so a change costs only one hash. It detects differences but is
-/// no protection: a member that wants to hide one can simply claim that there is none.
+/// It is the sum of one hash for each member, so a change costs only one hash. It detects
+/// differences but is no protection: a member that wants to hide one can simply claim that there is
+/// none.
 #[derive(Debug, Default)]
 pub(super) struct StateDigest {
     hashes: PrehashedMap<Ipv6Addr, u128>,
@@ -374,8 +379,8 @@ impl StateDigest {
         self.touched.insert(address);
     }
 
-    /// Returns the digest, after rehashing the members that were marked as changed. `known` returns a member's
-    /// entry, or `None` if the member was removed.
+    /// Returns the digest, after rehashing the members that were marked as changed. `known` returns
+    /// a member's entry, or `None` if the member was removed.
     pub(super) fn recompute(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
         for address in std::mem::take(&mut self.touched) {
             let later = known(address).map(|entry| entry_hash(&entry));

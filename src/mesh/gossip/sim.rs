@@ -1,5 +1,5 @@
-//! A deterministic simulation of a network of gossiping agents. It models delay, loss, partitions, crashes, and
-//! machines so busy that their agents do not run for seconds.
+//! A deterministic simulation of a network of gossiping agents. It models delay, loss, partitions,
+//! crashes, and machines so busy that their agents do not run for seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -224,7 +224,8 @@ impl GossipSimulation {
         self.run_until(duration, |_| false);
     }
 
-    /// Runs until `done` is true, checked every 10 ms, or until `limit`. Returns whether it became true.
+    /// Runs until `done` is true, checked every 10 ms, or until `limit`. Returns whether it became
+    /// true.
     pub(super) fn run_until(&mut self, limit: Duration, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + limit;
         while self.now < end {

@@ -1,5 +1,5 @@
-//! A wrapper around foca, which implements SWIM. It adds a table for fast member lookups, the members' identities,
-//! and a codec.
+//! A wrapper around foca, which implements SWIM. It adds a table for fast member lookups, the
+//! members' identities, and a codec.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -57,8 +57,8 @@ impl Runtime<MemberIdentity> for SwimOutput {
     }
 }
 
-/// A foca instance whose outputs are collected. Foca's errors mean that a packet was invalid or that a timer is
-/// obsolete. Both are harmless and are ignored.
+/// A foca instance whose outputs are collected. Foca's errors mean that a packet was invalid or
+/// that a timer is obsolete. Both are harmless and are ignored.
 pub(super) struct Swim {
     foca: Foca<MemberIdentity, PaddedCodec, SmallRng, NoCustomBroadcast>,
     effects: SwimOutput,
@@ -90,8 +90,8 @@ impl Swim {
         self.table.get(&address)
     }
 
-    /// Returns whether `update` would change foca's state, by the rules in section 4.2 of the SWIM paper. This is
-    /// faster than asking foca, and most updates are known already.
+    /// Returns whether `update` would change foca's state, by the rules in section 4.2 of the SWIM
+    /// paper. This is faster than asking foca, and most updates are known already.
     pub(super) fn is_news(&self, update: &Member<MemberIdentity>) -> bool {
         let Some(known) = self.get(update.id().address) else { return true };
         let later = update.incarnation();
@@ -142,8 +142,8 @@ impl Swim {
         self.reconnect();
     }
 
-    /// Announces this member to the member at `address`, whatever that member's generation is, and asks for its
-    /// member list.
+    /// Announces this member to the member at `address`, whatever that member's generation is, and
+    /// asks for its member list.
     pub(super) fn announce(&mut self, address: Ipv6Addr) {
         let generation = self.table.get(&address).map_or(0, |member| member.id().generation);
         let _cannot_encode =
@@ -175,8 +175,8 @@ impl Swim {
         let _not_down = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.effects);
     }
 
-    /// Restores the known members after this member's generation has changed. Foca would otherwise assume that no
-    /// other member is alive until it receives a packet.
+    /// Restores the known members after this member's generation has changed. Foca would otherwise
+    /// assume that no other member is alive until it receives a packet.
     fn reconnect(&mut self) {
         if std::mem::take(&mut self.effects.is_renewed) {
             self.effects.is_connected = false;
@@ -212,14 +212,14 @@ impl Swim {
     }
 }
 
-/// The upper limit for generations. Milliseconds since 1970 reach it in the year 10889. Without a limit, a forged
-/// generation could be so high that its owner could never exceed it.
+/// The upper limit for generations. Milliseconds since 1970 reach it in the year 10889. Without a
+/// limit, a forged generation could be so high that its owner could never exceed it.
 pub(super) const GENERATION_MAX: u64 = 1 << 48;
 
 /// One generation of a member: from the start of its agent until it is declared dead.
 ///
-/// In SWIM a dead member cannot return. If a member is restarted, or declared dead by mistake, it continues
-/// with the next generation, which replaces the earlier ones.
+/// In SWIM a dead member cannot return. If a member is restarted, or declared dead by mistake, it
+/// continues with the next generation, which replaces the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
     /// The member's mesh address. It is derived from the member's key and identifies it.
@@ -251,8 +251,9 @@ impl Identity for MemberIdentity {
     }
 }
 
-/// The size of a typical update in bytes: the address, a generation before the year 2109, an incarnation below 128
-/// and the state. Updates of another size work too, but foca takes longer to select them.
+/// The size of a typical update in bytes: the address, a generation before the year 2109, an
+/// incarnation below 128 and the state. Updates of another size work too, but foca takes longer to
+/// select them.
 const UPDATE_SIZE: usize = 16 + 6 + 1 + 1;
 
 /// Length of the update count, which comes before the updates.
@@ -266,9 +267,10 @@ pub(super) fn padding(length: usize) -> usize {
 /// The codec for `foca`'s packets: Postcard, with headers padded so that the rest of a packet holds
 /// a whole number of updates. The padding is not sent.
 ///
-/// Foca fills a packet to its last byte. While any byte is free, it searches all pending updates for one that
-/// fits. When a cluster is created there are updates about every member, and these searches would take more
-/// time than everything else. Without a partly filled space they are not needed.
+/// Foca fills a packet to its last byte. While any byte is free, it searches all pending updates
+/// for one that fits. When a cluster is created there are updates about every member, and these
+/// searches would take more time than everything else. Without a partly filled space they are not
+/// needed.
 #[derive(Debug)]
 pub(super) struct PaddedCodec;
 

@@ -45,7 +45,8 @@ fn no_running_member_is_reported_as_failed_on_overloaded_machines() {
         let failed: Vec<_> =
             histories.clone().filter(|(_, _, status)| *status == Status::Failed).collect();
         let suspected = histories.filter(|(_, _, status)| *status == Status::Suspect).count();
-        // If the timers did not stop while an agent is paused, there would be over 3,000 suspicions.
+        // If the timers did not stop while an agent is paused, there would be over 3,000
+        // suspicions.
         assert!((1..1_000).contains(&suspected), "seed {seed}: {suspected} suspicions");
         assert!(failed.is_empty(), "seed {seed}: {failed:?}");
     }
@@ -132,7 +133,8 @@ fn member_that_restarts_with_its_clock_set_back_is_seen_as_alive() {
 fn member_refutes_a_suspicion_that_was_not_broadcast() {
     let mut world = GossipSimulation::start_converged(4, FaultProfile::default(), 7);
     let suspect = world.id(1).address();
-    // This is the state after a partition: the source of the updates is gone, and no suspicion times out.
+    // This is the state after a partition: the source of the updates is gone, and no suspicion
+    // times out.
     world.with_agent(0, |gossip, now| {
         let identity = *gossip.swim.get(suspect).unwrap().id();
         gossip.swim.apply(vec![Member::new(identity, 0, State::Suspect)], false);
@@ -271,8 +273,8 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
     let other = world.machines[1].gossip.as_mut().unwrap();
     let digest = other.handle_exchange_request(now, me, &restarted.exchange_request()).unwrap();
     let request = restarted.handle_exchange_response(now, peer, &digest).unwrap().unwrap();
-    // Another machine with the same key may have published the other facts, so they are reported even if they are
-    // older than this member's.
+    // Another machine with the same key may have published the other facts, so they are reported
+    // even if they are older than this member's.
     for version in [EPOCH_MILLIS, EPOCH_MILLIS + 9] {
         restarted.set_own_facts(now, &facts(&key(0), version, 0));
         let response = other.handle_exchange_request(now, me, &request).unwrap();

@@ -28,7 +28,8 @@ pub(super) enum GossipTimer {
         incarnation: Incarnation,
         repeats: u8,
     },
-    /// Contact a member again that a worker has reported as dead, or declare it dead after the last attempt.
+    /// Contact a member again that a worker has reported as dead, or declare it dead after the last
+    /// attempt.
     VerifyReportedDead {
         identity: MemberIdentity,
         greetings: u8,
@@ -36,15 +37,15 @@ pub(super) enum GossipTimer {
 }
 
 impl GossipTimer {
-    /// Returns whether the timer only sends pending updates. Without updates, such a timer waits for the next
-    /// other timer, so that an idle process can sleep longer.
+    /// Returns whether the timer only sends pending updates. Without updates, such a timer waits
+    /// for the next other timer, so that an idle process can sleep longer.
     fn only_sends_updates(&self) -> bool {
         matches!(self, Self::Swim(Timer::PeriodicGossip(_)))
     }
 }
 
-/// The pending timers, ordered by due time. Their clock stops while the process is paused, and runs slowly while
-/// it is overloaded.
+/// The pending timers, ordered by due time. Their clock stops while the process is paused, and runs
+/// slowly while it is overloaded.
 #[derive(Debug)]
 pub(super) struct Timers {
     queue: BTreeMap<(Moment, u64), GossipTimer>,
@@ -63,8 +64,9 @@ impl Timers {
         self.slowdown
     }
 
-    /// Multiplies all delays by `factor`. This includes the remaining time of running timers, so that a suspicion from
-    /// before an overload gets longer, and a suspicion from within it does not outlast it.
+    /// Multiplies all delays by `factor`. This includes the remaining time of running timers, so
+    /// that a suspicion from before an overload gets longer, and a suspicion from within it does
+    /// not outlast it.
     pub(super) fn set_slowdown(&mut self, now: Moment, factor: u32) {
         let previous = std::mem::replace(&mut self.slowdown, factor);
         if previous == factor {
@@ -121,7 +123,8 @@ impl Timers {
         self.queue.len() < count
     }
 
-    /// Returns when the next timer is due. The timer that sends updates counts only if `has_news` is set.
+    /// Returns when the next timer is due. The timer that sends updates counts only if `has_news`
+    /// is set.
     pub(super) fn next_due(&self, has_news: bool) -> Option<Moment> {
         let mut wanted =
             self.queue.iter().filter(|(_, event)| has_news || !event.only_sends_updates());

@@ -1,5 +1,5 @@
-//! Limits the trust in gossip from workers. SWIM believes whatever a member says about others. A worker is
-//! believed only about itself, and a death that it reports is verified first.
+//! Limits the trust in gossip from workers. SWIM believes whatever a member says about others. A
+//! worker is believed only about itself, and a death that it reports is verified first.
 
 use std::net::Ipv6Addr;
 
@@ -28,8 +28,9 @@ impl Gossip {
         !self.workers.contains(&source) || generation < GENERATION_MAX / 2
     }
 
-    /// Returns whether to apply an update from `source`. If a worker reports another member as dead, starts to
-    /// verify that instead. Updates about this member are harmless, because they only make it refute them.
+    /// Returns whether to apply an update from `source`. If a worker reports another member as
+    /// dead, starts to verify that instead. Updates about this member are harmless, because they
+    /// only make it refute them.
     pub(super) fn accepts_update(
         &mut self,
         now: Moment,
@@ -55,8 +56,9 @@ impl Gossip {
         false
     }
 
-    /// Contacts a member again that a worker has reported as dead, or declares it dead after the last attempt.
-    /// Without the reports of workers, a few full members would need minutes to probe all of many workers.
+    /// Contacts a member again that a worker has reported as dead, or declares it dead after the
+    /// last attempt. Without the reports of workers, a few full members would need minutes to probe
+    /// all of many workers.
     pub(super) fn verify_reported_death(
         &mut self,
         now: Moment,

@@ -8,7 +8,8 @@ fn at(millis: u64) -> Moment {
     Moment::at(Duration::from_millis(millis))
 }
 
-/// A simulated path that delivers packets of up to `path_mtu` bytes, with or without segmentation offload.
+/// A simulated path that delivers packets of up to `path_mtu` bytes, with or without segmentation
+/// offload.
 struct World {
     search: PathMtu,
     now: Moment,

@@ -27,8 +27,8 @@ fn is_advertised_after_pong(quality: &mut LinkQuality, token: u32, now: Moment) 
     }
 }
 
-/// Sends each ping when it is due, until `end`. A pong arrives after 20 ms if `gets_pong` returns `true`. Returns
-/// the number of pings.
+/// Sends each ping when it is due, until `end`. A pong arrives after 20 ms if `gets_pong` returns
+/// `true`. Returns the number of pings.
 fn keep_pinging(
     quality: &mut LinkQuality,
     from: Moment,

@@ -47,7 +47,8 @@ fn neighbours(member: u8, links: &Links) -> BTreeMap<Ipv6Addr, Metric> {
         .collect()
 }
 
-/// Returns the cost of the shortest path between each pair of members, by the Floyd–Warshall algorithm.
+/// Returns the cost of the shortest path between each pair of members, by the Floyd–Warshall
+/// algorithm.
 fn distances(members: u8, links: &Links) -> Vec<Vec<Option<u64>>> {
     let count = usize::from(members);
     let mut table = vec![vec![None; count]; count];

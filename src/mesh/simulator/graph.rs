@@ -2,7 +2,8 @@
 
 use crate::simulator::{HopCount, SplitMix};
 
-/// A Lanczos vector shorter than this is only rounding error, which means that all eigenvalues have been found.
+/// A Lanczos vector shorter than this is only rounding error, which means that all eigenvalues have
+/// been found.
 const BREAKDOWN: f64 = 1e-10;
 
 pub(super) struct Graph {
@@ -49,8 +50,8 @@ impl Graph {
         pieces
     }
 
-    /// Searches breadth-first from `start`, and marks the nodes that it reaches. Returns each such node with its
-    /// distance.
+    /// Searches breadth-first from `start`, and marks the nodes that it reaches. Returns each such
+    /// node with its distance.
     fn search(&self, start: usize, is_done: &mut [bool]) -> Vec<(usize, usize)> {
         is_done[start] = true;
         let mut reached = vec![(start, 0)];
@@ -67,7 +68,8 @@ impl Graph {
         reached
     }
 
-    /// Returns the second-smallest eigenvalue of the normalised Laplacian, or 0 if the graph is not connected.
+    /// Returns the second-smallest eigenvalue of the normalised Laplacian, or 0 if the graph is not
+    /// connected.
     pub(super) fn spectral_gap(&self) -> f64 {
         let nodes = self.neighbours.len();
         if nodes < 2 || self.component_count(vec![false; nodes]) > 1 {
@@ -76,11 +78,13 @@ impl Graph {
         smallest_eigenvalue(&self.lanczos())
     }
 
-    /// Returns a tridiagonal matrix with the extreme eigenvalues of the normalised Laplacian, except for the
-    /// eigenvalue 0. Each row is given as its diagonal entry and the entry to the left of that.
+    /// Returns a tridiagonal matrix with the extreme eigenvalues of the normalised Laplacian,
+    /// except for the eigenvalue 0. Each row is given as its diagonal entry and the entry to the
+    /// left of that.
     ///
-    /// The vectors are not kept orthogonal to each other. That repeats eigenvalues and delays their convergence,
-    /// which twice as many steps make up for, but it does not change their values (Paige, 1980).
+    /// The vectors are not kept orthogonal to each other. That repeats eigenvalues and delays their
+    /// convergence, which twice as many steps make up for, but it does not change their values
+    /// (Paige, 1980).
     fn lanczos(&self) -> Vec<(f64, f64)> {
         let nodes = self.neighbours.len();
         let roots: Vec<f64> = self.neighbours.iter().map(|all| float(all.len()).sqrt()).collect();
@@ -115,9 +119,9 @@ impl Graph {
     }
 }
 
-/// Finds the smallest eigenvalue of a tridiagonal matrix by bisection. By Sturm's rule, all eigenvalues are above
-/// x if and only if all pivots of the matrix minus x are positive. The eigenvalues of a normalised Laplacian are
-/// between 0 and 2.
+/// Finds the smallest eigenvalue of a tridiagonal matrix by bisection. By Sturm's rule, all
+/// eigenvalues are above x if and only if all pivots of the matrix minus x are positive. The
+/// eigenvalues of a normalised Laplacian are between 0 and 2.
 fn smallest_eigenvalue(rows: &[(f64, f64)]) -> f64 {
     let mut low = 0.0;
     let mut high = 2.0;

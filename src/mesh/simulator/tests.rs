@@ -4,10 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Expected statistics from networkx 3.6.1, for graphs that a Python script built by the same rules. So the rows
-/// also pin what a seed means. The ring of five is worked out by hand: its median lies between two values.
+/// Expected statistics from networkx 3.6.1, for graphs that a Python script built by the same
+/// rules. So the rows also pin what a seed means. The ring of five is worked out by hand: its
+/// median lies between two values.
 ///
-/// rule, hosts, hubs, k, p, seed, kill | edges, pieces, most hops, average, median, mode, spectral gap
+/// rule, hosts, hubs, k, p, seed, kill | edges, pieces, most hops, average, median, mode, spectral
+/// gap
 const NETWORKX: &str = "\
     Ring 5 0 1 0 1 0 | 5 1 2 1.500000 1.5 1 6.909830e-01
     Ring 20 0 1 0 1 0 | 20 1 10 5.263158 5 1 4.894348e-02
@@ -64,7 +66,8 @@ fn ring_of_twenty_has_the_known_figures() {
     assert_eq!(format!("{:.2} {}", stats.hops_average, stats.hops_max), "5.26 10");
     assert_eq!((stats.extra_edges, stats.degree_max, stats.distribution[9].pairs), (0, 2, 10));
     assert_eq!(stats.links_changed_by_one_death.to_string(), "1");
-    // Six deaths leave one piece only if they are in a row: 20 of 38,760 ways. On average they leave 4.42.
+    // Six deaths leave one piece only if they are in a row: 20 of 38,760 ways. On average they
+    // leave 4.42.
     let MassFailure { dead, connected, pieces_average, .. } = stats.mass_failure;
     assert!(dead == 6 && connected < 3 && (pieces_average - 4.42).abs() < 0.3, "{stats:?}");
 }

@@ -1,5 +1,5 @@
-//! The mesh's socket as the data plane's threads use it: they receive and send whole batches, and may block
-//! briefly. The agent's event loop sends on the same socket.
+//! The mesh's socket as the data plane's threads use it: they receive and send whole batches, and
+//! may block briefly. The agent's event loop sends on the same socket.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::UdpSocket;
@@ -16,11 +16,12 @@ use crate::socket::{DatagramSender, Family, SocketCounters, endpoint_for, os};
 /// A batch is dropped if the kernel's buffer stays full for this long, as in a router's queue.
 const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
-/// The requested kernel buffer size for each direction: about 20 ms at 10 Gbit/s. Only root can exceed the
-/// system's limit.
+/// The requested kernel buffer size for each direction: about 20 ms at 10 Gbit/s. Only root can
+/// exceed the system's limit.
 const KERNEL_BUFFER_BYTES: usize = 16 << 20;
 
-/// The maximum number of bytes in one segmented send: the payload limit of a UDP datagram over IPv4.
+/// The maximum number of bytes in one segmented send: the payload limit of a UDP datagram over
+/// IPv4.
 pub const SEND_BYTES_MAX: usize = 65_507;
 
 /// Counters of the data plane's datagrams, shared by all its handles to one socket.
@@ -78,12 +79,13 @@ impl DataSocket {
         Self::new(self.io.try_clone()?, self.family, Arc::clone(&self.data_counters))
     }
 
-    /// Receives batches of datagrams into `buffers` of 64 KiB each, and returns the number of buffers filled. Does
-    /// not block.
+    /// Receives batches of datagrams into `buffers` of 64 KiB each, and returns the number of
+    /// buffers filled. Does not block.
     ///
     /// # Errors
     ///
-    /// Fails with `WouldBlock` if nothing has arrived, and otherwise with the error of the receive system call.
+    /// Fails with `WouldBlock` if nothing has arrived, and otherwise with the error of the receive
+    /// system call.
     pub fn receive(
         &self,
         buffers: &mut [IoSliceMut<'_>],
@@ -96,9 +98,10 @@ impl DataSocket {
         Ok(filled)
     }
 
-    /// Sends datagrams of `segment` bytes each, at most [`SEND_BYTES_MAX`] in total; the last can be shorter.
-    /// Blocks briefly if the kernel's buffer is full. Returns the number of bytes handled, including datagrams that
-    /// the kernel rejected, or 0 if the socket does not support the destination's address family.
+    /// Sends datagrams of `segment` bytes each, at most [`SEND_BYTES_MAX`] in total; the last can
+    /// be shorter. Blocks briefly if the kernel's buffer is full. Returns the number of bytes
+    /// handled, including datagrams that the kernel rejected, or 0 if the socket does not support
+    /// the destination's address family.
     pub fn send(&mut self, destination: Endpoint, contents: &[u8], segment: usize) -> usize {
         let Some(destination) = endpoint_for(self.family, destination) else { return 0 };
         let segment = segment.max(1);
@@ -108,8 +111,8 @@ impl DataSocket {
                 if destination.offload { self.sending.segments_max() } else { 1 };
             let part = rest.get(..segments_per_call.saturating_mul(segment)).unwrap_or(rest);
             let outcome = self.send_part(&destination, part, segment);
-            // The path does not support segmentation (an unusual interface, or a path MTU below the datagram
-            // size), or the local address is gone. Send them one by one.
+            // The path does not support segmentation (an unusual interface, or a path MTU below the
+            // datagram size), or the local address is gone. Send them one by one.
             if outcome.is_err() && part.len() > segment {
                 for datagram in part.chunks(segment) {
                     let outcome = self.send_part(&destination, datagram, segment);

@@ -11,7 +11,8 @@ pub(crate) fn eventfd() -> Result<OwnedFd> {
     rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
 }
 
-/// Sets the socket's buffer sizes beyond the system's limit. This has no effect unless the process is privileged.
+/// Sets the socket's buffer sizes beyond the system's limit. This has no effect unless the process
+/// is privileged.
 pub(crate) fn force_buffer_sizes(socket: &UdpSocket, bytes: usize) {
     let _ = sockopt::set_socket_recv_buffer_size_force(socket, bytes);
     let _ = sockopt::set_socket_send_buffer_size_force(socket, bytes);

@@ -1,4 +1,5 @@
-//! Opens and accepts QUIC connections between machines, keeps them by peer, and configures QUIC for the mesh.
+//! Opens and accepts QUIC connections between machines, keeps them by peer, and configures QUIC for
+//! the mesh.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,8 +26,8 @@ use crate::stream::packet_channel::{OverlaySocket, PacketChannel, overlay_addres
 use crate::stream::runtime::PinnedRuntime;
 use crate::stream::tls::{TlsIdentity, TrustPolicy, peer_of};
 
-/// The maximum number of incoming handshakes, including completed handshakes whose connection has not been
-/// accepted yet. Further attempts are ignored, and the other side repeats them.
+/// The maximum number of incoming handshakes, including completed handshakes whose connection has
+/// not been accepted yet. Further attempts are ignored, and the other side repeats them.
 const HANDSHAKES_MAX: usize = 64;
 
 /// The maximum number of bytes buffered for connections whose handshake has not begun.
@@ -45,8 +46,8 @@ pub struct StreamSettings {
     pub handshake_limit: Duration,
     /// How long a connection may be idle before it is closed.
     pub idle_limit: Duration,
-    /// The seed for QUIC's random choices, such as which packet numbers it skips. With `None`, QUIC asks the
-    /// operating system.
+    /// The seed for QUIC's random choices, such as which packet numbers it skips. With `None`, QUIC
+    /// asks the operating system.
     pub seed: Option<[u8; 32]>,
 }
 
@@ -60,8 +61,8 @@ impl Default for StreamSettings {
     }
 }
 
-/// A class of traffic with its own connection to each peer. The separation keeps the clients of services from
-/// using up the streams and flow-control windows that the cluster needs.
+/// A class of traffic with its own connection to each peer. The separation keeps the clients of
+/// services from using up the streams and flow-control windows that the cluster needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Requests between agents.
@@ -70,14 +71,15 @@ pub enum Lane {
     Services,
 }
 
-/// This machine's QUIC endpoint. Clones share the endpoint, which closes when the last clone is dropped.
+/// This machine's QUIC endpoint. Clones share the endpoint, which closes when the last clone is
+/// dropped.
 ///
-/// A connection to a machine is reused until it is idle for too long. After the peer has restarted, the old
-/// connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the next [`connect`](Self::connect)
-/// opens a new connection.
+/// A connection to a machine is reused until it is idle for too long. After the peer has restarted,
+/// the old connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the next
+/// [`connect`](Self::connect) opens a new connection.
 ///
-/// Only the side that connected opens streams, and all streams are bidirectional. Hold a [`KeepAlive`] while
-/// waiting for longer than the idle timeout.
+/// Only the side that connected opens streams, and all streams are bidirectional. Hold a
+/// [`KeepAlive`] while waiting for longer than the idle timeout.
 #[derive(Debug, Clone)]
 pub struct StreamEndpoint {
     inner: Arc<Inner>,
@@ -108,8 +110,8 @@ impl Drop for Inner {
 }
 
 impl StreamEndpoint {
-    /// Creates an endpoint on `channel` with the default settings. Must be called within a tokio runtime, and
-    /// another task must move the channel's packets.
+    /// Creates an endpoint on `channel` with the default settings. Must be called within a tokio
+    /// runtime, and another task must move the channel's packets.
     ///
     /// # Errors
     ///
@@ -126,8 +128,8 @@ impl StreamEndpoint {
     ///
     /// # Errors
     ///
-    /// Fails if `key` cannot be used for TLS, if the idle timeout is out of range, or if the QUIC endpoint cannot
-    /// start.
+    /// Fails if `key` cannot be used for TLS, if the idle timeout is out of range, or if the QUIC
+    /// endpoint cannot start.
     pub fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
@@ -173,13 +175,13 @@ impl StreamEndpoint {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the connection to `node` on [`Lane::Cluster`]. If there is none, opens a connection and verifies
-    /// the key of `node`. Concurrent calls share one attempt.
+    /// Returns the connection to `node` on [`Lane::Cluster`]. If there is none, opens a connection
+    /// and verifies the key of `node`. Concurrent calls share one attempt.
     ///
     /// # Errors
     ///
-    /// Fails if `node` is this machine or not a member, if this endpoint is closed, or if the handshake times out
-    /// or either side rejects the other's key.
+    /// Fails if `node` is this machine or not a member, if this endpoint is closed, or if the
+    /// handshake times out or either side rejects the other's key.
     pub async fn connect(&self, node: NodeId) -> Result<Connection, StreamError> {
         self.connect_on(node, Lane::Cluster).await
     }
@@ -199,13 +201,15 @@ impl StreamEndpoint {
         self.inner.connections.dial(node, lane, || self.begin_dial(node, lane)).await
     }
 
-    /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the old connection
-    /// continue. This helps after an outage, when the old connection may wait for seconds before it sends again.
+    /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the
+    /// old connection continue. This helps after an outage, when the old connection may wait for
+    /// seconds before it sends again.
     pub fn force_reconnect(&self, node: NodeId) {
         self.inner.connections.force_reconnect(node);
     }
 
-    /// Waits for the next connection that a member has opened. Returns `None` once the endpoint is closed.
+    /// Waits for the next connection that a member has opened. Returns `None` once the endpoint is
+    /// closed.
     pub async fn accept(&self) -> Option<(NodeId, Connection)> {
         self.inner.accepted.lock().await.recv().await
     }
@@ -220,8 +224,8 @@ impl StreamEndpoint {
         self.inner.connections.drop_untrusted(&*self.inner.trust);
     }
 
-    /// Closes all connections, and waits up to a second for the peers to be notified. The notifications leave only
-    /// while a task still moves the channel's packets.
+    /// Closes all connections, and waits up to a second for the peers to be notified. The
+    /// notifications leave only while a task still moves the channel's packets.
     pub async fn close(&self) {
         self.inner.endpoint.close(VarInt::from_u32(CloseCode::Shutdown as u32), b"shutdown");
         // A peer that is gone does not respond, and nothing depends on its response.
@@ -259,7 +263,8 @@ impl StreamEndpoint {
     }
 }
 
-/// Waits for a connection attempt and then for the connection to close, and removes it from `connections`.
+/// Waits for a connection attempt and then for the connection to close, and removes it from
+/// `connections`.
 async fn watch_dial(
     node: NodeId,
     dial: ConnectionAttempt,
@@ -267,7 +272,8 @@ async fn watch_dial(
     trust: Arc<dyn TrustPolicy>,
 ) {
     if let Ok(connection) = dial.await {
-        // A machine that was evicted during the handshake had no connection to close yet, so check again.
+        // A machine that was evicted during the handshake had no connection to close yet, so check
+        // again.
         if !trust.is_trusted(node) {
             close(&connection, CloseCode::Untrusted);
         }
@@ -301,8 +307,8 @@ impl Acceptor {
         }
     }
 
-    /// Returns the member whose mesh address is `source`. Addresses are derived from keys, so only that member's
-    /// key is accepted, and packets from unknown addresses cause no handshake.
+    /// Returns the member whose mesh address is `source`. Addresses are derived from keys, so only
+    /// that member's key is accepted, and packets from unknown addresses cause no handshake.
     fn member_at(&self, source: SocketAddr) -> Option<NodeId> {
         let SocketAddr::V6(source) = source else {
             return None;
@@ -352,7 +358,8 @@ fn server_config(
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     config
         .transport_config(transport_of(Side::Listener, idle_limit)?)
-        // A machine's address is derived from its key, so a connection never changes it for a valid reason.
+        // A machine's address is derived from its key, so a connection never changes it for a valid
+        // reason.
         .migration(false)
         .max_incoming(HANDSHAKES_MAX)
         .incoming_buffer_size(PENDING_BYTES_MAX)
@@ -387,8 +394,8 @@ impl StreamEndpoint {
     }
 }
 
-/// The maximum number of connections that one machine can open to this machine. It needs two, but after a restart
-/// or an outage its old connections stay until their streams finish or time out.
+/// The maximum number of connections that one machine can open to this machine. It needs two, but
+/// after a restart or an outage its old connections stay until their streams finish or time out.
 const ACCEPTED_MAX: usize = 16;
 
 /// A connection attempt or its result, shared by all callers that connect to the same machine.
@@ -443,7 +450,8 @@ impl Peer {
     }
 }
 
-/// Returns whether the attempt is still in progress or has resulted in a connection that is still open.
+/// Returns whether the attempt is still in progress or has resulted in a connection that is still
+/// open.
 fn is_usable(dial: &ConnectionAttempt) -> bool {
     match dial.peek() {
         None => true,
@@ -473,7 +481,8 @@ impl PeerConnections {
         }
     }
 
-    /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old connection continue.
+    /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old
+    /// connection continue.
     pub(super) fn force_reconnect(&self, node: NodeId) {
         let mut peers = self.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
@@ -491,8 +500,8 @@ impl PeerConnections {
         }
     }
 
-    /// Adds a connection that `node` has opened, and closes its oldest connection if it has too many. Returns
-    /// `false` if `node` is no longer a member.
+    /// Adds a connection that `node` has opened, and closes its oldest connection if it has too
+    /// many. Returns `false` if `node` is no longer a member.
     pub(super) fn admit(
         &self,
         node: NodeId,
@@ -550,17 +559,18 @@ impl PeerConnections {
     }
 }
 
-/// The size of the buffer for unread keep-alive datagrams: enough for a few, including QUIC's overhead for each.
+/// The size of the buffer for unread keep-alive datagrams: enough for a few, including QUIC's
+/// overhead for each.
 pub(super) const KEEP_ALIVE_BUFFER_BYTES: usize = 512;
 
-/// The interval between keep-alive datagrams. It is well below the idle timeout of 30 s, so that two lost
-/// datagrams do no harm.
+/// The interval between keep-alive datagrams. It is well below the idle timeout of 30 s, so that
+/// two lost datagrams do no harm.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
 /// A guard that prevents the idle timeout of a connection until the guard is dropped.
 ///
-/// Idle connections carry no packets, and close after the idle timeout. Use this guard while waiting for a slow
-/// response, such as the result of a command that runs for minutes.
+/// Idle connections carry no packets, and close after the idle timeout. Use this guard while
+/// waiting for a slow response, such as the result of a command that runs for minutes.
 #[derive(Debug)]
 pub struct KeepAlive(AbortHandle);
 
@@ -595,8 +605,8 @@ const STREAMS_MAX: u32 = 1024;
 /// The maximum number of open streams on a connection of [`Lane::Services`].
 const SERVICE_STREAMS_MAX: u32 = 16_384;
 
-/// Raises the stream limit of an accepted connection that turns out to belong to [`Lane::Services`]. A high limit
-/// takes memory, so other connections do not get it.
+/// Raises the stream limit of an accepted connection that turns out to belong to
+/// [`Lane::Services`]. A high limit takes memory, so other connections do not get it.
 pub fn allow_service_streams(connection: &Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(SERVICE_STREAMS_MAX));
 }
@@ -604,22 +614,24 @@ pub fn allow_service_streams(connection: &Connection) {
 /// The receive window of one stream in bytes: 100 ms at 80 Mbit/s.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The receive window of one stream with a service's responses. It is smaller, because many clients of services
-/// read slowly.
+/// The receive window of one stream with a service's responses. It is smaller, because many clients
+/// of services read slowly.
 const SERVICE_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The receive window of one connection. It covers many streams, so that a slow reader only delays its own stream.
+/// The receive window of one connection. It covers many streams, so that a slow reader only delays
+/// its own stream.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 
 /// The maximum number of unacknowledged bytes on one connection: 100 ms at 640 Mbit/s.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
 
-/// The round-trip time that is assumed until the first measurement. With QUIC's default of 333 ms, the first lost
-/// packet would cost a second.
+/// The round-trip time that is assumed until the first measurement. With QUIC's default of 333 ms,
+/// the first lost packet would cost a second.
 const RTT_ASSUMED: Duration = Duration::from_millis(100);
 
-/// The shortest time between two stateless resets, which respond to packets for unknown connections. Such packets
-/// come only from members, so attackers cannot use the resets for amplification.
+/// The shortest time between two stateless resets, which respond to packets for unknown
+/// connections. Such packets come only from members, so attackers cannot use the resets for
+/// amplification.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -630,8 +642,8 @@ pub(super) enum Side {
     Listener,
 }
 
-/// Returns the transport settings for one side of a connection. An idle connection sends nothing, and closes after
-/// `idle`.
+/// Returns the transport settings for one side of a connection. An idle connection sends nothing,
+/// and closes after `idle`.
 pub(super) fn transport_config(
     side: Side,
     idle: Duration,
@@ -659,8 +671,8 @@ pub(super) fn transport_config(
 
 /// Returns the endpoint settings of the machine with `key`.
 ///
-/// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a restarted agent
-/// can notify its peers at once that their connections are gone.
+/// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a
+/// restarted agent can notify its peers at once that their connections are gone.
 pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
     let seed = key.to_seed();
     let derived = hmac::sign(
@@ -673,8 +685,8 @@ pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
     config
 }
 
-/// A generator of purely random connection IDs. Quinn's default generator marks its IDs with a key that changes at
-/// each start, and so would ignore packets for connections from before a restart.
+/// A generator of purely random connection IDs. Quinn's default generator marks its IDs with a key
+/// that changes at each start, and so would ignore packets for connections from before a restart.
 #[derive(Debug)]
 struct RandomConnectionIds;
 
@@ -695,11 +707,12 @@ impl ConnectionIdGenerator for RandomConnectionIds {
 /// The length of a connection ID, which is the same as Quinn's default.
 const CONNECTION_ID_BYTES: usize = 8;
 
-/// The TLS alert `access_denied` (RFC 8446, section 6.2), which either side sends when it rejects a key.
+/// The TLS alert `access_denied` (RFC 8446, section 6.2), which either side sends when it rejects a
+/// key.
 const ALERT_ACCESS_DENIED: u8 = 49;
 
-/// The reason why a QUIC endpoint or connection could not be set up. All callers that waited for the same attempt
-/// get a clone.
+/// The reason why a QUIC endpoint or connection could not be set up. All callers that waited for
+/// the same attempt get a clone.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StreamError {
     /// The TLS library rejected this machine's key or configuration.

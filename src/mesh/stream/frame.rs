@@ -5,8 +5,8 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Memory is allocated in steps of this size as data arrives, so that a large announced length alone costs
-/// nothing.
+/// Memory is allocated in steps of this size as data arrives, so that a large announced length
+/// alone costs nothing.
 const STEP_BYTES: usize = 64 * 1024;
 
 const HEADER_BYTES: usize = 4;
@@ -50,12 +50,13 @@ where
     writer.write_all(message).await.map_err(FrameError::Stream)
 }
 
-/// Reads one message of at most `limit` bytes. Returns `None` if the stream ends before a message begins.
+/// Reads one message of at most `limit` bytes. Returns `None` if the stream ends before a message
+/// begins.
 ///
 /// # Errors
 ///
-/// Fails if the stream fails or ends within a message. A message longer than `limit` is rejected before any of its
-/// content is read.
+/// Fails if the stream fails or ends within a message. A message longer than `limit` is rejected
+/// before any of its content is read.
 pub async fn read_frame<R>(reader: &mut R, limit: usize) -> Result<Option<Bytes>, FrameError>
 where
     R: AsyncRead + Unpin + ?Sized,

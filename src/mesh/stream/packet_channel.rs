@@ -1,5 +1,5 @@
-//! The mesh as a UDP socket for QUIC: two bounded packet queues between a machine's QUIC endpoint and its
-//! mesh task.
+//! The mesh as a UDP socket for QUIC: two bounded packet queues between a machine's QUIC endpoint
+//! and its mesh task.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -20,8 +20,8 @@ const ADDRESSES_MAX: usize = 4_096;
 /// A packet and the mesh address of the other machine.
 pub(super) type Packet = (Ipv6Addr, Bytes);
 
-/// Creates the queues between the QUIC endpoint of the machine `local` and its mesh task. Each direction
-/// holds at most `capacity` packets.
+/// Creates the queues between the QUIC endpoint of the machine `local` and its mesh task. Each
+/// direction holds at most `capacity` packets.
 pub fn packet_channel(local: NodeId, capacity: usize) -> (PacketChannel, PacketChannelDriver) {
     let outgoing = Arc::new(Queue::new(capacity));
     let incoming = Arc::new(Queue::new(capacity));
@@ -30,7 +30,8 @@ pub fn packet_channel(local: NodeId, capacity: usize) -> (PacketChannel, PacketC
     (channel, PacketChannelDriver { outgoing, incoming, addresses: BTreeMap::new(), dropped: 0 })
 }
 
-/// The QUIC side of a packet channel. Pass it to [`StreamEndpoint::new`](crate::StreamEndpoint::new).
+/// The QUIC side of a packet channel. Pass it to
+/// [`StreamEndpoint::new`](crate::StreamEndpoint::new).
 #[derive(Debug)]
 pub struct PacketChannel {
     pub(super) local: NodeId,
@@ -45,7 +46,8 @@ impl Drop for PacketChannel {
     }
 }
 
-/// The mesh task's side of a packet channel. Dropping it closes the QUIC endpoint and all its connections.
+/// The mesh task's side of a packet channel. Dropping it closes the QUIC endpoint and all its
+/// connections.
 #[derive(Debug)]
 pub struct PacketChannelDriver {
     outgoing: Arc<Queue<Packet>>,
@@ -55,14 +57,14 @@ pub struct PacketChannelDriver {
 }
 
 impl PacketChannelDriver {
-    /// Waits for the next QUIC packet to send, and returns it with its destination. Returns `None` once the
-    /// endpoint is closed. This method is cancel safe.
+    /// Waits for the next QUIC packet to send, and returns it with its destination. Returns `None`
+    /// once the endpoint is closed. This method is cancel safe.
     pub async fn next_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         poll_fn(|context| self.outgoing.poll_pop(context)).await
     }
 
-    /// Returns the next QUIC packet to send without waiting. Use this after [`Self::next_outgoing`] to get
-    /// the rest of a burst.
+    /// Returns the next QUIC packet to send without waiting. Use this after [`Self::next_outgoing`]
+    /// to get the rest of a burst.
     pub fn try_next_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         self.outgoing.try_pop()
     }
@@ -78,7 +80,8 @@ impl PacketChannelDriver {
         }
     }
 
-    /// Returns the number of incoming packets that were dropped because the queue was full or closed.
+    /// Returns the number of incoming packets that were dropped because the queue was full or
+    /// closed.
     pub fn dropped_count(&self) -> u64 {
         self.dropped
     }
@@ -91,7 +94,8 @@ impl Drop for PacketChannelDriver {
     }
 }
 
-/// The port in every QUIC socket address. QUIC needs a port, but each machine has only one endpoint.
+/// The port in every QUIC socket address. QUIC needs a port, but each machine has only one
+/// endpoint.
 const OVERLAY_PORT: u16 = 1;
 
 /// Returns the socket address that QUIC uses for the machine at a mesh address.
@@ -166,13 +170,15 @@ impl AsyncUdpSocket for OverlaySocket {
         Ok(overlay_address(self.channel.local.address()))
     }
 
-    /// Returns `true`, which disables QUIC's MTU discovery. The mesh delivers packets of a fixed size.
+    /// Returns `true`, which disables QUIC's MTU discovery. The mesh delivers packets of a fixed
+    /// size.
     fn may_fragment(&self) -> bool {
         true
     }
 }
 
-/// Polls for the next packet of at most `bytes_max` bytes. Longer packets cannot come from QUIC, and are dropped.
+/// Polls for the next packet of at most `bytes_max` bytes. Longer packets cannot come from QUIC,
+/// and are dropped.
 fn poll_fitting(
     queue: &Queue<Packet>,
     context: &mut Context<'_>,
@@ -247,7 +253,8 @@ impl<T> Queue<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        // A poisoned lock is safe to use: no code under it can panic, and the state is valid after each step.
+        // A poisoned lock is safe to use: no code under it can panic, and the state is valid after
+        // each step.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -305,8 +312,8 @@ impl<T> Queue<T> {
         item
     }
 
-    /// Wakes waiting producers once half the queue is free, so that each can add many items before it waits
-    /// again.
+    /// Wakes waiting producers once half the queue is free, so that each can add many items before
+    /// it waits again.
     fn wake_producers(&self, mut state: MutexGuard<'_, State<T>>) {
         if state.items.len() > self.capacity / 2 || state.producers.is_empty() {
             return;

@@ -11,8 +11,9 @@ use tokio::runtime::Handle;
 
 /// A QUIC runtime that spawns all tasks on one fixed tokio runtime.
 ///
-/// [`TokioRuntime`] would run each connection on the thread that has opened it. Every packet would then have to
-/// cross to the thread of the mesh, and a busy caller would delay the acknowledgements.
+/// [`TokioRuntime`] would run each connection on the thread that has opened it. Every packet would
+/// then have to cross to the thread of the mesh, and a busy caller would delay the
+/// acknowledgements.
 #[derive(Debug)]
 pub(super) struct PinnedRuntime(Handle);
 

@@ -36,11 +36,11 @@ const SECRET_KEY_PREFIX: [u8; 16] = [
 
 /// Decides which machines may have QUIC connections with this machine.
 ///
-/// The policy is consulted for every new connection, so a change applies at once. To close existing connections,
-/// call [`StreamEndpoint::drop_untrusted`](crate::StreamEndpoint::drop_untrusted).
+/// The policy is consulted for every new connection, so a change applies at once. To close existing
+/// connections, call [`StreamEndpoint::drop_untrusted`](crate::StreamEndpoint::drop_untrusted).
 ///
-/// The endpoint calls these methods while it holds locks. Implementations must not call the endpoint or wait for
-/// it.
+/// The endpoint calls these methods while it holds locks. Implementations must not call the
+/// endpoint or wait for it.
 pub trait TrustPolicy: Send + Sync {
     /// Returns whether `node` is currently a member of the cluster.
     fn is_trusted(&self, node: NodeId) -> bool;
@@ -55,7 +55,8 @@ pub(super) fn peer_of(connection: &Connection) -> Option<NodeId> {
     node_of(chain.first()?)
 }
 
-/// Extracts the node ID from a `SubjectPublicKeyInfo`. Returns `None` unless it is a valid Ed25519 key.
+/// Extracts the node ID from a `SubjectPublicKeyInfo`. Returns `None` unless it is a valid Ed25519
+/// key.
 fn node_of(public_key_info: &[u8]) -> Option<NodeId> {
     let key = public_key_info.strip_prefix(PUBLIC_KEY_PREFIX.as_slice())?;
     NodeId::from_bytes(key.try_into().ok()?).ok()
@@ -86,8 +87,8 @@ impl TlsIdentity {
         })
     }
 
-    /// Returns a server configuration that accepts the clients that `trust` accepts. Sessions are never resumed,
-    /// so every connection checks both keys.
+    /// Returns a server configuration that accepts the clients that `trust` accepts. Sessions are
+    /// never resumed, so every connection checks both keys.
     pub(super) fn server_config(&self, trust: Arc<dyn TrustPolicy>) -> Result<ServerConfig, Error> {
         let verifier = ClientKeyVerifier { trust, provider: Arc::clone(&self.provider) };
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -125,8 +126,8 @@ fn access_denied() -> Error {
     CertificateError::ApplicationVerificationFailure.into()
 }
 
-/// Generates the methods that both verifiers share, although they implement different traits. The methods accept
-/// only raw Ed25519 keys, and never TLS 1.2.
+/// Generates the methods that both verifiers share, although they implement different traits. The
+/// methods accept only raw Ed25519 keys, and never TLS 1.2.
 macro_rules! raw_public_keys_only {
     () => {
         fn verify_tls12_signature(

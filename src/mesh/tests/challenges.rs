@@ -12,7 +12,8 @@ fn false_source(number: u32) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from_bits(u128::from(number) << 64).into(), 9)
 }
 
-/// Replays of a valid initiation come from ten thousand forged addresses while another member connects.
+/// Replays of a valid initiation come from ten thousand forged addresses while another member
+/// connects.
 #[test]
 fn flood_from_forged_addresses_blocks_nobody_and_is_not_amplified() {
     let mut sim = NetworkSimulation::new(3, 86);

@@ -10,8 +10,8 @@ use crate::wire::Frame;
 
 const FREE: u32 = 0;
 
-/// Returns an advertisement of `liar` with links to these members. It has the highest sequence number, so that the
-/// liar's own mesh does not replace it.
+/// Returns an advertisement of `liar` with links to these members. It has the highest sequence
+/// number, so that the liar's own mesh does not replace it.
 fn lie(liar: usize, links: &[(usize, Metric)]) -> Advertisement {
     let links: BTreeMap<_, _> =
         links.iter().map(|(to, metric)| (key(*to).node_id().address(), *metric)).collect();
@@ -35,8 +35,8 @@ fn free() -> Metric {
 
 #[test]
 fn falsely_advertised_links_attract_no_traffic() {
-    // The liar, machine 3, has one link. It advertises links to all others and to a machine that does not
-    // exist.
+    // The liar, machine 3, has one link. It advertises links to all others and to a machine that
+    // does not exist.
     let mut sim = NetworkSimulation::connected_by_pairs(4, 140, &[(0, 1), (1, 2), (0, 3)]);
     sim.run(seconds(5));
     let advertisement = lie(3, &[(0, free()), (1, free()), (2, free()), (77, free())]);

@@ -46,8 +46,8 @@ fn altered_copies_of_valid_datagrams_are_dropped() {
     );
 }
 
-/// These frames are validly encrypted. Whatever a member with a valid key sends, nothing panics, and the memory
-/// that it can use is bounded.
+/// These frames are validly encrypted. Whatever a member with a valid key sends, nothing panics,
+/// and the memory that it can use is bounded.
 #[test]
 fn arbitrary_frames_from_a_neighbour_never_panic() {
     let mut sim = NetworkSimulation::running(3, 42);

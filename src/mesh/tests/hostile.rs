@@ -78,7 +78,8 @@ fn replayed_packets_do_not_disturb_a_link() {
     assert_eq!(sim.mesh(0).link_endpoint(sim.machines[1].id), Some(endpoint));
     assert_eq!(sim.count_outputs(0, is_down) + sim.count_outputs(1, is_down), 0);
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
-    // A restarted machine remembers no timestamps. It responds to old handshakes, but they achieve nothing.
+    // A restarted machine remembers no timestamps. It responds to old handshakes, but they achieve
+    // nothing.
     sim.start(0);
     replay(&mut sim, &captured, 0);
     sim.run_until(seconds(2), |sim| sim.is_connected(&[0, 1]));

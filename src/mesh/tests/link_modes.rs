@@ -156,8 +156,8 @@ fn kinds() -> impl Strategy<Value = Vec<LinkMode>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// With any mix of link modes all members reach each other. Nobody dials outbound and leaf members, and
-    /// no two of them are neighbours.
+    /// With any mix of link modes all members reach each other. Nobody dials outbound and leaf
+    /// members, and no two of them are neighbours.
     #[test]
     fn members_with_any_mix_of_link_modes_reach_each_other(kinds in kinds(), seed: u8) {
         let mut sim = with_link_modes(&kinds, seed);

@@ -22,7 +22,8 @@ fn behind_nats(one: SimulatedNatKind, other: SimulatedNatKind, seed: u8) -> Netw
     sim
 }
 
-/// Runs for `time` seconds, and tells all machines the others' addresses every second, as gossip does.
+/// Runs for `time` seconds, and tells all machines the others' addresses every second, as gossip
+/// does.
 fn run_with_gossip(sim: &mut NetworkSimulation, time: u64) {
     for _ in 0..time {
         let peers: Vec<Peer> = (0..sim.machines.len())
@@ -123,7 +124,8 @@ fn failing_hole_punching_is_retried_at_a_low_rate() {
     run_with_gossip(&mut sim, 600);
     let before = sim.sent_count;
     sim.run(seconds(600));
-    // There are five links with two datagrams a second, and a few datagrams for an attempt every 30 s.
+    // There are five links with two datagrams a second, and a few datagrams for an attempt every
+    // 30 s.
     let rate = (sim.sent_count - before) / 600;
     assert!(rate <= 13, "{rate} datagrams a second");
     assert!(!is_direct(&sim, 2, 3) && delivers(&mut sim, 2, 3));

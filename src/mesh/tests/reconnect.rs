@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use super::*;
 
-/// Stops all machines and starts them again at `endpoints`. Each knows only the old addresses of the others.
+/// Stops all machines and starts them again at `endpoints`. Each knows only the old addresses of
+/// the others.
 fn restart_at(sim: &mut NetworkSimulation, endpoints: &[SocketAddr]) {
     let known = sim.peers(|_| true);
     for machine in &mut sim.machines {
@@ -59,7 +60,8 @@ fn machines_that_all_move_to_another_network_reconnect() {
     assert_eq!(captured.iter().filter(|sent| sent.datagram[1] == 7).count(), 0);
 }
 
-/// Two halves of a cluster have moved while running. Each is connected internally and misses the other.
+/// Two halves of a cluster have moved while running. Each is connected internally and misses the
+/// other.
 #[test]
 fn separated_halves_of_a_cluster_merge_in_a_shared_network() {
     let mut sim = NetworkSimulation::connected_by_pairs(4, 142, &[(0, 1), (2, 3), (1, 2)]);
@@ -76,7 +78,8 @@ fn separated_halves_of_a_cluster_merge_in_a_shared_network() {
     sim.run_until(seconds(20), |sim| sim.is_connected(&[0, 1, 2, 3]));
 }
 
-/// Replayed announcements cause no packets to the attacker, and none at all unless a member is unreachable.
+/// Replayed announcements cause no packets to the attacker, and none at all unless a member is
+/// unreachable.
 #[test]
 fn replayed_announcement_sends_no_packets_to_the_attacker() {
     let mut sim = NetworkSimulation::running(3, 143);
@@ -139,8 +142,8 @@ fn machine_behind_a_nat_reconnects_after_its_clock_was_set_back() {
     }
 }
 
-/// Old initiations are replayed from other addresses while their sender is down. Each causes at most one datagram,
-/// which is no longer than the replay.
+/// Old initiations are replayed from other addresses while their sender is down. Each causes at
+/// most one datagram, which is no longer than the replay.
 #[test]
 fn replayed_initiations_do_not_amplify_traffic() {
     let mut sim = NetworkSimulation::running(2, 145);

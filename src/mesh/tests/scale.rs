@@ -27,8 +27,8 @@ fn links(sim: &NetworkSimulation) -> u64 {
     (0..sim.machines.len()).map(|index| sim.link_count(index) as u64).sum::<u64>() / 2
 }
 
-/// Starts members on three rings. Each knows only its neighbours and the members in `known`, whose link state the
-/// test follows. Knowing all others would only use memory.
+/// Starts members on three rings. Each knows only its neighbours and the members in `known`, whose
+/// link state the test follows. Knowing all others would only use memory.
 fn members_on_rings(count: usize, seed: u8, known: &BTreeSet<usize>) -> NetworkSimulation {
     let mut sim = NetworkSimulation::new(count, seed);
     let addresses: Vec<_> = sim.machines.iter().map(|machine| machine.id.address()).collect();
@@ -78,7 +78,8 @@ fn check_link_change(count: usize) {
     let new = after.new - before.new;
     let bytes = after.bytes_sent - before.bytes_sent;
     println!("{edges} links: {sent} advertisements, {new} of them news, {bytes} bytes");
-    // Each of the two members advertises the suspect link once, and all others receive both advertisements.
+    // Each of the two members advertises the suspect link once, and all others receive both
+    // advertisements.
     assert!((2 * (count - 2)..=count * 21 / 10).contains(&new), "{new} heard");
     assert!(sent <= 2 * 2 * edges, "{sent} advertisements sent over {edges} links");
     assert!(bytes <= sent * 250, "{bytes} bytes");
@@ -150,8 +151,8 @@ fn restarting_machines_cause_a_bounded_number_of_advertisements() {
     let edges = links(&sim);
     let sent = after.sent.saturating_sub(before.sent);
     println!("{sent} advertisements for 10 restarts, {edges} links");
-    // Six neighbours suspect the machine, close the link, connect to the next ones, and find it again. The
-    // restarted machine needs everybody's list.
+    // Six neighbours suspect the machine, close the link, connect to the next ones, and find it
+    // again. The restarted machine needs everybody's list.
     assert!(sent <= 10 * (6 * 4 + 6 + 20) * edges * 2, "{sent} sent");
     assert!(delivers(&mut sim, 0, 19));
 }

@@ -1,5 +1,5 @@
-//! Tests of attackers, inside and outside the cluster, that try to take over sessions or to overload a
-//! machine.
+//! Tests of attackers, inside and outside the cluster, that try to take over sessions or to
+//! overload a machine.
 
 use std::net::{Ipv6Addr, SocketAddr};
 
@@ -28,8 +28,8 @@ fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {
     (0..count).map(initiation).collect()
 }
 
-/// Delivers messages to machine 0 as if machine 1 had forwarded them from `source`. Returns the number of
-/// responses.
+/// Delivers messages to machine 0 as if machine 1 had forwarded them from `source`. Returns the
+/// number of responses.
 fn inject(sim: &mut NetworkSimulation, source: Ipv6Addr, messages: &[Vec<u8>]) -> usize {
     let now = sim.now;
     let neighbour = sim.machines[1].id.address();
@@ -62,7 +62,8 @@ fn session_initiation_counts_once_and_only_from_its_own_address() {
         sessions.next.as_ref().map(|(session, _)| session.local_index)
     };
     let established = session(&sim);
-    // A copy and an older message change nothing. Without a session the machine starts a handshake itself.
+    // A copy and an older message change nothing. Without a session the machine starts a handshake
+    // itself.
     inject(&mut sim, two, &messages[1..]);
     inject(&mut sim, two, &messages[..1]);
     assert_eq!(session(&sim), established);
@@ -121,8 +122,8 @@ fn flood_of_session_initiations_is_limited_without_blocking_others() {
     let flood = initiations(300, 2);
     assert_eq!(inject(&mut sim, two, &flood), 8);
     assert_eq!(inject(&mut sim, three, &initiations(1, 3)), 1);
-    // There is also a limit for each neighbour, whatever sources it claims, because every initiation costs
-    // curve arithmetic.
+    // There is also a limit for each neighbour, whatever sources it claims, because every
+    // initiation costs curve arithmetic.
     let read = (0..400u16)
         .filter(|number| {
             let claimed = Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, *number);

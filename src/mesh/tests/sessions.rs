@@ -93,8 +93,8 @@ fn simultaneous_session_handshakes_result_in_one_session() {
     }
 }
 
-/// Both directions go through a relay, with loss and reordering. For a day of key changes, every packet that
-/// the network delivers arrives exactly once.
+/// Both directions go through a relay, with loss and reordering. For a day of key changes, every
+/// packet that the network delivers arrives exactly once.
 #[test]
 fn key_renewals_during_a_day_lose_no_packets() {
     const LENGTH: usize = 40;
@@ -148,7 +148,8 @@ fn session_handshake_succeeds_despite_33_percent_packet_loss() {
             received(&sim, 2) > 0
         })
     };
-    // A handshake and a packet cross a link with a loss of a third six times, so some need longer than 20 s.
+    // A handshake and a packet cross a link with a loss of a third six times, so some need longer
+    // than 20 s.
     let count = (65..85).filter(|seed| crosses(*seed)).count();
     assert!(count >= 12, "{count} of 20 crossed");
 }

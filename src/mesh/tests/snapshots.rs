@@ -6,8 +6,8 @@ use crate::Mesh;
 const KNOWN: &[u8] = b"a text that all can know";
 const PASSWORD: &[u8] = b"correct horse battery 42";
 
-/// Returns a simulation as restored from a snapshot. The simulation is deterministic, so each call restores the
-/// same memory.
+/// Returns a simulation as restored from a snapshot. The simulation is deterministic, so each call
+/// restores the same memory.
 fn resume() -> NetworkSimulation {
     let mut sim = NetworkSimulation::running(2, 7);
     sim.run(seconds(1));
@@ -29,8 +29,8 @@ fn listen(mut sim: NetworkSimulation, text: &[u8]) -> Vec<Vec<u8>> {
     sim.capture.unwrap().into_iter().map(|sent| sent.datagram).collect()
 }
 
-/// Returns whether two runs reuse a key and nonce. Two texts under one key and nonce differ on the wire exactly as
-/// they do in the clear.
+/// Returns whether two runs reuse a key and nonce. Two texts under one key and nonce differ on the
+/// wire exactly as they do in the clear.
 fn reveals_password(resume: impl Fn(bool) -> NetworkSimulation) -> bool {
     let xor = |left: &[u8], right: &[u8]| -> Vec<u8> {
         left.iter().zip(right).map(|(left, right)| left ^ right).collect()

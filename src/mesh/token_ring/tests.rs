@@ -80,7 +80,8 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
         assert_eq!(other.receive(now, &ring, &token).err(), Some(TokenError::Replayed));
     }
 
-    // The monitor considers its token lost. From then on it accepts only the new token, and only once.
+    // The monitor considers its token lost. From then on it accepts only the new token, and only
+    // once.
     let later = now + Duration::from_secs(1_000);
     let fresh = start(&mut monitor, later);
     let duplicate = Some(TokenError::Duplicate);
@@ -129,7 +130,8 @@ struct Held {
     signed: Option<Vec<u8>>,
 }
 
-/// The last monitor that a watcher asked with that monitor's last lap, and all laps that the watcher has seen.
+/// The last monitor that a watcher asked with that monitor's last lap, and all laps that the
+/// watcher has seen.
 type Watcher = (Option<(usize, u64)>, Vec<Lap>);
 
 /// A simulation that drives each member's [`TokenRingNode`] as an agent does.
@@ -282,7 +284,8 @@ impl World {
         members.map(|member| self.stations[member].counts().ticks).collect()
     }
 
-    /// Heals all partitions, kills some members, and asserts that two watchers see the same complete laps.
+    /// Heals all partitions, kills some members, and asserts that two watchers see the same
+    /// complete laps.
     fn assert_recovery(&mut self) {
         self.sides = [0; MEMBERS];
         let dead: Vec<usize> = (0..MEMBERS).filter(|_| self.random.below(3) == 0).take(4).collect();

@@ -1,10 +1,12 @@
 //! Keeps packets for the mesh's addresses inside the mesh, whether or not an agent is running.
 //!
-//! The protection is in the kernel, so it stays when the agent stops. Each member's address is unreachable unless
-//! raptor's interface has a route to it. These routes take priority over the routing rules of other networks. The
-//! packet filter allows the addresses only on raptor's interface.
+//! The protection is in the kernel, so it stays when the agent stops. Each member's address is
+//! unreachable unless raptor's interface has a route to it. These routes take priority over the
+//! routing rules of other networks. The packet filter allows the addresses only on raptor's
+//! interface.
 //!
-//! [`FirewallCheck`] tests the opposite direction: whether the machine's own firewall lets members in.
+//! [`FirewallCheck`] tests the opposite direction: whether the machine's own firewall lets members
+//! in.
 
 mod filter;
 mod routes;
@@ -27,8 +29,8 @@ use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build_ip_packet};
 /// The number of members whose routes are checked in one call of
 /// [`AddressProtection::restore_rules_and_routes`].
 const RENEW_BATCH: usize = 64;
-/// The maximum number of addresses per IP version in the packet filter. Further addresses are protected only by
-/// routes.
+/// The maximum number of addresses per IP version in the packet filter. Further addresses are
+/// protected only by routes.
 const FILTERED_MAX: usize = 5_000;
 
 /// After the kernel has rejected the packet filter, the number of calls of
@@ -42,8 +44,8 @@ pub struct ProtectionSettings {
     pub range: Ipv4Range,
     /// This machine's IPv4 address in the mesh.
     pub own: Option<Ipv4Addr>,
-    /// The members' addresses that also belong to another network of this machine. They are not protected, so that
-    /// the other network keeps working.
+    /// The members' addresses that also belong to another network of this machine. They are not
+    /// protected, so that the other network keeps working.
     pub foreign: BTreeSet<IpAddr>,
     /// The names of the bridge interfaces that containers are attached to.
     pub bridges: BTreeSet<String>,
@@ -51,8 +53,8 @@ pub struct ProtectionSettings {
     pub ports: PortsOpenToContainers,
 }
 
-/// The ports of members that containers may connect to. Each port is a pair of an IP protocol number and a port
-/// number.
+/// The ports of members that containers may connect to. Each port is a pair of an IP protocol
+/// number and a port number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortsOpenToContainers {
     /// The ports that are allowed at every member's address.
@@ -61,7 +63,8 @@ pub struct PortsOpenToContainers {
     pub limited: BTreeSet<(IpAddr, (u8, u16))>,
 }
 
-/// Maintains the routes, routing rules and packet filter that keep traffic for mesh addresses inside the mesh.
+/// Maintains the routes, routing rules and packet filter that keep traffic for mesh addresses
+/// inside the mesh.
 #[derive(Debug)]
 pub struct AddressProtection {
     own: Ipv6Addr,
@@ -79,8 +82,8 @@ pub struct AddressProtection {
 }
 
 impl AddressProtection {
-    /// Prepares the protection for the member at `own`, whose mesh interface is named `interface`. Nothing is
-    /// installed before [`Self::protect`].
+    /// Prepares the protection for the member at `own`, whose mesh interface is named `interface`.
+    /// Nothing is installed before [`Self::protect`].
     ///
     /// # Errors
     ///
@@ -99,13 +102,13 @@ impl AddressProtection {
         })
     }
 
-    /// Adds `members` to the protected addresses, and applies `settings`. Call this before creating routes to the
-    /// members.
+    /// Adds `members` to the protected addresses, and applies `settings`. Call this before creating
+    /// routes to the members.
     ///
     /// # Errors
     ///
-    /// Fails if the kernel rejects a route or a routing rule. A rejected packet filter is reported by
-    /// [`Self::filter_error`] instead.
+    /// Fails if the kernel rejects a route or a routing rule. A rejected packet filter is reported
+    /// by [`Self::filter_error`] instead.
     pub fn protect(
         &mut self,
         members: impl Iterator<Item = IpAddr>,
@@ -139,8 +142,8 @@ impl AddressProtection {
         set
     }
 
-    /// Restores what other software may have removed. Each call restores the routing rules, the packet filter and
-    /// the next batch of routes.
+    /// Restores what other software may have removed. Each call restores the routing rules, the
+    /// packet filter and the next batch of routes.
     ///
     /// # Errors
     ///
@@ -162,8 +165,8 @@ impl AddressProtection {
         Ok(())
     }
 
-    /// Moves raptor's routing rule ahead of newer rules of other networks. Returns whether packets to `member`
-    /// then go to the interface `index`.
+    /// Moves raptor's routing rule ahead of newer rules of other networks. Returns whether packets
+    /// to `member` then go to the interface `index`.
     ///
     /// # Errors
     ///
@@ -175,8 +178,8 @@ impl AddressProtection {
         Ok(self.is_routed_to(member, index))
     }
 
-    /// Returns the error with which the kernel rejected the packet filter, or `None` if it did not. Without the
-    /// filter, other hosts can reach the mesh address without a key.
+    /// Returns the error with which the kernel rejected the packet filter, or `None` if it did not.
+    /// Without the filter, other hosts can reach the mesh address without a key.
     pub fn filter_error(&self) -> Option<&str> {
         self.problem.as_deref()
     }
@@ -242,8 +245,8 @@ impl AddressProtection {
     }
 }
 
-/// Ignores the errors of a kernel without IPv6 or without routing rules. Such a kernel has no competing routes or
-/// rules of other networks either.
+/// Ignores the errors of a kernel without IPv6 or without routing rules. Such a kernel has no
+/// competing routes or rules of other networks either.
 fn ignore_unsupported(outcome: io::Result<()>) -> io::Result<()> {
     outcome.or_else(|error| match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT) => Ok(()),
@@ -251,8 +254,8 @@ fn ignore_unsupported(outcome: io::Result<()>) -> io::Result<()> {
     })
 }
 
-/// Removes the protection of the member at `own`, whose cluster had `members`. Anything that several members on
-/// this host share is removed together with the last member's protection.
+/// Removes the protection of the member at `own`, whose cluster had `members`. Anything that
+/// several members on this host share is removed together with the last member's protection.
 ///
 /// # Errors
 ///
@@ -314,8 +317,9 @@ const LOST_MIN: u32 = 2;
 
 /// Checks whether this machine's firewall accepts packets from members.
 ///
-/// The check writes a datagram to the TUN device that seems to come from a member, and is addressed to a socket of
-/// this process. The datagram passes the firewall like any other, and nothing is sent over the network.
+/// The check writes a datagram to the TUN device that seems to come from a member, and is addressed
+/// to a socket of this process. The datagram passes the firewall like any other, and nothing is
+/// sent over the network.
 #[derive(Debug, Default)]
 pub struct FirewallCheck {
     /// The socket that should have received the last datagram.
@@ -324,8 +328,8 @@ pub struct FirewallCheck {
 }
 
 impl FirewallCheck {
-    /// Checks whether the previous probe has arrived, and sends the next probe with `member` as its source.
-    /// Returns whether the firewall drops the probes.
+    /// Checks whether the previous probe has arrived, and sends the next probe with `member` as its
+    /// source. Returns whether the firewall drops the probes.
     pub fn probe(&mut self, device: &DeviceFile, own: IpAddr, member: IpAddr) -> bool {
         if let Some(socket) = self.socket.take() {
             let has_arrived = socket.recv(&mut [0; PROBE_CONTENT.len()]).is_ok();
@@ -336,8 +340,8 @@ impl FirewallCheck {
         self.lost >= LOST_MIN
     }
 
-    /// Sends a probe, and returns the socket that should receive it. Each probe uses another port, so that a
-    /// firewall rule for a single port does not change the result.
+    /// Sends a probe, and returns the socket that should receive it. Each probe uses another port,
+    /// so that a firewall rule for a single port does not change the result.
     fn send(device: &DeviceFile, own: IpAddr, member: IpAddr) -> io::Result<UdpSocket> {
         let socket = UdpSocket::bind((own, 0))?;
         socket.set_nonblocking(true)?;
@@ -348,7 +352,8 @@ impl FirewallCheck {
     }
 }
 
-/// Builds an IP packet with [`PROBE_CONTENT`], from `port` of `source` to the same port of `destination`.
+/// Builds an IP packet with [`PROBE_CONTENT`], from `port` of `source` to the same port of
+/// `destination`.
 fn datagram(source: IpAddr, destination: IpAddr, port: u16) -> Option<Vec<u8>> {
     let length = u16::try_from(UDP_HEADER + PROBE_CONTENT.len()).ok()?;
     let header = [port, port, length, 0].map(u16::to_be_bytes);

@@ -18,8 +18,8 @@ use crate::tun::packet::MTU_MIN;
 
 const TUN_FILE: &str = "/dev/net/tun";
 
-/// The length of the device's transmit queue in packets. At 64 KiB per packet this is about 30 MB, so that a
-/// sender's window of a few megabytes never overflows the queue.
+/// The length of the device's transmit queue in packets. At 64 KiB per packet this is about 30 MB,
+/// so that a sender's window of a few megabytes never overflows the queue.
 const QUEUE_LENGTH: u32 = 500;
 
 /// The reason why the TUN device could not be created.
@@ -50,8 +50,8 @@ pub enum DeviceError {
     },
 }
 
-/// Reads and writes the device's packets. Clones are cheap, and the device exists until the last one is
-/// dropped.
+/// Reads and writes the device's packets. Clones are cheap, and the device exists until the last
+/// one is dropped.
 #[derive(Debug, Clone)]
 pub struct DeviceFile {
     file: Arc<OwnedFd>,
@@ -73,7 +73,8 @@ impl DeviceFile {
     ///
     /// # Errors
     ///
-    /// Fails with `WouldBlock` if no packet is waiting. After any other error the device is unusable.
+    /// Fails with `WouldBlock` if no packet is waiting. After any other error the device is
+    /// unusable.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(rustix::io::retry_on_intr(|| rustix::io::read(&self.file, &mut *buffer))?)
     }
@@ -116,13 +117,13 @@ pub struct Device {
 }
 
 impl Device {
-    /// Creates the interface `name` with the machine's mesh address. The interface accepts packets of up to `mtu`
-    /// bytes, and offloaded buffers of up to `segments` packets.
+    /// Creates the interface `name` with the machine's mesh address. The interface accepts packets
+    /// of up to `mtu` bytes, and offloaded buffers of up to `segments` packets.
     ///
     /// # Errors
     ///
-    /// Fails if the system has no TUN support, if `CAP_NET_ADMIN` is missing, if the name is taken, or if the
-    /// kernel rejects a setting. No interface remains after an error.
+    /// Fails if the system has no TUN support, if `CAP_NET_ADMIN` is missing, if the name is taken,
+    /// or if the kernel rejects a setting. No interface remains after an error.
     pub fn create(
         name: &str,
         address: Ipv6Addr,
@@ -180,7 +181,8 @@ impl Device {
         self.index
     }
 
-    /// Returns the length of the longest packet that processes can send through the interface, in bytes.
+    /// Returns the length of the longest packet that processes can send through the interface, in
+    /// bytes.
     pub fn mtu(&self) -> usize {
         self.mtu
     }
@@ -190,12 +192,13 @@ impl Device {
         self.ipv6.map(IpAddr::V6).into_iter().chain(self.ipv4.map(IpAddr::V4)).collect()
     }
 
-    /// Replaces the interface's IPv4 address, or removes it if `address` is `None`. The kernel removes the routes
-    /// of the old address.
+    /// Replaces the interface's IPv4 address, or removes it if `address` is `None`. The kernel
+    /// removes the routes of the old address.
     ///
     /// # Errors
     ///
-    /// Fails if the kernel rejects the removal of the old address or the addition of the new address.
+    /// Fails if the kernel rejects the removal of the old address or the addition of the new
+    /// address.
     pub fn set_ipv4(&mut self, address: Option<Ipv4Addr>) -> io::Result<()> {
         if let Some(old) = self.ipv4.filter(|old| Some(*old) != address) {
             let removal = link::delete_address(self.index, old.into());
@@ -213,7 +216,8 @@ impl Device {
         Ok(())
     }
 
-    /// Returns the IPv4 networks and single addresses that this machine has or reaches through other interfaces.
+    /// Returns the IPv4 networks and single addresses that this machine has or reaches through
+    /// other interfaces.
     ///
     /// # Errors
     ///
@@ -224,12 +228,13 @@ impl Device {
         Ok(others.filter_map(ipv4_network_of).collect())
     }
 
-    /// Replaces the interface's routes with a route to each of `members`, which maps addresses to their path MTU.
-    /// Members are skipped if the interface has no address of their IP version.
+    /// Replaces the interface's routes with a route to each of `members`, which maps addresses to
+    /// their path MTU. Members are skipped if the interface has no address of their IP version.
     ///
     /// # Errors
     ///
-    /// Fails if the kernel rejects a route. The other routes are still set, and the next call tries again.
+    /// Fails if the kernel rejects a route. The other routes are still set, and the next call tries
+    /// again.
     pub fn set_member_routes(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
         let own = self.mtu;
         let addresses = self.addresses();
@@ -305,8 +310,8 @@ impl Device {
     }
 }
 
-/// Returns the IPv4 network or own address to which a route delivers packets. Returns `None` for a default
-/// route, even if a VPN has split it into parts.
+/// Returns the IPv4 network or own address to which a route delivers packets. Returns `None` for a
+/// default route, even if a VPN has split it into parts.
 fn ipv4_network_of(route: &RouteEntry) -> Option<Ipv4Range> {
     let Network { address: IpAddr::V4(network), prefix } = route.destination? else { return None };
     if prefix < 8 || !matches!(route.kind, RouteType::Unicast | RouteType::Local) {
@@ -337,8 +342,8 @@ fn is_ipv6_disabled(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EACCES | libc::EAFNOSUPPORT | libc::EOPNOTSUPP))
 }
 
-/// Tries to enable IPv6 on the interface, because containers often disable it for new interfaces. If this fails,
-/// the device has only IPv4.
+/// Tries to enable IPv6 on the interface, because containers often disable it for new interfaces.
+/// If this fails, the device has only IPv4.
 fn allow_ipv6(name: &str) {
     let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "0");
 }

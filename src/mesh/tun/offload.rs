@@ -1,9 +1,10 @@
-//! Segmentation and checksum offload between the kernel and the TUN threads. This module does no I/O.
+//! Segmentation and checksum offload between the kernel and the TUN threads. This module does no
+//! I/O.
 //!
-//! Large packets from the kernel are split into packets that fit the path (GSO: RFC 9293 and the kernel's
-//! `Documentation/networking/segmentation-offloads`). Consecutive packets of one flow are coalesced before they
-//! are written to the kernel (GRO). Checksums are not computed: the packets are authenticated anyway, and the
-//! receiver's kernel accepts them unchecked.
+//! Large packets from the kernel are split into packets that fit the path (GSO: RFC 9293 and the
+//! kernel's `Documentation/networking/segmentation-offloads`). Consecutive packets of one flow are
+//! coalesced before they are written to the kernel (GRO). Checksums are not computed: the packets
+//! are authenticated anyway, and the receiver's kernel accepts them unchecked.
 
 use std::io::IoSlice;
 
@@ -16,7 +17,8 @@ use crate::tun::packet::{
 /// The length of the virtio header in bytes, which is the kernel's default for a TUN device.
 pub const HEADER_LENGTH: usize = 10;
 
-/// The virtio flag which says that the receiver must complete the checksum at the given start and offset.
+/// The virtio flag which says that the receiver must complete the checksum at the given start and
+/// offset.
 const NEEDS_CHECKSUM: u8 = 1;
 
 const GSO_NONE: u8 = 0;
@@ -45,16 +47,16 @@ pub struct VirtioHeader {
     pub segmentation: Segmentation,
     /// The checksum to complete: the first byte that it covers, and the field's offset from there.
     pub checksum: Option<(u16, u16)>,
-    /// The total length of the packet's IP and transport headers. This is only a hint if the packet is not
-    /// segmented.
+    /// The total length of the packet's IP and transport headers. This is only a hint if the packet
+    /// is not segmented.
     pub headers: u16,
 }
 
 impl VirtioHeader {
     pub const WHOLE: Self = Self { segmentation: Segmentation::Whole, checksum: None, headers: 0 };
 
-    /// Decodes the header, and returns it with the packet that follows. Returns `None` for a segmentation type
-    /// that was not requested from the kernel.
+    /// Decodes the header, and returns it with the packet that follows. Returns `None` for a
+    /// segmentation type that was not requested from the kernel.
     pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (header, packet) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
         let [flags, kind, rest @ ..] = *header;
@@ -105,9 +107,9 @@ pub struct Segmenter<'a> {
 }
 
 impl<'a> Segmenter<'a> {
-    /// Plans the split of a packet that came from the kernel with `header`. Returns `None` if the two do not
-    /// match. If the receiver cannot complete the checksum (extension headers, another protocol), the caller
-    /// must do so before: see [`pending_checksum_offsets`].
+    /// Plans the split of a packet that came from the kernel with `header`. Returns `None` if the
+    /// two do not match. If the receiver cannot complete the checksum (extension headers, another
+    /// protocol), the caller must do so before: see [`pending_checksum_offsets`].
     pub fn new(header: &VirtioHeader, packet: &'a [u8]) -> Option<Self> {
         let transport_header = parse_transport_header(packet);
         let (size, wanted) = match header.segmentation {
@@ -144,8 +146,8 @@ impl<'a> Segmenter<'a> {
         })
     }
 
-    /// Reduces the segment size so that no packet is longer than `longest` bytes. This only affects TCP, whose
-    /// data can be split anywhere.
+    /// Reduces the segment size so that no packet is longer than `longest` bytes. This only affects
+    /// TCP, whose data can be split anywhere.
     pub fn limit_packet_length(&mut self, longest: usize) {
         if self.max_packet_length() <= longest || !self.is_partial {
             return;
@@ -226,8 +228,9 @@ impl<'a> Segmenter<'a> {
     }
 }
 
-/// Returns the start and the field offset of a checksum that the sender must complete, if there is one. The
-/// receiver only completes the checksums of TCP and UDP headers that directly follow the IP header.
+/// Returns the start and the field offset of a checksum that the sender must complete, if there is
+/// one. The receiver only completes the checksums of TCP and UDP headers that directly follow the
+/// IP header.
 pub fn pending_checksum_offsets(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
     let (start, offset) = header.checksum?;
     let place = (usize::from(start), usize::from(offset));
@@ -239,8 +242,8 @@ pub fn pending_checksum_offsets(header: &VirtioHeader, packet: &[u8]) -> Option<
     Some(place)
 }
 
-/// The maximum number of packets that are coalesced: as many as one receive call returns. `UDP_MAX_SEGMENTS`, the
-/// kernel's limit for UDP segmentation offload, is 64 on older kernels.
+/// The maximum number of packets that are coalesced: as many as one receive call returns.
+/// `UDP_MAX_SEGMENTS`, the kernel's limit for UDP segmentation offload, is 64 on older kernels.
 const COALESCED_MAX: usize = 64;
 
 /// The highest value of an IP packet's length field.
@@ -249,8 +252,8 @@ const LENGTH_MAX: usize = 65_535;
 /// Consecutive packets of one flow. The payloads stay in place; only the first packet's headers are
 /// rewritten.
 ///
-/// Packets can be joined if the kernel would split the result into the same packets again. Their headers may
-/// differ only in lengths, IPv4 id, TCP sequence number, PSH, FIN and checksums.
+/// Packets can be joined if the kernel would split the result into the same packets again. Their
+/// headers may differ only in lengths, IPv4 id, TCP sequence number, PSH, FIN and checksums.
 #[derive(Default)]
 pub struct CoalescedPackets<'a> {
     first: Option<FirstPacket<'a>>,
@@ -258,7 +261,8 @@ pub struct CoalescedPackets<'a> {
     length: usize,
     /// The FIN and PSH flags of the last packet.
     closing_flags: u8,
-    /// Whether the last packet was shorter or had a closing flag, so that no other packet can follow.
+    /// Whether the last packet was shorter or had a closing flag, so that no other packet can
+    /// follow.
     is_closed: bool,
 }
 
@@ -275,8 +279,8 @@ struct PacketLayout {
     payload: usize,
 }
 
-/// Returns the layout of a packet, or `None` if it cannot be coalesced: a fragment, another protocol, or TCP with
-/// special flags.
+/// Returns the layout of a packet, or `None` if it cannot be coalesced: a fragment, another
+/// protocol, or TCP with special flags.
 fn layout(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
     if !is_partial {
         return None;

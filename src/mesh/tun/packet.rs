@@ -1,5 +1,5 @@
-//! Parses IPv4 and IPv6 packets as far as the TUN device needs: addresses, lengths, and TCP and UDP headers that
-//! directly follow the IP header (RFC 791, 8200, 9293, 768).
+//! Parses IPv4 and IPv6 packets as far as the TUN device needs: addresses, lengths, and TCP and UDP
+//! headers that directly follow the IP header (RFC 791, 8200, 9293, 768).
 //!
 //! This module also builds ICMP errors (RFC 792, 1191, 4443) for processes on this machine.
 
@@ -83,7 +83,8 @@ pub(crate) fn get_u16(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
-/// Returns the source and the destination of an IP packet, or `None` if its version or length field is wrong.
+/// Returns the source and the destination of an IP packet, or `None` if its version or length field
+/// is wrong.
 pub(crate) fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     fn pair<const N: usize>(bytes: &[u8]) -> Option<(IpAddr, IpAddr)>
     where
@@ -103,8 +104,8 @@ pub(crate) fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// Writes the `length` of the whole packet into its IP header. For IPv4 this also renews the header's
-/// checksum, which the kernel always checks.
+/// Writes the `length` of the whole packet into its IP header. For IPv4 this also renews the
+/// header's checksum, which the kernel always checks.
 pub(crate) fn set_length(packet: &mut [u8], length: usize) {
     let field = |length: usize| u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
     if !is_ipv4(packet) {
@@ -118,8 +119,8 @@ pub(crate) fn set_length(packet: &mut [u8], length: usize) {
     put_u16(packet, IPV4_CHECKSUM_AT, checksum.to_be_bytes());
 }
 
-/// Returns the transport protocol and the length of both headers. Returns `None` if TCP or UDP does not follow the
-/// IP header directly, for a fragment, or if the header is incomplete.
+/// Returns the transport protocol and the length of both headers. Returns `None` if TCP or UDP does
+/// not follow the IP header directly, for a fragment, or if the header is incomplete.
 pub(crate) fn parse_transport_header(packet: &[u8]) -> Option<(Transport, usize)> {
     let is_ipv4 = is_ipv4(packet);
     if is_ipv4 && get_u16(packet, 6)? & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0 {
@@ -171,22 +172,22 @@ pub(crate) fn fold(total: u32) -> u16 {
     fold64(u64::from(total))
 }
 
-/// Returns the checksum sum of the pseudo-header (RFC 9293, 3.1) without its length: the addresses and the
-/// protocol.
+/// Returns the checksum sum of the pseudo-header (RFC 9293, 3.1) without its length: the addresses
+/// and the protocol.
 pub(crate) fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
     let addresses = if is_ipv4(packet) { 12..IPV4_HEADER } else { 8..IPV6_HEADER };
     ones_complement_sum(u32::from(protocol), packet.get(addresses).unwrap_or_default())
 }
 
-/// Returns the value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
-/// transport length.
+/// Returns the value of a checksum field that the receiver completes: the sum of the pseudo-header,
+/// including the transport length.
 pub(crate) fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
     let length = u32::try_from(length).unwrap_or(u32::MAX);
     fold64(u64::from(pseudo_header) + u64::from(length)).to_be_bytes()
 }
 
-/// Completes a checksum that covers everything from `start`. The field at `start + offset` must contain the
-/// sum of the pseudo-header. Returns `false` if the field is outside the packet.
+/// Completes a checksum that covers everything from `start`. The field at `start + offset` must
+/// contain the sum of the pseudo-header. Returns `false` if the field is outside the packet.
 pub(crate) fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) -> bool {
     let Some(covered) = packet.get(start..) else { return false };
     let value = !fold(ones_complement_sum(0, covered));
@@ -207,7 +208,8 @@ pub(crate) fn put_u16(packet: &mut [u8], at: usize, value: [u8; 2]) {
     }
 }
 
-/// The minimum MTU of IPv6 in bytes (RFC 8200, 5). No path is smaller, and an ICMP error is never longer.
+/// The minimum MTU of IPv6 in bytes (RFC 8200, 5). No path is smaller, and an ICMP error is never
+/// longer.
 pub const MTU_MIN: usize = 1_280;
 
 const ERROR_HEADER: usize = 8;
@@ -227,14 +229,14 @@ pub(crate) fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
     error_about(packet, PACKET_TOO_BIG, u32::try_from(mtu.max(MTU_MIN)).ok()?)
 }
 
-/// Builds the ICMP error for an IP `packet` whose destination has no route. Returns `None` if no error may be
-/// sent, such as for a multicast packet or another ICMP error.
+/// Builds the ICMP error for an IP `packet` whose destination has no route. Returns `None` if no
+/// error may be sent, such as for a multicast packet or another ICMP error.
 pub fn destination_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ADDRESS_UNREACHABLE, 0)
 }
 
-/// Builds an ICMP error that seems to come from the packet's destination. Returns `None` for multicast packets,
-/// for other ICMP errors, and for IPv4 fragments after the first.
+/// Builds an ICMP error that seems to come from the packet's destination. Returns `None` for
+/// multicast packets, for other ICMP errors, and for IPv4 fragments after the first.
 fn error_about(packet: &[u8], kinds: [[u8; 2]; 2], value: u32) -> Option<Vec<u8>> {
     let (sender, destination) = addresses(packet)?;
     let icmp_type = packet.get(ip_header_length(packet));
@@ -259,8 +261,8 @@ fn error_about(packet: &[u8], kinds: [[u8; 2]; 2], value: u32) -> Option<Vec<u8>
     build_ip_packet(destination, sender, protocol, &message, 2)
 }
 
-/// Builds an IP packet around `message`, and fills in the message's checksum at the offset `checksum_at`. Returns
-/// `None` if the addresses are of different IP versions.
+/// Builds an IP packet around `message`, and fills in the message's checksum at the offset
+/// `checksum_at`. Returns `None` if the addresses are of different IP versions.
 pub(crate) fn build_ip_packet(
     source: IpAddr,
     destination: IpAddr,

@@ -1,5 +1,5 @@
-//! The interface between the TUN threads and the data plane. Benchmarks (`benches/overlay`) implement it without
-//! encryption, to measure everything else.
+//! The interface between the TUN threads and the data plane. Benchmarks (`benches/overlay`)
+//! implement it without encryption, to measure everything else.
 
 use std::net::Ipv6Addr;
 
@@ -45,7 +45,8 @@ pub trait Seal {
     /// Encrypts a datagram in place. Returns `None` if the datagram must not be sent.
     fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()>;
 
-    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first hop.
+    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first
+    /// hop.
     fn fragment(&self, _datagram: &[u8]) -> Option<Fragments> {
         None
     }

@@ -1,5 +1,5 @@
-//! The receive path. It authenticates packets from the network, forwards packets for other members, and writes
-//! consecutive packets of a flow to the TUN device in one buffer.
+//! The receive path. It authenticates packets from the network, forwards packets for other members,
+//! and writes consecutive packets of a flow to the TUN device in one buffer.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::sync::Arc;
@@ -96,7 +96,8 @@ impl<C: PacketTransport> RxPath<C> {
                 PacketAction::Deliver { source, protocol, payload } => match protocol {
                     PayloadType::Ip | PayloadType::IpPartial => {
                         let is_partial = protocol == PayloadType::IpPartial;
-                        // Accept only a single well-formed packet from the session's peer to this machine.
+                        // Accept only a single well-formed packet from the session's peer to this
+                        // machine.
                         if ipv4.mesh_addresses(payload) == Some((source, shared.own)) {
                             shared.counters.record_received(payload.len());
                             deliver(shared, &mut run, payload, is_partial);
@@ -158,7 +159,8 @@ impl<C: PacketTransport> RxPath<C> {
     }
 }
 
-/// Appends `next` to `forwarded`, or extends the last entry if `next` is adjacent and has the same destination.
+/// Appends `next` to `forwarded`, or extends the last entry if `next` is adjacent and has the same
+/// destination.
 fn push_or_extend(forwarded: &mut Vec<ForwardedPacket>, next: ForwardedPacket) {
     match forwarded.last_mut() {
         Some(last) if last.destination == next.destination && last.end == next.start => {

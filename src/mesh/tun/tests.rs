@@ -80,7 +80,8 @@ fn segment(header: &VirtioHeader, packet: &[u8]) -> Vec<Vec<u8>> {
     packets
 }
 
-/// Coalesces `packets`, and returns the buffers that the device would receive, each with its header.
+/// Coalesces `packets`, and returns the buffers that the device would receive, each with its
+/// header.
 fn coalesce(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec<u8>)> {
     let mut pieces = Vec::new();
     let mut run = CoalescedPackets::default();

@@ -1,5 +1,5 @@
-//! The send path. It reads packets from the TUN device, splits and encrypts them, and sends the datagrams for one
-//! destination in as few system calls as possible.
+//! The send path. It reads packets from the TUN device, splits and encrypts them, and sends the
+//! datagrams for one destination in as few system calls as possible.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -42,8 +42,8 @@ impl Batch {
         }
     }
 
-    /// Reserves space for a datagram of `length` bytes. If the datagram cannot join the batch, the batch is sent
-    /// first. Returns `None` if `length` exceeds the size of the buffer.
+    /// Reserves space for a datagram of `length` bytes. If the datagram cannot join the batch, the
+    /// batch is sent first. Returns `None` if `length` exceeds the size of the buffer.
     fn reserve(
         &mut self,
         socket: &mut DataSocket,
@@ -182,8 +182,8 @@ impl<C: PacketTransport> TxPath<C> {
         self.shared.counters.record_sent(segmenter.count, packet.len());
     }
 
-    /// Sends packet `index` in fragments, because it is longer than the path allows and cannot be segmented
-    /// further.
+    /// Sends packet `index` in fragments, because it is longer than the path allows and cannot be
+    /// segmented further.
     fn send_in_fragments(&mut self, sender: &C::Seal, segmenter: &Segmenter<'_>, index: usize) {
         let length = segmenter.packet_length(index);
         let mut datagram = vec![0; C::Seal::HEADROOM + length + C::Seal::TAILROOM];
@@ -199,7 +199,8 @@ impl<C: PacketTransport> TxPath<C> {
         }
     }
 
-    /// Passes packets that cannot be sent yet to the mesh, which creates a session and queues a few of them.
+    /// Passes packets that cannot be sent yet to the mesh, which creates a session and queues a few
+    /// of them.
     fn queue_in_mesh(
         &self,
         segmenter: &Segmenter<'_>,
@@ -213,7 +214,8 @@ impl<C: PacketTransport> TxPath<C> {
         }
     }
 
-    /// Drops a packet that is too long for its path, and sends an ICMP error to the process that sent it.
+    /// Drops a packet that is too long for its path, and sends an ICMP error to the process that
+    /// sent it.
     fn reject_too_long(&self, packet: &[u8], payload_max: usize) {
         self.shared.counters.record_refused();
         if let Some(error) = packet_too_big(packet, payload_max) {

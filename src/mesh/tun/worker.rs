@@ -1,9 +1,10 @@
-//! The two threads between the TUN device and the socket, and their channel to the agent's event loop.
+//! The two threads between the TUN device and the socket, and their channel to the agent's event
+//! loop.
 //!
-//! While there is little traffic, the first thread does everything. It waits for both the device and the socket,
-//! so that it can send the response to a packet without waking another thread, which would cost more than all
-//! other work on the packet. Under load the second thread takes over sending, until there has been nothing to send
-//! for a while.
+//! While there is little traffic, the first thread does everything. It waits for both the device
+//! and the socket, so that it can send the response to a packet without waking another thread,
+//! which would cost more than all other work on the packet. Under load the second thread takes over
+//! sending, until there has been nothing to send for a while.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -29,14 +30,15 @@ use crate::tun::packet_transport::PacketTransport;
 use crate::tun::rx::RxPath;
 use crate::tun::tx::TxPath;
 
-/// The maximum number of messages queued for the agent's event loop. Further messages are dropped, as at a full
-/// socket.
+/// The maximum number of messages queued for the agent's event loop. Further messages are dropped,
+/// as at a full socket.
 const CONTROL_EVENTS_MAX: usize = 1_024;
 
 /// A message from the TUN threads to the agent's event loop.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ControlEvent {
-    /// A datagram that is not a data packet. Pass it to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram).
+    /// A datagram that is not a data packet. Pass it to
+    /// [`Mesh::handle_datagram`](crate::Mesh::handle_datagram).
     Datagram {
         /// The datagram's source, and the local address that it was sent to.
         source: Endpoint,
@@ -86,8 +88,8 @@ pub struct DeviceCounts {
     pub packets_received: u64,
     /// The number of bytes in the received packets.
     pub bytes_received: u64,
-    /// The number of packets that were dropped because they were too long for their path, had a false address, or
-    /// were rejected by the device.
+    /// The number of packets that were dropped because they were too long for their path, had a
+    /// false address, or were rejected by the device.
     pub refused: u64,
     /// The number of messages that were dropped because the agent's event loop was too slow.
     pub lost: u64,
@@ -121,13 +123,14 @@ impl Counters {
     }
 }
 
-/// The IPv6 mesh address of each member, including this machine, keyed by the member's IPv4 address.
+/// The IPv6 mesh address of each member, including this machine, keyed by the member's IPv4
+/// address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ipv4Members(pub BTreeMap<Ipv4Addr, Ipv6Addr>);
 
 impl Ipv4Members {
-    /// Returns the IPv6 mesh addresses of a packet's source and destination. Returns `None` if the packet is
-    /// invalid or has an unknown IPv4 address.
+    /// Returns the IPv6 mesh addresses of a packet's source and destination. Returns `None` if the
+    /// packet is invalid or has an unknown IPv4 address.
     pub(super) fn mesh_addresses(&self, packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
         let member = |address| match address {
             IpAddr::V4(address) => self.0.get(&address).copied(),
@@ -184,8 +187,8 @@ impl<C: PacketTransport> WorkerContext<C> {
     }
 }
 
-/// A handle to the threads that move the TUN device's packets. Dropping it stops the threads and waits for them to
-/// exit.
+/// A handle to the threads that move the TUN device's packets. Dropping it stops the threads and
+/// waits for them to exit.
 pub struct TunWorker {
     stop: EventFd,
     ipv4: watch::Sender<Arc<Ipv4Members>>,
@@ -200,7 +203,8 @@ impl TunWorker {
     ///
     /// # Errors
     ///
-    /// Fails if a thread cannot be spawned, or if the operating system provides no more file descriptors.
+    /// Fails if a thread cannot be spawned, or if the operating system provides no more file
+    /// descriptors.
     pub fn start<C: PacketTransport>(
         transport: Arc<C>,
         device: DeviceFile,
@@ -249,8 +253,8 @@ impl TunWorker {
         Ok(())
     }
 
-    /// Waits for the next message from the threads. Returns `None` if the data plane has events to handle instead.
-    /// This method is cancel safe.
+    /// Waits for the next message from the threads. Returns `None` if the data plane has events to
+    /// handle instead. This method is cancel safe.
     pub async fn next_event(&mut self) -> Option<ControlEvent> {
         tokio::select! {
             arrival = self.arrivals.recv() => match arrival {
@@ -294,7 +298,8 @@ const BUSY_TURNS: u32 = 16;
 /// The shortest sleep that counts as a pause in the traffic. After such a sleep a CPU has to wake
 /// up, which takes longer than all other work on a packet.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// How long the second thread waits for more packets before it hands sending back to the first thread.
+/// How long the second thread waits for more packets before it hands sending back to the first
+/// thread.
 const HAND_BACK_AFTER: Duration = Duration::from_millis(5);
 
 /// How long the main TUN thread busy-waits for a response before it sleeps. This is longer than a
@@ -433,7 +438,8 @@ impl<C: PacketTransport> Workers<C> {
         Ok(())
     }
 
-    /// Runs the receive path once, and then the send path unless the second thread has taken it over.
+    /// Runs the receive path once, and then the send path unless the second thread has taken it
+    /// over.
     fn poll_once(
         &self,
         rx: &mut RxPath<C>,
@@ -444,7 +450,8 @@ impl<C: PacketTransport> Workers<C> {
         Ok([received, sent])
     }
 
-    /// Polls for a response for a short time, yielding the CPU in between. Returns whether a packet arrived.
+    /// Polls for a response for a short time, yielding the CPU in between. Returns whether a packet
+    /// arrived.
     fn spin_for_response(&self, rx: &mut RxPath<C>) -> io::Result<bool> {
         let end = Instant::now() + SPIN_TIME;
         while Instant::now() < end {
@@ -515,7 +522,8 @@ impl EventFd {
     }
 }
 
-/// Waits until one of `files` is readable, or until `time` has passed. Returns which files are readable.
+/// Waits until one of `files` is readable, or until `time` has passed. Returns which files are
+/// readable.
 pub(super) fn wait_readable<const N: usize>(
     files: [BorrowedFd<'_>; N],
     time: Option<Duration>,

@@ -7,8 +7,8 @@ use crate::problem::ProblemKind;
 /// Defines [`Reason`] and [`Reason::kind`] from one list, so that each reason has exactly one kind.
 macro_rules! reasons {
     ($($kind:ident: [$($(#[$attribute:meta])* $reason:ident),+ $(,)?])+) => {
-        /// The machine-readable code of a problem, which is more specific than its [`ProblemKind`]. Unlike the
-        /// message, the reason stays the same for as long as the problem lasts.
+        /// The machine-readable code of a problem, which is more specific than its [`ProblemKind`].
+        /// Unlike the message, the reason stays the same for as long as the problem lasts.
         #[derive(
             Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
         )]
@@ -142,7 +142,8 @@ reasons! {
         SettingInvalid,
         /// A member's own configuration file is invalid.
         LocalFileInvalid,
-        /// Stricter `accept` settings in the configuration file are not in effect until the agent is restarted.
+        /// Stricter `accept` settings in the configuration file are not in effect until the agent
+        /// is restarted.
         AcceptNotApplied,
     ]
     Upgrade: [
@@ -210,7 +211,8 @@ reasons! {
         ForkRestored,
         /// A former owner cannot save its diverging writes as a fork.
         ForkNotSaved,
-        /// The member that kept a fork was removed, so the fork's writes may exist only in the old volume.
+        /// The member that kept a fork was removed, so the fork's writes may exist only in the old
+        /// volume.
         ForkLost,
         /// A former owner may have writes that the current data lacks.
         OldVolumeHasWrites,
@@ -262,7 +264,8 @@ reasons! {
         PortConflict,
         /// A member without root cannot open a port below 1024.
         PortDenied,
-        /// A port cannot be opened for another reason, for example because the member lacks its address.
+        /// A port cannot be opened for another reason, for example because the member lacks its
+        /// address.
         PortFailed,
         /// A port is closed to the internet, because no user has agreed to open it.
         PortAwaitsConsent,
@@ -357,7 +360,8 @@ reasons! {
 }
 
 impl Reason {
-    /// Returns whether the members among the problem's subjects have run before, and are unreachable now.
+    /// Returns whether the members among the problem's subjects have run before, and are
+    /// unreachable now.
     pub fn is_outage(self) -> bool {
         matches!(
             self,

@@ -12,8 +12,8 @@ use crate::socket::Request;
 /// The maximum number of set elements in one message, because an attribute holds at most 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 1_000;
 
-/// Changes that the kernel applies together or not at all. The whole batch must fit into the socket's send
-/// buffer, which usually has about 200 KiB.
+/// Changes that the kernel applies together or not at all. The whole batch must fit into the
+/// socket's send buffer, which usually has about 200 KiB.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
     requests: Vec<Request>,
@@ -77,7 +77,8 @@ impl Batch {
         self.requests.push(table_request(uapi::NFT_MSG_NEWTABLE, NLM_F_CREATE, table));
     }
 
-    /// Creates a set with its elements. The kernel requires a `set_id` that is unique within the batch.
+    /// Creates a set with its elements. The kernel requires a `set_id` that is unique within the
+    /// batch.
     fn create_set(&mut self, table: &TableId, set: &Set, set_id: u32) {
         let mut attributes = Attributes::new()
             .string(uapi::NFTA_SET_TABLE, &table.name)
@@ -150,8 +151,8 @@ fn encode_element(element: &Element) -> Attributes {
     attributes.bytes(uapi::NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes())
 }
 
-/// Returns the user data that marks a set's keys as being in host byte order, in libnftnl's type-length-value format.
-/// Without it, `nft` prints interface names backwards.
+/// Returns the user data that marks a set's keys as being in host byte order, in libnftnl's
+/// type-length-value format. Without it, `nft` prints interface names backwards.
 fn host_byte_order_note() -> Vec<u8> {
     const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
     const VALUE_LENGTH: u8 = 4;

@@ -1,4 +1,5 @@
-//! The expressions that rules consist of. They are instructions for a small virtual machine in the kernel.
+//! The expressions that rules consist of. They are instructions for a small virtual machine in the
+//! kernel.
 
 use crate::attributes::Attributes;
 use crate::nftables::table::IFNAMSIZ;
@@ -83,7 +84,8 @@ pub enum Field {
     OutputInterfaceName,
     /// The connection tracking state, as a bit mask in host byte order (`ct state`).
     ConnectionState,
-    /// Whether the packet travels in the original or the reply direction of its connection (`ct direction`).
+    /// Whether the packet travels in the original or the reply direction of its connection
+    /// (`ct direction`).
     ConnectionDirection,
     /// Whether the packet's socket is transparent, as 0 or 1 (`socket transparent`).
     /// The rule does not match a packet for which there is no socket.
@@ -146,8 +148,8 @@ impl Field {
     }
 }
 
-/// One step of a rule. All expressions use the same register, `NFT_REG_1`. If a comparison or a lookup fails,
-/// the kernel continues with the next rule.
+/// One step of a rule. All expressions use the same register, `NFT_REG_1`. If a comparison or a
+/// lookup fails, the kernel continues with the next rule.
 #[derive(Debug, Clone)]
 pub enum Expr {
     /// Loads a field into the register.
@@ -172,8 +174,8 @@ pub enum Expr {
     Lookup(&'static str),
     /// Sets the packet's firewall mark to the register's value.
     SetMark,
-    /// Writes the register into the packet, and updates the internet checksum at `checksum_offset` of the
-    /// same header.
+    /// Writes the register into the packet, and updates the internet checksum at `checksum_offset`
+    /// of the same header.
     WritePayload {
         /// The range of the packet to overwrite.
         payload: Payload,

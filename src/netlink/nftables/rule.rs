@@ -18,7 +18,8 @@ pub const TCP_RST: u8 = 0x04;
 /// The bit of [`Payload::TCP_FLAGS`] that acknowledges received data (RFC 9293).
 pub const TCP_ACK: u8 = 0x10;
 
-/// A list of expressions. The kernel evaluates them in order, and stops at the first condition that is false.
+/// A list of expressions. The kernel evaluates them in order, and stops at the first condition that
+/// is false.
 #[derive(Debug, Clone, Default)]
 pub struct Rule {
     expressions: Vec<Expr>,
@@ -30,7 +31,8 @@ impl Rule {
         Self::default()
     }
 
-    /// Appends an expression, such as the verdict. The other methods append common sequences of expressions.
+    /// Appends an expression, such as the verdict. The other methods append common sequences of
+    /// expressions.
     pub fn then(mut self, expression: Expr) -> Self {
         self.expressions.push(expression);
         self

@@ -90,7 +90,8 @@ impl Chain {
     }
 }
 
-/// The type of a base chain, which determines the packets that it sees and the expressions that it may use.
+/// The type of a base chain, which determines the packets that it sees and the expressions that it
+/// may use.
 #[derive(Debug, Clone, Copy)]
 pub enum ChainType {
     /// Filters packets, and sees every packet at its hook.
@@ -248,13 +249,14 @@ impl Element {
         Self::new(key)
     }
 
-    /// Makes the kernel delete the element after `timeout`. The kernel rounds the timeout down to its clock
-    /// ticks, and treats 0 as no timeout.
+    /// Makes the kernel delete the element after `timeout`. The kernel rounds the timeout down to
+    /// its clock ticks, and treats 0 as no timeout.
     pub fn expiring_after(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Parses the element's key as an IP address. Returns `None` if the key does not have the length of an address.
+    /// Parses the element's key as an IP address. Returns `None` if the key does not have the
+    /// length of an address.
     pub fn to_address(&self) -> Option<IpAddr> {
         netlink_packet_core::parse_ip(&self.key).ok()
     }

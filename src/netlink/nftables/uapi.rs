@@ -1,5 +1,5 @@
-//! Constants from the kernel's `include/uapi/linux/netfilter/nf_tables.h` and the headers beside it, with the
-//! kernel's names.
+//! Constants from the kernel's `include/uapi/linux/netfilter/nf_tables.h` and the headers beside
+//! it, with the kernel's names.
 
 /// The length of `struct nfgenmsg`, which precedes the attributes of every netfilter message.
 pub(crate) const NFGENMSG_LEN: usize = 4;

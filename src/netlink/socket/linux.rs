@@ -8,7 +8,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use crate::socket::Protocol;
 
-/// Opens a socket that sends to the kernel and receives the notifications of the multicast `groups`.
+/// Opens a socket that sends to the kernel and receives the notifications of the multicast
+/// `groups`.
 pub(crate) fn open(protocol: Protocol, groups: u32) -> Result<OwnedFd> {
     let protocol = match protocol {
         // NETLINK_ROUTE has the number 0, which is the same as no protocol.
@@ -28,7 +29,8 @@ pub(crate) fn interface_index(name: &str) -> Result<u32> {
     rustix::net::netdevice::name_to_index(&socket, name)
 }
 
-/// Sets a socket's receive buffer size, even beyond the system's limit. Does nothing without `CAP_NET_ADMIN`.
+/// Sets a socket's receive buffer size, even beyond the system's limit. Does nothing without
+/// `CAP_NET_ADMIN`.
 pub(crate) fn force_receive_buffer_size(socket: &OwnedFd, bytes: usize) {
     let _ = sockopt::set_socket_recv_buffer_size_force(socket, bytes);
 }

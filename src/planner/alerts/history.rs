@@ -98,7 +98,8 @@ impl History {
         self.episodes_of(key).iter().filter(|episode| episode.end.is_none())
     }
 
-    /// Returns the episodes with the same key and the same cause as `episode`, including `episode` itself.
+    /// Returns the episodes with the same key and the same cause as `episode`, including `episode`
+    /// itself.
     pub(super) fn recurrences_of(&self, episode: &Episode) -> impl Iterator<Item = &Episode> {
         let cause = episode.start.cause;
         self.episodes_of(&episode.start.key).iter().filter(move |other| other.start.cause == cause)

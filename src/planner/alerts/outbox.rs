@@ -11,8 +11,8 @@ use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
 use crate::alerts::wording::{self, MessageSender, NotificationContents};
 use crate::alerts::{FLAP_WINDOW, NOTIFY_AFTER, derived_id};
 
-/// How long a new coordinator waits before its first message. Its predecessor may still be sending, and the receipt
-/// needs time to arrive.
+/// How long a new coordinator waits before its first message. Its predecessor may still be sending,
+/// and the receipt needs time to arrive.
 const HANDOVER_TIME: Duration = Duration::from_secs(15);
 
 /// A message that is sent anyway also includes the problems that would become due within this time.
@@ -47,8 +47,8 @@ pub struct OutgoingMessage {
     pub receipts: Vec<NewEvent>,
 }
 
-/// The inputs that decide which notifications are due. `tracker` and `history` must be up to date with
-/// `observation`.
+/// The inputs that decide which notifications are due. `tracker` and `history` must be up to date
+/// with `observation`.
 pub struct Outbox<'a> {
     /// The member and cluster that the messages name as their sender.
     pub sender: &'a MessageSender,
@@ -68,7 +68,8 @@ struct EndedEpisode<'a> {
 }
 
 impl<'a> Outbox<'a> {
-    /// Returns one message with everything that is due for `recipient`, or `None` if nothing is due.
+    /// Returns one message with everything that is due for `recipient`, or `None` if nothing is
+    /// due.
     pub fn next_message(&self, recipient: &Recipient) -> Option<OutgoingMessage> {
         let is_muted = self.muted_until.is_some_and(|until| until > self.observation.now);
         if is_muted || self.tracker.watch_time() < HANDOVER_TIME {
@@ -123,15 +124,16 @@ impl<'a> Outbox<'a> {
         })
     }
 
-    /// Returns whether messages about `episode` are suppressed, because `recipient` was told that the problem is
-    /// flapping and has not been told that it is resolved.
+    /// Returns whether messages about `episode` are suppressed, because `recipient` was told that
+    /// the problem is flapping and has not been told that it is resolved.
     fn is_suppressed(&self, recipient: &Recipient, episode: &Episode) -> bool {
         self.history.recurrences_of(episode).any(|other| {
             self.is_delivered(recipient, &other.id) && self.is_unresolved_flap(recipient, other)
         })
     }
 
-    /// Returns whether `episode` is the return of a flapping problem, and `recipient` has not been told of its end.
+    /// Returns whether `episode` is the return of a flapping problem, and `recipient` has not been
+    /// told of its end.
     fn is_unresolved_flap(&self, recipient: &Recipient, episode: &Episode) -> bool {
         self.history.is_flapping(episode) && self.awaits_resolution(recipient, episode)
     }
@@ -174,7 +176,8 @@ impl<'a> Outbox<'a> {
         subjects
     }
 
-    /// Returns whether an event at `time` happened after `recipient` was added, and after any muting has expired.
+    /// Returns whether an event at `time` happened after `recipient` was added, and after any
+    /// muting has expired.
     fn is_news(&self, recipient: &Recipient, time: Timestamp) -> bool {
         time >= recipient.added_at && self.muted_until.is_none_or(|until| time >= until)
     }
@@ -183,7 +186,8 @@ impl<'a> Outbox<'a> {
         self.observation.now.since(time) < NEWS_LIFETIME
     }
 
-    /// Returns the current problems that are due for `recipient`, worded as `raptor status` shows them now.
+    /// Returns the current problems that are due for `recipient`, worded as `raptor status` shows
+    /// them now.
     fn firing(&self, recipient: &Recipient) -> Vec<FiringProblem> {
         let mut firing = Vec::new();
         let mut is_due = false;
@@ -229,7 +233,8 @@ impl<'a> Outbox<'a> {
                 continue;
             };
 
-            // The target, or all full members, may have been down for as long as the problem lasted.
+            // The target, or all full members, may have been down for as long as the problem
+            // lasted.
             let is_missed =
                 episode.is_long_enough_to_notify(end.at) && self.is_news(recipient, end.at);
             if !(is_announced || is_missed) || !self.awaits_resolution(recipient, episode) {
@@ -259,7 +264,8 @@ impl<'a> Outbox<'a> {
         due
     }
 
-    /// Returns the recently created and destroyed machines that `recipient` has not been told about.
+    /// Returns the recently created and destroyed machines that `recipient` has not been told
+    /// about.
     fn machines(&self, recipient: &Recipient) -> Vec<MachineChange> {
         let is_due = |change: &&MachineChange| {
             self.is_news(recipient, change.time)

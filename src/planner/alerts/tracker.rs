@@ -13,7 +13,8 @@ use serde_json::json;
 use crate::alerts::history::{Episode, EpisodeEnd, History};
 use crate::alerts::{END_AFTER, RECORD_AFTER, derived_id, wording};
 
-/// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
+/// A longer time between two observations means that the agent was suspended, or that its clock has
+/// jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
 
 /// The most members that an event lists.
@@ -28,7 +29,8 @@ pub struct ObservedProblems {
     pub problems: Vec<Problem>,
     /// The apps whose deploy has neither succeeded nor failed yet.
     pub deploying_apps: BTreeSet<String>,
-    /// The name of the observing member, if so many members are unreachable from it that it may be cut off itself.
+    /// The name of the observing member, if so many members are unreachable from it that it may be
+    /// cut off itself.
     pub isolated_observer: Option<Name>,
     /// The names of the members that are workers.
     pub workers: BTreeSet<String>,
@@ -97,7 +99,8 @@ impl ObservedProblems {
     }
 }
 
-/// Tracks when each problem appeared and disappeared, as seen by one member since it became the coordinator.
+/// Tracks when each problem appeared and disappeared, as seen by one member since it became the
+/// coordinator.
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
     /// The period in which this member has observed the cluster without a gap.
@@ -117,8 +120,8 @@ struct TimeSpan {
 }
 
 impl ProblemTracker {
-    /// Processes an observation, and returns the events that `history` lacks. The caller must add those events to
-    /// `history` before the next call.
+    /// Processes an observation, and returns the events that `history` lacks. The caller must add
+    /// those events to `history` before the next call.
     pub fn update(&mut self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
         let now = observation.now;
         self.note_observation(now);
@@ -137,7 +140,8 @@ impl ProblemTracker {
         self.watched.map_or(Duration::ZERO, |span| span.last.since(span.first))
     }
 
-    /// Returns for how long the problem of `episode` has lasted, or `None` if the problem is not present now.
+    /// Returns for how long the problem of `episode` has lasted, or `None` if the problem is not
+    /// present now.
     pub(super) fn age(&self, episode: &Episode, now: Timestamp) -> Option<Duration> {
         // The clock of the member that recorded the beginning may be ahead.
         let first_seen = *self.first_seen.get(&episode.start.key)?;
@@ -272,7 +276,8 @@ fn is_hidden(
         unreachable.any(|member| start.members.contains(&member.name))
     };
 
-    // A job that has made a deploy fail is listed only as a subject of the warning about the rollback.
+    // A job that has made a deploy fail is listed only as a subject of the warning about the
+    // rollback.
     let has_failed_a_deploy = || {
         let mut rollbacks =
             observation.problems.iter().filter(|problem| problem.reason == Reason::RolledBack);
@@ -299,8 +304,8 @@ fn is_hidden(
 }
 
 fn start_event(start: ProblemStart, problem: &Problem, history: &History) -> NewEvent {
-    // Two members that record the same episode choose the same id, so the journal lists it once. The day
-    // distinguishes it from an episode that has expired from the journal.
+    // Two members that record the same episode choose the same id, so the journal lists it once.
+    // The day distinguishes it from an episode that has expired from the journal.
     let earlier = history.episodes_of(&start.key);
     let day = start.at.format_date_time();
     let day = day.split(' ').next().unwrap_or(&day);

@@ -13,8 +13,8 @@ use raptor_model::{Name, Problem, Reason};
 use crate::alerts::FLAP_WINDOW;
 use crate::alerts::history::{Episode, EpisodeEnd};
 
-/// The most characters of a problem's message that are repeated. A character has up to four bytes, and the text must
-/// fit into an event.
+/// The most characters of a problem's message that are repeated. A character has up to four bytes,
+/// and the text must fit into an event.
 const MESSAGE_LENGTH_MAX: usize = 600;
 
 /// The most lines of one list in the text of a notification.
@@ -38,7 +38,8 @@ pub(super) struct NotificationContents<'a> {
     pub(super) problems: Vec<FiringProblem>,
     pub(super) resolved: Vec<ResolvedProblem>,
     pub(super) machines: Vec<MachineChange>,
-    /// The problems of earlier messages that still exist. They keep "resolved" from sounding as if all were well.
+    /// The problems of earlier messages that still exist. They keep "resolved" from sounding as if
+    /// all were well.
     pub(super) remaining: Vec<&'a Problem>,
     /// The subjects whose problems cause no further message until they are stable.
     pub(super) flapping: BTreeSet<&'a str>,
@@ -143,8 +144,8 @@ pub(super) fn notification(
     }
 }
 
-/// Formats a problem as a paragraph. The remedy comes before the consequences, because some services truncate long
-/// messages.
+/// Formats a problem as a paragraph. The remedy comes before the consequences, because some
+/// services truncate long messages.
 fn paragraph(problem: &Problem) -> String {
     let message = shortened(&problem.message);
     let remedy = printable_prefix(&problem.remedy, usize::MAX);
@@ -157,7 +158,8 @@ fn paragraph(problem: &Problem) -> String {
     lines.join("\n")
 }
 
-/// Formats a heading and a bulleted list of at most [`LINES_MAX`] items. Returns `None` if there are no `items`.
+/// Formats a heading and a bulleted list of at most [`LINES_MAX`] items. Returns `None` if there
+/// are no `items`.
 fn list<'a>(heading: &str, items: impl ExactSizeIterator<Item = &'a String>) -> Option<String> {
     let count = items.len();
     if count == 0 {

@@ -1,4 +1,5 @@
-//! Describes the cluster as a command sees it, and resolves the names that a user gives to machines and members.
+//! Describes the cluster as a command sees it, and resolves the names that a user gives to machines
+//! and members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,8 +13,8 @@ use raptor_model::{
 /// The compute type of existing machines that an operator added to the cluster.
 pub const ADOPTED_COMPUTE_TYPE: &str = "adopted";
 
-/// Returns whether the machines of a compute type existed before raptor, and are reached with their owner's SSH
-/// key.
+/// Returns whether the machines of a compute type existed before raptor, and are reached with their
+/// owner's SSH key.
 pub fn is_existing_host(compute_type: &str) -> bool {
     compute_type == ADOPTED_COMPUTE_TYPE || compute_type == POOL_COMPUTE_TYPE
 }
@@ -74,7 +75,8 @@ pub struct ClusterState {
     pub machines: MachineRecords,
     /// The members that have not been evicted.
     pub members: BTreeMap<NodeId, KnownMember>,
-    /// The member through which the command executes its plan. That member is removed last, if at all.
+    /// The member through which the command executes its plan. That member is removed last, if at
+    /// all.
     pub executor: Option<NodeId>,
     /// A human-readable description of the service data on each member that has any.
     pub data: BTreeMap<NodeId, String>,
@@ -92,7 +94,8 @@ pub struct MachineRef {
 }
 
 impl ClusterState {
-    /// Returns every machine and every member once, sorted by name, except that the executor comes last.
+    /// Returns every machine and every member once, sorted by name, except that the executor comes
+    /// last.
     pub fn machine_refs(&self) -> Vec<MachineRef> {
         let mut subjects = Vec::new();
         let mut paired = BTreeSet::new();
@@ -124,7 +127,8 @@ impl ClusterState {
         subjects
     }
 
-    /// Returns the host of the stand-in `subject`, unless that host is down or its name is ambiguous.
+    /// Returns the host of the stand-in `subject`, unless that host is down or its name is
+    /// ambiguous.
     pub(super) fn stand_in_host(&self, subject: &MachineRef) -> Option<MachineRef> {
         let name = self.members.get(&subject.node?)?.stand_in_host.as_ref()?;
         let host = self.resolve(name.as_str()).ok()?;
@@ -168,7 +172,8 @@ impl ClusterState {
         self.machines.get(&request_id).map(|record| (request_id, record))
     }
 
-    /// Returns all machine records of `subject`. A member has several if it was added under different addresses.
+    /// Returns all machine records of `subject`. A member has several if it was added under
+    /// different addresses.
     pub(super) fn records(
         &self,
         subject: &MachineRef,
@@ -182,8 +187,9 @@ impl ClusterState {
         machines.filter(move |(id, record)| belongs_to_subject(*id, record))
     }
 
-    /// Adds the steps that evict the member of `subject` and destroy its machine. An existing machine that an
-    /// operator added is only forgotten, and raptor is removed from it if `uninstalls` is set.
+    /// Adds the steps that evict the member of `subject` and destroy its machine. An existing
+    /// machine that an operator added is only forgotten, and raptor is removed from it if
+    /// `uninstalls` is set.
     pub(super) fn plan_removal(
         &self,
         plan: &mut Plan,
@@ -195,7 +201,8 @@ impl ClusterState {
         let first_step = plan.steps.len();
 
         if let Some(node) = subject.node {
-            // A member that joined by itself has no record, so no later step would mention the uninstallation.
+            // A member that joined by itself has no record, so no later step would mention the
+            // uninstallation.
             let is_only_step = uninstalls && subject.request_id.is_none();
             let also = if is_only_step { "; raptor is uninstalled from it" } else { "" };
             plan.push(PlanAction::Evict { node, name: name.clone() }, format!("{reason}{also}"));
@@ -226,7 +233,8 @@ impl ClusterState {
         self.data.get(&subject.node.or_else(|| self.record(subject)?.1.node)?)
     }
 
-    /// Describes the service data that the cluster would lose with the machines that `plan` removes.
+    /// Describes the service data that the cluster would lose with the machines that `plan`
+    /// removes.
     pub fn describe_lost_data(&self, plan: &Plan) -> Vec<String> {
         let is_removed = |subject: &MachineRef| {
             plan.steps.iter().any(|step| match &step.action {
@@ -249,8 +257,8 @@ impl ClusterState {
         lost
     }
 
-    /// Finds the machine or member that `text` refers to. `text` is a name, a machine request id, or at least the
-    /// first four characters of a node id.
+    /// Finds the machine or member that `text` refers to. `text` is a name, a machine request id,
+    /// or at least the first four characters of a node id.
     ///
     /// # Errors
     ///

@@ -1,10 +1,11 @@
 //! Plans what the members do by themselves to satisfy the scaling rules.
 //!
-//! [`reconcile`] is a pure function from one member's [`FleetView`] to a [`FleetPlan`]. Every member runs it, and
-//! its [`executor`] performs the actions that the plan assigns to that member.
+//! [`reconcile`] is a pure function from one member's [`FleetView`] to a [`FleetPlan`]. Every
+//! member runs it, and its [`executor`] performs the actions that the plan assigns to that member.
 //!
-//! Every action is recorded in the document first: a request before a machine is created, and a removal mark before
-//! a machine is destroyed. Another member can therefore continue if the acting member dies.
+//! Every action is recorded in the document first: a request before a machine is created, and a
+//! removal mark before a machine is destroyed. Another member can therefore continue if the acting
+//! member dies.
 
 pub mod assign;
 pub(super) mod change_set;
@@ -29,7 +30,8 @@ use crate::machines::fleet::view::FleetView;
 /// Plans what the members do about the fleet as `view` shows it. The same view gives the same plan.
 pub fn reconcile(view: &FleetView) -> FleetPlan {
     let mut builder = PlanBuilder::new(view);
-    // A pause is reported even without rules, because it also applies to rules that are added later.
+    // A pause is reported even without rules, because it also applies to rules that are added
+    // later.
     if view.has_nothing_to_manage() && !view.limits.paused {
         return builder.finish();
     }

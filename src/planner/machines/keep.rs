@@ -1,4 +1,5 @@
-//! Plans `spawn --keep`: how many machines the command creates, and the rule that keeps their number.
+//! Plans `spawn --keep`: how many machines the command creates, and the rule that keeps their
+//! number.
 
 use raptor_model::label::SelectorError;
 use raptor_model::{DEFAULT_RULE, MachineRecord, ScalingRule, ScalingRules};
@@ -28,8 +29,8 @@ pub struct KeepPlan {
 pub enum Nesting {
     /// All machines have the requested compute type and server type, and none is nested.
     SideBySide,
-    /// The requested server type has Docker. Containers of the default server type run inside the first machine,
-    /// and all members count.
+    /// The requested server type has Docker. Containers of the default server type run inside the
+    /// first machine, and all members count.
     InsideDockerHost,
     /// The first machine gets Docker in addition, and runs containers of its own server type.
     InsideFirst,
@@ -87,8 +88,8 @@ pub fn plan_keep(
         None => wanted.saturating_sub(alike.count()),
     };
 
-    // Prefer the name `default`, because `raptor scale` changes that rule. Never overwrite a rule that somebody
-    // else wrote, and never give a permanent rule an expiry.
+    // Prefer the name `default`, because `raptor scale` changes that rule. Never overwrite a rule
+    // that somebody else wrote, and never give a permanent rule an expiry.
     let earlier = rules.iter().find(|(_, other)| {
         let would_end = request.ttl_ms.is_some() && other.expires_at.is_none();
         other.note == NOTE && (&other.select, other.role) == (&rule.select, rule.role) && !would_end

@@ -1,5 +1,5 @@
-//! Plans the removal of machines. `destroy` evicts members and destroys their machines. `prune` does that for
-//! members that have been dead for long enough.
+//! Plans the removal of machines. `destroy` evicts members and destroys their machines. `prune`
+//! does that for members that have been dead for long enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,7 +51,8 @@ pub enum DestroyRequest {
     All,
 }
 
-/// Plans `raptor destroy`. Machines that raptor did not create are evicted and forgotten, not destroyed.
+/// Plans `raptor destroy`. Machines that raptor did not create are evicted and forgotten, not
+/// destroyed.
 ///
 /// # Errors
 ///
@@ -95,7 +96,8 @@ pub struct PruneRequest {
     /// Whether to also prune members that may come back. If the member that runs the command may
     /// itself be cut off from the cluster, this works only together with `names`.
     pub force: bool,
-    /// How long a member must have been dead, or a machine without a member must have existed, to be pruned.
+    /// How long a member must have been dead, or a machine without a member must have existed, to
+    /// be pruned.
     pub dead_for: Duration,
     /// How long to wait for a member that announced a restart.
     pub restart_timeout: Duration,
@@ -121,7 +123,8 @@ pub enum PruneError {
     /// The user named a member that is alive.
     #[error("{0} is alive; run `raptor destroy {0}` to remove it")]
     Alive(Name),
-    /// At least half of the members are unreachable from the executor, which may therefore be cut off itself.
+    /// At least half of the members are unreachable from the executor, which may therefore be cut
+    /// off itself.
     #[error(
         "{executor} cannot reach {} of the {members} members: they may be healthy, and {executor} itself \
          may be cut off",
@@ -137,14 +140,14 @@ pub enum PruneError {
     },
 }
 
-/// Plans the removal of members that have failed, have left or were never seen, and of machines that should have a
-/// member and have none. Running and suspected members stay, as do the executor and machines that were never meant
-/// to join.
+/// Plans the removal of members that have failed, have left or were never seen, and of machines
+/// that should have a member and have none. Running and suspected members stay, as do the executor
+/// and machines that were never meant to join.
 ///
 /// # Errors
 ///
-/// Fails if a name is unknown or ambiguous, or names a member that is alive. Also fails if the executor may be cut
-/// off from the cluster, unless the request has both names and `force`.
+/// Fails if a name is unknown or ambiguous, or names a member that is alive. Also fails if the
+/// executor may be cut off from the cluster, unless the request has both names and `force`.
 pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<PrunePlan, PruneError> {
     let mut named = Vec::new();
     for text in &request.names {
@@ -191,7 +194,8 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
     Ok(pruned)
 }
 
-/// Fails if the executor may be cut off from the cluster, because all healthy members would then look dead to it.
+/// Fails if the executor may be cut off from the cluster, because all healthy members would then
+/// look dead to it.
 fn check_not_cut_off(cluster: &ClusterState) -> Result<(), PruneError> {
     let is_missed = |member: &&KnownMember| {
         member.status == Status::Failed && member.checked != DirectCheckResult::NotRunning
@@ -269,7 +273,8 @@ fn format_seconds(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
-/// A member as a rule's selector sees it. Its attributes come from its machine's record, if there is one.
+/// A member as a rule's selector sees it. Its attributes come from its machine's record, if there
+/// is one.
 struct SelectableMember<'w> {
     record: Option<&'w MachineRecord>,
     role: Role,
@@ -290,8 +295,8 @@ impl Selectable for SelectableMember<'_> {
     }
 }
 
-/// Returns a warning for each rule that would replace the machines that `plan` removes. Each warning says how to
-/// prevent that.
+/// Returns a warning for each rule that would replace the machines that `plan` removes. Each
+/// warning says how to prevent that.
 pub fn replacement_warnings(
     plan: &Plan,
     cluster: &ClusterState,
@@ -332,7 +337,8 @@ pub fn replacement_warnings(
     messages
 }
 
-/// Returns a warning for each server type whose software stays on machines from which `plan` uninstalls raptor.
+/// Returns a warning for each server type whose software stays on machines from which `plan`
+/// uninstalls raptor.
 pub fn leftover_software_warnings(
     plan: &Plan,
     cluster: &ClusterState,

@@ -1,7 +1,7 @@
 //! Plans the commands that add machines.
 //!
-//! `spawn` creates machines, provisions them and lets them join. The first machine founds the cluster. `slave` adds
-//! existing machines over SSH.
+//! `spawn` creates machines, provisions them and lets them join. The first machine founds the
+//! cluster. `slave` adds existing machines over SSH.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -27,14 +27,15 @@ pub struct SpawnRequest {
     pub count: usize,
     /// The maximum number of machines that one command may create.
     pub count_max: usize,
-    /// The machine's name, or the prefix of the names of several machines. `None` derives the names from the
-    /// compute type.
+    /// The machine's name, or the prefix of the names of several machines. `None` derives the names
+    /// from the compute type.
     pub name: Option<Name>,
     /// The labels that each new machine gets.
     pub labels: Labels,
     /// Whether the machines join as full members or as workers.
     pub role: Role,
-    /// The lifetime of the machines in milliseconds. `None` keeps them until somebody destroys them.
+    /// The lifetime of the machines in milliseconds. `None` keeps them until somebody destroys
+    /// them.
     pub ttl_ms: Option<u64>,
     /// Whether to provision the machines after creating them.
     pub provision: bool,
@@ -73,8 +74,8 @@ pub enum SpawnError {
 ///
 /// # Errors
 ///
-/// Fails if the count is zero or above the limit, the name is taken, `request_ids` runs out, or a worker would have
-/// to found the cluster.
+/// Fails if the count is zero or above the limit, the name is taken, `request_ids` runs out, or a
+/// worker would have to found the cluster.
 pub fn plan_spawn(
     request: &SpawnRequest,
     cluster: &ClusterState,
@@ -153,7 +154,8 @@ fn choose_names(request: &SpawnRequest, cluster: &ClusterState) -> Result<Vec<Na
     }
 }
 
-/// The maximum length of a name's prefix. A DNS label has 63 characters, which must also fit a `-` and a number.
+/// The maximum length of a name's prefix. A DNS label has 63 characters, which must also fit a `-`
+/// and a number.
 const STEM_LENGTH_MAX: usize = 52;
 
 /// Returns the name `STEM-SUFFIX`. The stem comes from a valid name, so the result is valid.
@@ -183,14 +185,16 @@ pub struct SlaveTarget {
     pub destination: SshDestination,
     /// The jump hosts through which the machine is reached, if any.
     pub via: Option<JumpHosts>,
-    /// The machine's name in the cluster. `None` keeps the name of a known machine, and otherwise uses the
-    /// hostname.
+    /// The machine's name in the cluster. `None` keeps the name of a known machine, and otherwise
+    /// uses the hostname.
     pub name: Option<Name>,
-    /// The machine's server type. `None` keeps that of a known machine, and otherwise uses the request's.
+    /// The machine's server type. `None` keeps that of a known machine, and otherwise uses the
+    /// request's.
     pub server_type: Option<String>,
     /// The labels to add to those that the machine already has.
     pub labels: Labels,
-    /// The member's role. `None` keeps the role of a known machine, and makes any other machine a full member.
+    /// The member's role. `None` keeps the role of a known machine, and makes any other machine a
+    /// full member.
     pub role: Option<Role>,
 }
 
@@ -234,12 +238,13 @@ pub enum SlavePlanError {
     WorkerFounds,
 }
 
-/// Plans `raptor slave`. Each machine that the cluster does not know yet gets an id from `request_ids`.
+/// Plans `raptor slave`. Each machine that the cluster does not know yet gets an id from
+/// `request_ids`.
 ///
 /// # Errors
 ///
-/// Fails if there are no targets, two targets contradict each other, a name is taken, `request_ids` runs out, or a
-/// worker would have to found the cluster.
+/// Fails if there are no targets, two targets contradict each other, a name is taken, `request_ids`
+/// runs out, or a worker would have to found the cluster.
 pub fn plan_slave(
     request: &SlaveRequest,
     cluster: &ClusterState,
@@ -310,8 +315,8 @@ pub fn plan_slave(
     Ok(plan)
 }
 
-/// Removes duplicate targets and keeps their order. The same address and port behind different jump hosts are
-/// different machines.
+/// Removes duplicate targets and keeps their order. The same address and port behind different jump
+/// hosts are different machines.
 fn deduplicate(targets: &[SlaveTarget]) -> Result<Vec<&SlaveTarget>, SlavePlanError> {
     let mut seen: BTreeMap<_, &SlaveTarget> = BTreeMap::new();
     let mut merged = Vec::new();
@@ -333,7 +338,8 @@ fn labels(target: &SlaveTarget, known: Option<&MachineRecord>) -> Labels {
     labels
 }
 
-/// Returns the request id and record of the machine that was previously added or created at this SSH address.
+/// Returns the request id and record of the machine that was previously added or created at this
+/// SSH address.
 pub fn machine_at_address<'w>(
     cluster: &'w ClusterState,
     address: &SshDestination,
@@ -341,7 +347,8 @@ pub fn machine_at_address<'w>(
 ) -> Option<(RequestId, &'w MachineRecord)> {
     let mut records = cluster.machines.iter();
     records.find_map(|(request_id, record)| match &record.access {
-        // The same address behind different jump hosts is another machine. A different SSH user is not.
+        // The same address behind different jump hosts is another machine. A different SSH user is
+        // not.
         Some(MachineAccess::Ssh { destination, via, .. })
             if destination.host == address.host
                 && destination.port.unwrap_or(SSH_PORT) == address.port.unwrap_or(SSH_PORT)

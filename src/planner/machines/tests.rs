@@ -54,7 +54,8 @@ impl ClusterBuilder {
         self.0.members.get_mut(&node(number)).unwrap()
     }
 
-    /// Adds a machine that is one day old. If there is a member with the same number, it runs on that machine.
+    /// Adds a machine that is one day old. If there is a member with the same number, it runs on
+    /// that machine.
     fn machine(mut self, number: u8, name: &str, compute_type: &str) -> Self {
         let has_member = self.0.members.contains_key(&node(number));
         let record = MachineRecord {

@@ -1,4 +1,5 @@
-//! Chooses the CPU architecture for which `build:` builds an image. Its tasks run only on compatible members.
+//! Chooses the CPU architecture for which `build:` builds an image. Its tasks run only on
+//! compatible members.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +19,10 @@ pub struct BuildPlatform {
 
 /// Chooses the architecture for which to build the image of `service`.
 ///
-/// `builder` is the architecture of the engine that builds, as Docker names it. `running` is the service in the
-/// running revision. An explicit `platform` in the Compose file always wins. Next comes the architecture of
-/// `running`, because its data is on such a member. Then comes `builder`, which needs no emulator, and finally the
-/// architecture that most members have.
+/// `builder` is the architecture of the engine that builds, as Docker names it. `running` is the
+/// service in the running revision. An explicit `platform` in the Compose file always wins. Next
+/// comes the architecture of `running`, because its data is on such a member. Then comes `builder`,
+/// which needs no emulator, and finally the architecture that most members have.
 pub fn choose(
     service: &ServiceSpec,
     running: Option<&ServiceSpec>,
@@ -74,7 +75,8 @@ pub fn choose(
     BuildPlatform { platform, warning }
 }
 
-/// Lists the members that cannot run an image, such as `m1, m3 (arm64)`. Returns `None` if all members can.
+/// Lists the members that cannot run an image, such as `m1, m3 (arm64)`. Returns `None` if all
+/// members can.
 fn incompatible_members(
     members_by_architecture: &BTreeMap<&str, Vec<&str>>,
     image_architecture: &str,
@@ -96,7 +98,8 @@ mod tests {
     use super::*;
     use crate::services::survey::Inventory;
 
-    /// Creates one member for each architecture. An empty string stands for a member without Docker.
+    /// Creates one member for each architecture. An empty string stands for a member without
+    /// Docker.
     fn members(architectures: &[&str]) -> Vec<MemberInventory> {
         let member = |(number, architecture): (u8, &&str)| MemberInventory {
             role: Role::Full,

@@ -18,7 +18,8 @@ pub struct ServiceChange {
     pub change: ChangeKind,
     /// Short descriptions of the differences, such as `image a:1 -> a:2`.
     pub details: Vec<String>,
-    /// The number of tasks after the update. Only [`changes_with_order`] takes `service scale` into account.
+    /// The number of tasks after the update. Only [`changes_with_order`] takes `service scale` into
+    /// account.
     pub replicas: u32,
 }
 
@@ -37,7 +38,8 @@ pub enum ChangeKind {
 }
 
 impl ChangeKind {
-    /// Returns the character that precedes a service in the printed plan, such as `+` for an added service.
+    /// Returns the character that precedes a service in the printed plan, such as `+` for an added
+    /// service.
     pub fn mark(self) -> char {
         match self {
             Self::Add => '+',
@@ -77,7 +79,8 @@ pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
     changes
 }
 
-/// Compares two revisions like [`changes`], and adds whether the old task stops before its replacement starts.
+/// Compares two revisions like [`changes`], and adds whether the old task stops before its
+/// replacement starts.
 ///
 /// The services in `jobs` get no such detail, because the planner does not replace their tasks.
 pub fn changes_with_order(
@@ -126,7 +129,8 @@ fn replica_count(replicas: Replicas) -> u32 {
     }
 }
 
-/// Describes the image or the command line of a service. The command of a sealed (encrypted) service is hidden.
+/// Describes the image or the command line of a service. The command of a sealed (encrypted)
+/// service is hidden.
 fn describe_runtime(service: &ServiceSpec) -> String {
     match &service.runtime {
         Runtime::Docker { image, .. } => {

@@ -1,5 +1,5 @@
-//! Plans the replication of volumes: which volumes are copied, which snapshots are kept, how well each volume is
-//! protected, and what a recovery does.
+//! Plans the replication of volumes: which volumes are copied, which snapshots are kept, how well
+//! each volume is protected, and what a recovery does.
 
 mod failover;
 mod project_paths;
@@ -46,12 +46,14 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
 /// The longest time for which a snapshot may pause tasks, unless the Compose file sets a limit.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 
-/// The extra time for an upload before a copy counts as late. Two short intervals may be less than an upload takes.
+/// The extra time for an upload before a copy counts as late. Two short intervals may be less than
+/// an upload takes.
 const UPLOAD_TIME: Duration = Duration::from_secs(20);
 
 /// The replicated volumes of one app on one member.
 ///
-/// Each snapshot covers all of them, so that a database stays consistent with the files that users have uploaded.
+/// Each snapshot covers all of them, so that a database stays consistent with the files that users
+/// have uploaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeGroup {
     /// The name of the app.
@@ -65,12 +67,14 @@ pub struct VolumeGroup {
 }
 
 impl VolumeGroup {
-    /// Returns the number of standbys that the group needs: the highest `copies` among its volumes, or 1 by default.
+    /// Returns the number of standbys that the group needs: the highest `copies` among its volumes,
+    /// or 1 by default.
     pub fn required_standbys(&self) -> usize {
         self.policies.iter().filter_map(|policy| policy.copies).max().unwrap_or(1) as usize
     }
 
-    /// Returns the shortest snapshot interval among the volumes. A volume without `every` counts as five minutes.
+    /// Returns the shortest snapshot interval among the volumes. A volume without `every` counts as
+    /// five minutes.
     pub fn interval(&self) -> Duration {
         let interval = |policy: &SnapshotPolicy| {
             policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis)
@@ -83,7 +87,8 @@ impl VolumeGroup {
         self.interval().saturating_mul(2).saturating_add(UPLOAD_TIME)
     }
 
-    /// Returns for how long a snapshot may pause tasks: the highest limit among the volumes, or one second by default.
+    /// Returns for how long a snapshot may pause tasks: the highest limit among the volumes, or one
+    /// second by default.
     pub fn max_pause(&self) -> Duration {
         let longest_ms = self.policies.iter().filter_map(|policy| policy.pause_ms).max();
         longest_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
@@ -111,12 +116,14 @@ fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a A
         .find(|spec| volume.key.is_empty() || spec.volumes.contains_key(&volume.key))
 }
 
-/// Returns the copy policy of `volume`, or the default policy if no current revision declares the volume.
+/// Returns the copy policy of `volume`, or the default policy if no current revision declares the
+/// volume.
 pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> SnapshotPolicy {
     declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
 }
 
-/// The reason that [`exclusion_reason`] gives for a volume whose replication the user has switched off.
+/// The reason that [`exclusion_reason`] gives for a volume whose replication the user has switched
+/// off.
 const SWITCHED_OFF: &str = "`copies: 0`";
 
 /// Returns why the volume `key` is not replicated, or `None` if it is replicated.
@@ -131,7 +138,8 @@ fn exclusion_reason(spec: &AppSpec, key: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns why raptor can neither copy nor move `volume`, whatever its copy policy says. Returns `None` if raptor can.
+/// Returns why raptor can neither copy nor move `volume`, whatever its copy policy says. Returns
+/// `None` if raptor can.
 pub(super) fn unmanaged_reason(record: &AppRecord, volume: &AppVolume) -> Option<&'static str> {
     exclusion_reason(declaring_spec(record, volume)?, &volume.key)
         .filter(|reason| *reason != SWITCHED_OFF)
@@ -170,7 +178,8 @@ pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'stat
     data
 }
 
-/// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left out.
+/// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left
+/// out.
 pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
     if record.ownership.volumes.is_empty() {
         return Vec::new();
@@ -203,7 +212,8 @@ pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
-/// Returns whether a move or a recovery has given a volume of `service` to a member other than `node`.
+/// Returns whether a move or a recovery has given a volume of `service` to a member other than
+/// `node`.
 ///
 /// `names` are the volumes that the service's task on `node` mounts.
 pub fn has_volume_moved_away(
@@ -241,7 +251,8 @@ pub fn formerly_owned_volumes(app: &str, record: &AppRecord, node: NodeId) -> Ve
     volumes.iter().filter(is_lost).cloned().collect()
 }
 
-/// Returns the content hashes of the earlier states from which the current data of an app's volumes descends.
+/// Returns the content hashes of the earlier states from which the current data of an app's volumes
+/// descends.
 pub fn ancestor_content_hashes(record: &AppRecord) -> BTreeSet<String> {
     record
         .ownership
@@ -271,11 +282,13 @@ fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapsho
         .is_some_and(|taken| taken.epoch >= arrival_epoch.unwrap_or(0))
 }
 
-/// Returns the snapshot from which `volume` would be recovered, with its repository, or `None` if there is no copy.
+/// Returns the snapshot from which `volume` would be recovered, with its repository, or `None` if
+/// there is no copy.
 ///
-/// Undamaged snapshots come first. Among them, a snapshot of the current data beats all snapshots of earlier owners,
-/// and a later epoch beats an earlier epoch, whatever the clocks say. For a project directory, the snapshot has at
-/// least one of the written paths, but perhaps not all (see `split_by_path`).
+/// Undamaged snapshots come first. Among them, a snapshot of the current data beats all snapshots
+/// of earlier owners, and a later epoch beats an earlier epoch, whatever the clocks say. For a
+/// project directory, the snapshot has at least one of the written paths, but perhaps not all (see
+/// `split_by_path`).
 pub fn latest_copy<'a>(
     record: &AppRecord,
     volume: &AppVolume,
@@ -297,7 +310,8 @@ pub fn latest_copy<'a>(
     };
     let is_project = volume.ownership_keys.iter().any(|key| key.starts_with('.'));
 
-    // `max_by_key` returns the last of equal elements, which is the newest snapshot of a repository.
+    // `max_by_key` returns the last of equal elements, which is the newest snapshot of a
+    // repository.
     let latest = repositories.filter_map(|repository| {
         let usable = repository.snapshots.iter().filter(is_usable).filter(|snapshot| {
             !is_project
@@ -322,7 +336,8 @@ pub fn latest_copy<'a>(
 pub fn reattribute_repositories(apps: &AppRecords, repositories: &mut [RepositoryReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
-            // If several members own paths of a project directory, an epoch does not tell which have moved.
+            // If several members own paths of a project directory, an epoch does not tell which
+            // have moved.
             let mut owners =
                 histories_of(app, record, &volume.name).filter_map(VolumeHistory::owner);
             if owners.any(|owner| Some(owner) != volume.node) {
@@ -350,8 +365,8 @@ pub fn reattribute_repositories(apps: &AppRecords, repositories: &mut [Repositor
 
 /// Returns the members that no rule may remove because they may have the last copy of some data.
 ///
-/// These are the standbys or predecessors of unreachable owners, and the members with snapshots that never expire.
-/// Each member comes with a description of that data for the user.
+/// These are the standbys or predecessors of unreachable owners, and the members with snapshots
+/// that never expire. Each member comes with a description of that data for the user.
 pub fn last_copy_holders(
     apps: &AppRecords,
     is_reachable: impl Fn(NodeId) -> bool,

@@ -1,7 +1,8 @@
 //! Finds the volumes that an interrupted `service rm --volumes` has left.
 //!
-//! The members never delete these volumes by themselves. The removal may come from the other side of a network
-//! partition, and a merge must not delete data. Instead, `status` names the volumes until the user repeats the command.
+//! The members never delete these volumes by themselves. The removal may come from the other side
+//! of a network partition, and a merge must not delete data. Instead, `status` names the volumes
+//! until the user repeats the command.
 
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
@@ -9,7 +10,8 @@ use raptor_model::{AppRecords, Name, NodeId, Problem, Reason, Subject};
 
 use crate::services::volumes::volumes_of;
 
-/// Returns the volumes of the removed `app` that remain to be deleted. `apps` must include the removed apps.
+/// Returns the volumes of the removed `app` that remain to be deleted. `apps` must include the
+/// removed apps.
 pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
     let mut pending = Vec::new();
     for (name, record) in apps {
@@ -30,7 +32,8 @@ pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
     pending
 }
 
-/// Describes the pending deletions of all apps for `status`. `name_of` returns `None` for a former member.
+/// Describes the pending deletions of all apps for `status`. `name_of` returns `None` for a former
+/// member.
 pub fn deletion_problems(
     apps: &AppRecords,
     name_of: impl Fn(NodeId) -> Option<Name>,

@@ -1,4 +1,5 @@
-//! Derives the desired state of an app's services from its revisions and from what users have set by hand.
+//! Derives the desired state of an app's services from its revisions and from what users have set
+//! by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +24,8 @@ const DEFAULT_CHECK_INTERVAL_MS: u64 = 30_000;
 /// Docker's default number of failed health checks after which a container is unhealthy.
 const DEFAULT_CHECK_RETRIES: u32 = 3;
 
-/// How long the first new task of a rolling update is monitored, unless the Compose file sets `monitor`.
+/// How long the first new task of a rolling update is monitored, unless the Compose file sets
+/// `monitor`.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(2);
 
 /// How long a task without any check must run to be ready.
@@ -60,7 +62,8 @@ fn completion_dependency() -> Dependency {
     Dependency { condition, ..Dependency::default() }
 }
 
-/// Returns whether `service` names a job that [`with_pre_start_jobs`] has made from a `pre_start` command.
+/// Returns whether `service` names a job that [`with_pre_start_jobs`] has made from a `pre_start`
+/// command.
 pub fn is_pre_start(service: &str) -> bool {
     service.contains(".pre-start-")
 }
@@ -72,7 +75,8 @@ pub fn owning_service(service: &str) -> &str {
     service.split_once(".pre-start-").map_or(service, |(owner, _)| owner)
 }
 
-/// Returns why the service `name` is a job, or `None` if it is a long-running server or does not exist.
+/// Returns why the service `name` is a job, or `None` if it is a long-running server or does not
+/// exist.
 ///
 /// `spec` must be the result of [`with_pre_start_jobs`].
 pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
@@ -81,7 +85,8 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
     classify_job(app, name, spec.services.get(name)?, &dependents)
 }
 
-/// Returns why `service` is a job, or `None` for a server. `dependents` are other services' dependencies on it.
+/// Returns why `service` is a job, or `None` for a server. `dependents` are other services'
+/// dependencies on it.
 fn classify_job(
     app: &AppRecord,
     name: &str,
@@ -105,15 +110,17 @@ fn classify_job(
 
 /// Returns whether `service` would be treated as a job if its tasks exited with status 0.
 ///
-/// A service that has listened on a port is a server, even if the Compose file names no ports. Such a server also
-/// exits with status 0 when somebody stops it.
+/// A service that has listened on a port is a server, even if the Compose file names no ports. Such
+/// a server also exits with status 0 when somebody stops it.
 fn may_be_job(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
     !is_server(service) && !has_listened(app, name, service)
 }
 
-/// Returns a hash of the entrypoint and command of `service`, which identifies what it does across images.
+/// Returns a hash of the entrypoint and command of `service`, which identifies what it does across
+/// images.
 ///
-/// Returns `None` for a service that has ports or is always restarted, because that is a server whatever it runs.
+/// Returns `None` for a service that has ports or is always restarted, because that is a server
+/// whatever it runs.
 pub fn command_hash(service: &ServiceSpec) -> Option<String> {
     if is_server(service) {
         return None;
@@ -134,7 +141,8 @@ fn has_ports(service: &ServiceSpec) -> bool {
     !service.ports.is_empty() || !service.expose.is_empty()
 }
 
-/// Builds the job that runs a `pre_start` command of `service` once, with the service's mounts but without its ports.
+/// Builds the job that runs a `pre_start` command of `service` once, with the service's mounts but
+/// without its ports.
 fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     let mut job = service.clone();
     if let (Runtime::Docker { image, .. }, Some(other)) = (&mut job.runtime, &command.image) {
@@ -161,7 +169,8 @@ fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSp
 
 /// Returns the desired state of each service of the revision `spec`, by service name.
 ///
-/// `secret_version` identifies the current value of a secret. A new version restarts the tasks that use the secret.
+/// `secret_version` identifies the current value of a secret. A new version restarts the tasks that
+/// use the secret.
 pub fn service_targets(
     app: &AppRecord,
     spec: &AppSpec,
@@ -249,7 +258,8 @@ fn members_lacking_paths(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<Nod
 
 /// Returns what happens if an update of `service` fails.
 ///
-/// As in Compose, a service on which others depend only with `required: false` does not fail a deploy.
+/// As in Compose, a service on which others depend only with `required: false` does not fail a
+/// deploy.
 fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureAction {
     let is_optional = !dependents.is_empty() && dependents.iter().all(|need| !need.required);
     match service.update.failure_action {
@@ -260,7 +270,8 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
 
 /// Returns the number of tasks that a service must have.
 ///
-/// A number from `service scale` overrides the Compose file. `deploy` removes that number if the file has one.
+/// A number from `service scale` overrides the Compose file. `deploy` removes that number if the
+/// file has one.
 fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
     if app.is_stopped(name) {
         return 0;
@@ -344,15 +355,16 @@ fn fingerprint_input(
         versioned_secrets(service).map(|secret| (secret, secret_version(secret))).collect();
     let content = json!([task, volumes, networks, secrets, app.intent.restarts.get(name)]);
 
-    // The fence identifies a task by what it was started with, so a task must restart when it begins to need a lease.
+    // The fence identifies a task by what it was started with, so a task must restart when it
+    // begins to need a lease.
     if needs_lease(spec, service) { json!([content, "lease"]) } else { content }
 }
 
 /// Returns the resources that force all tasks of a service onto one member: its volumes, its
 /// written paths and, for an exclusive service, its right to run.
 ///
-/// A read-only path ties the service to the written paths that it overlaps. The read-only path itself is not
-/// returned, because every path in the app's record counts as written.
+/// A read-only path ties the service to the written paths that it overlaps. The read-only path
+/// itself is not returned, because every path in the app's record counts as written.
 fn binds(
     app: &AppRecord,
     spec: &AppSpec,
@@ -367,7 +379,8 @@ fn binds(
             Some(HostResource::Directory(path)) => {
                 let now =
                     spec.services.values().flat_map(|other| written_ownership_keys(spec, other));
-                // An absolute path that is no longer written binds nothing: each deploy asks which members have it.
+                // An absolute path that is no longer written binds nothing: each deploy asks which
+                // members have it.
                 let earlier =
                     app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
                 let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
@@ -382,7 +395,8 @@ fn binds(
     binds
 }
 
-/// Returns the named volume or the path on a member that `mount` refers to, or `None` for any other mount.
+/// Returns the named volume or the path on a member that `mount` refers to, or `None` for any other
+/// mount.
 pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
@@ -398,7 +412,8 @@ pub(super) fn written_ownership_keys(spec: &AppSpec, service: &ServiceSpec) -> V
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
-/// Returns the resources that a task occupies: the data that it writes, its host ports, and its exclusive right to run.
+/// Returns the resources that a task occupies: the data that it writes, its host ports, and its
+/// exclusive right to run.
 fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let data = service.mounts.iter().filter(|mount| mount.is_local_data());
     let mut resources: BTreeSet<HostResource> =
@@ -417,7 +432,8 @@ fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
     resources
 }
 
-/// Returns the name on a member of the volume that the Compose file calls `key`: its `name`, or else `APP_KEY`.
+/// Returns the name on a member of the volume that the Compose file calls `key`: its `name`, or
+/// else `APP_KEY`.
 pub fn volume_name(spec: &AppSpec, key: &str) -> String {
     let own = spec.volumes.get(key).and_then(|volume| volume.name.clone());
     own.unwrap_or_else(|| format!("{}_{key}", spec.name))
@@ -439,7 +455,8 @@ fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<ServiceDependency> {
 
 /// Returns for how long a task must run before it counts as ready.
 ///
-/// A task without a port or a health check would otherwise be ready at once, even if it fails right away.
+/// A task without a port or a health check would otherwise be ready at once, even if it fails right
+/// away.
 fn settling_time(service: &ServiceSpec) -> Duration {
     let is_checked = match service.healthcheck.test {
         HealthTest::Default | HealthTest::Disabled => service.readiness_port().is_some(),

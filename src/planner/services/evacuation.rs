@@ -1,7 +1,8 @@
-//! Decides what happens to data when members are removed. `destroy`, `evict` and `prune` share this plan.
+//! Decides what happens to data when members are removed. `destroy`, `evict` and `prune` share this
+//! plan.
 //!
-//! Everything that a leaving member holds either moves to a member that stays, exists on such a member
-//! already, or is a [`Loss`]. What cannot be checked counts as a loss.
+//! Everything that a leaving member holds either moves to a member that stays, exists on such a
+//! member already, or is a [`Loss`]. What cannot be checked counts as a loss.
 
 mod disk_check;
 mod listing;
@@ -40,9 +41,11 @@ pub struct EvacuationPlan {
     pub moves: Vec<DataMove>,
     /// The data that is lost even after those moves. Only `--force` accepts a loss.
     pub losses: Vec<Loss>,
-    /// The volumes that would have to start again from an older copy if the members were removed right now.
+    /// The volumes that would have to start again from an older copy if the members were removed
+    /// right now.
     pub orphans: Vec<OrphanedApp>,
-    /// For each leaving member, the repositories that can be deleted from its machine without losing a last copy.
+    /// For each leaving member, the repositories that can be deleted from its machine without
+    /// losing a last copy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
@@ -67,14 +70,16 @@ impl EvacuationPlan {
 
 /// An app whose volumes lose their owner in a removal, but have a copy on a member that stays.
 ///
-/// The app's services wait until the operator recovers the volumes. `Display` prints the command for that.
+/// The app's services wait until the operator recovers the volumes. `Display` prints the command
+/// for that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanedApp {
     /// The name of the app.
     pub app: String,
     /// The removed member that owns the volumes.
     pub owner: NodeId,
-    /// The volume to name in `volume recover`, which also recovers the app's other volumes of this owner.
+    /// The volume to name in `volume recover`, which also recovers the app's other volumes of this
+    /// owner.
     pub volume: String,
 }
 
@@ -88,7 +93,8 @@ impl fmt::Display for OrphanedApp {
     }
 }
 
-/// Finds the volumes whose owner is gone, and that have a standby or a copy in `repositories` that is not gone.
+/// Finds the volumes whose owner is gone, and that have a standby or a copy in `repositories` that
+/// is not gone.
 pub fn find_orphaned_volumes(
     apps: &AppRecords,
     repositories: &[RepositoryReport],
@@ -119,7 +125,8 @@ pub fn find_orphaned_volumes(
     orphans
 }
 
-/// The members that are to be removed, and the state of the cluster from which an [`EvacuationPlan`] is made.
+/// The members that are to be removed, and the state of the cluster from which an
+/// [`EvacuationPlan`] is made.
 #[derive(Debug, Clone, Default)]
 pub struct Departure {
     /// The names of the members to remove, including evicted members whose machines are destroyed.
@@ -139,9 +146,11 @@ pub struct Departure {
     /// members, and the members from [`Self::owners_to_ask`]. If an owner has no entry, its volumes
     /// count as unavailable.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
-    /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
+    /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports
+    /// it.
     pub worker_engines: BTreeMap<NodeId, String>,
-    /// For each reachable owner that leaves, how it can be drained, or why that could not be planned.
+    /// For each reachable owner that leaves, how it can be drained, or why that could not be
+    /// planned.
     pub drains: BTreeMap<NodeId, Result<MovePlan, String>>,
 }
 
@@ -223,7 +232,8 @@ impl Departure {
 
     /// Returns whether `target` will exist long enough to take the data of `source`.
     ///
-    /// This is false if another command is removing `target`, or if `target` expires and `source` does not.
+    /// This is false if another command is removing `target`, or if `target` expires and `source`
+    /// does not.
     pub fn outlasts(&self, target: NodeId, source: NodeId) -> bool {
         let lifecycle = |node| {
             let machine = self.machines.values().find(|machine| machine.node == Some(node))?;
@@ -255,7 +265,8 @@ impl Departure {
         self.repositories.iter().filter(|repository| self.stays(repository.holder))
     }
 
-    /// Returns the undamaged snapshots that `owner` has taken of `app`, and that remain after the removal.
+    /// Returns the undamaged snapshots that `owner` has taken of `app`, and that remain after the
+    /// removal.
     fn staying_snapshots(&self, app: &str, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
         self.staying_repositories()
             .filter(move |repository| repository.id.app == app && repository.id.owner == owner)
@@ -268,7 +279,8 @@ impl Departure {
         self.volumes.get(&owner).is_some_and(|listing| listing.has_expected_data(volume))
     }
 
-    /// Returns the reachable owners that must list their volumes, because a leaving member may have a copy of one.
+    /// Returns the reachable owners that must list their volumes, because a leaving member may have
+    /// a copy of one.
     pub fn owners_to_ask(&self) -> BTreeSet<NodeId> {
         let mut owners = BTreeSet::new();
         for (app, record) in &self.apps {
@@ -292,7 +304,8 @@ impl Departure {
     }
 }
 
-/// Returns the volumes that no service mounts any more, after `service rm` or a deploy without them.
+/// Returns the volumes that no service mounts any more, after `service rm` or a deploy without
+/// them.
 ///
 /// Only the fields that [`latest_copy`] needs are set.
 fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
@@ -315,7 +328,8 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     record.ownership.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
 
-/// A member that is to be removed. Its `check_` methods add the data that would be lost to `losses`.
+/// A member that is to be removed. Its `check_` methods add the data that would be lost to
+/// `losses`.
 struct LeavingMember<'a> {
     departure: &'a Departure,
     node: NodeId,
@@ -348,7 +362,8 @@ impl<'a> LeavingMember<'a> {
         owned.map(|(_, name)| name).collect()
     }
 
-    /// Records a loss for the current data of apps and modules on the member, unless a move takes it away.
+    /// Records a loss for the current data of apps and modules on the member, unless a move takes
+    /// it away.
     fn check_owned_data(&mut self) {
         for (app, record) in &self.departure.apps {
             for name in self.owned_data(app, record) {
@@ -400,7 +415,8 @@ impl<'a> LeavingMember<'a> {
         unmovable(why.map_or("no service moves it to a remaining member", String::as_str))
     }
 
-    /// Records a loss for the files that no app uses: those of removed apps, of a former owner, and of `restore --as`.
+    /// Records a loss for the files that no app uses: those of removed apps, of a former owner, and
+    /// of `restore --as`.
     fn check_unused_data(&mut self) {
         let departure = self.departure;
         let listing = departure.volumes.get(&self.node);
@@ -484,7 +500,8 @@ impl<'a> LeavingMember<'a> {
             .is_some_and(|listing| listing.is_complete && !listing.contains(name))
     }
 
-    /// Returns whether a remaining member has the very same Docker volume, because it shares the engine.
+    /// Returns whether a remaining member has the very same Docker volume, because it shares the
+    /// engine.
     fn is_on_shared_engine(&self, name: &str) -> bool {
         let engine = |node: &NodeId| {
             let found = &self.departure.volumes.get(node)?.found;
@@ -543,7 +560,8 @@ impl<'a> LeavingMember<'a> {
     /// Records a loss for each remaining member that runs as a container in this worker's Docker
     /// engine, and would be destroyed with it.
     ///
-    /// The worker may lie, so its report stops the removal instead of moving the data of those members.
+    /// The worker may lie, so its report stops the removal instead of moving the data of those
+    /// members.
     fn check_guests_of_worker(&mut self) {
         let departure = self.departure;
         let Some(engine) = departure.worker_engines.get(&self.node) else { return };
@@ -565,7 +583,8 @@ impl<'a> LeavingMember<'a> {
         }
     }
 
-    /// Records a loss for each named snapshot or fork that no remaining member has. Only an operator may delete these.
+    /// Records a loss for each named snapshot or fork that no remaining member has. Only an
+    /// operator may delete these.
     fn check_named_snapshots(&mut self) {
         let departure = self.departure;
         let node = self.node;

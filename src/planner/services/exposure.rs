@@ -1,4 +1,5 @@
-//! Decides where a published port is open, and what a deploy must ask before it opens a port to the internet.
+//! Decides where a published port is open, and what a deploy must ask before it opens a port to the
+//! internet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -104,7 +105,8 @@ pub(super) fn label(port: &PublishedPort) -> String {
     format!("{scheme}://{}{number}{}", host(port).unwrap_or("*"), http.path)
 }
 
-/// Summarises the ports that members open. Members that open the same ports in the same way share an entry.
+/// Summarises the ports that members open. Members that open the same ports in the same way share
+/// an entry.
 pub fn summarise_open_ports<'a>(
     ports: impl IntoIterator<Item = (ExposureContext<'a>, &'a PublishedPort)>,
 ) -> Vec<OpenPorts> {
@@ -148,10 +150,11 @@ struct PortGroupKey {
     awaits_consent: bool,
 }
 
-/// Finds a port that `spec` adds to those of the `old` revision, and that another of the `apps` already publishes.
+/// Finds a port that `spec` adds to those of the `old` revision, and that another of the `apps`
+/// already publishes.
 ///
-/// Returns the service in `spec`, the port as in `8080/tcp`, and the other app's service as `APP/SERVICE`. HTTP
-/// routes may share a port, and so do not conflict.
+/// Returns the service in `spec`, the port as in `8080/tcp`, and the other app's service as
+/// `APP/SERVICE`. HTTP routes may share a port, and so do not conflict.
 pub fn find_port_conflict<'a>(
     old: Option<&AppSpec>,
     spec: &'a AppSpec,
@@ -163,7 +166,8 @@ pub fn find_port_conflict<'a>(
         let (app, (other, held)) =
             others.clone().find_map(|app| Some((app, ports(app).find(is_rival)?)))?;
 
-        // Two concurrent deploys may both have got the port. The user must still be able to update each app.
+        // Two concurrent deploys may both have got the port. The user must still be able to update
+        // each app.
         if old.into_iter().flat_map(ports).any(|(_, old_port)| needs_same_socket(old_port, held)) {
             return None;
         }
@@ -182,9 +186,11 @@ pub struct DuplicatePort<'a> {
     pub services: [&'a str; 2],
 }
 
-/// Finds a port that two services of `spec` publish. A service with `replicas: 0` does not count, as under Compose.
+/// Finds a port that two services of `spec` publish. A service with `replicas: 0` does not count,
+/// as under Compose.
 pub fn find_duplicate_port(spec: &AppSpec) -> Option<DuplicatePort<'_>> {
-    // Only ports with the same number are compared, because a service may publish thousands of ports.
+    // Only ports with the same number are compared, because a service may publish thousands of
+    // ports.
     let mut by_number: BTreeMap<u16, Vec<(&str, &PublishedPort)>> = BTreeMap::new();
     for (service, port) in ports(spec) {
         let Some(number) = port.published else { continue };
@@ -209,7 +215,8 @@ fn ports(app: &AppSpec) -> impl Iterator<Item = (&str, &PublishedPort)> {
     services.flat_map(|(name, service)| service.ports.iter().map(|port| (name.as_str(), port)))
 }
 
-/// Returns whether two ports certainly conflict on some member. Returns `false` if that depends on task placement.
+/// Returns whether two ports certainly conflict on some member. Returns `false` if that depends on
+/// task placement.
 fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
     let address = |port: &PublishedPort| {
         if port.host_ip.is_none() && port.limits.scope == Some(Scope::Loopback) {
@@ -259,8 +266,9 @@ pub struct ExposurePlan {
 
 /// Determines which ports a deploy of `spec` opens, and which of them need the user's consent.
 ///
-/// `record` is the app as it will be placed, and `old` is the running revision. If `can_ask` is false, routes for
-/// private host names stay closed to the internet, and the user is not asked about them.
+/// `record` is the app as it will be placed, and `old` is the running revision. If `can_ask` is
+/// false, routes for private host names stay closed to the internet, and the user is not asked
+/// about them.
 pub fn plan_exposure(
     record: &AppRecord,
     old: Option<&AppSpec>,
@@ -289,8 +297,8 @@ pub fn plan_exposure(
 
                 let is_public = !site.public_addresses(port).is_empty();
                 let is_plain = host(port).is_none();
-                // As in Compose, a port is open where its service runs. But the user has not chosen a member that
-                // has since taken over the service.
+                // As in Compose, a port is open where its service runs. But the user has not chosen
+                // a member that has since taken over the service.
                 let is_expected =
                     site.runs_service && !(is_public && (!is_plain || old_ports.contains(port)));
                 let is_asked = !is_expected && is_public && (is_plain || can_ask);

@@ -1,8 +1,9 @@
 //! Finds writes that the current data of a volume lacks.
 //!
-//! Such writes are either in the volume that a former owner still has (a [`Leftover`]), or in a snapshot
-//! that a recovery did not use. Both follow from the volume's history alone, so they are found even if
-//! the app has been removed. They are reported until a user has decided what happens to them.
+//! Such writes are either in the volume that a former owner still has (a [`Leftover`]), or in a
+//! snapshot that a recovery did not use. Both follow from the volume's history alone, so they are
+//! found even if the app has been removed. They are reported until a user has decided what happens
+//! to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -175,8 +176,8 @@ impl Leftover<'_> {
             && generations.all(|generation| generation.epoch > self.generation.epoch)
     }
 
-    /// Returns whether this outdated volume is in use again, because one of `apps` has moved or recovered its data
-    /// back to the same member.
+    /// Returns whether this outdated volume is in use again, because one of `apps` has moved or
+    /// recovered its data back to the same member.
     pub(crate) fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
         apps.filter_map(|record| record.volume_generation(&self.name)).any(|current| {
             current.owner == self.generation.owner && current.previous_owner.is_some()
@@ -192,7 +193,8 @@ impl Leftover<'_> {
         volumes.find(|volume| volume.ownership_keys.contains(self.key))
     }
 
-    /// Returns the time of the snapshot from which the current data was recovered, if the former owner took it.
+    /// Returns the time of the snapshot from which the current data was recovered, if the former
+    /// owner took it.
     fn recovered_until(&self) -> Option<Timestamp> {
         self.history.lineage().find_map(|later| match &later.origin {
             DataOrigin::Snapshot { parent, current_at, .. } if *parent == self.generation.id() => {
@@ -302,7 +304,8 @@ pub fn lost_fork_problems(
     problems
 }
 
-/// Returns whether a user has restored every volume of `fork`, and the app still continues from that data.
+/// Returns whether a user has restored every volume of `fork`, and the app still continues from
+/// that data.
 pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&String> =
@@ -312,8 +315,8 @@ pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool 
     })
 }
 
-/// Explains how to unpack the fork `name` and then delete it. The commands name `volume`, which is one of the
-/// fork's `volumes`.
+/// Explains how to unpack the fork `name` and then delete it. The commands name `volume`, which is
+/// one of the fork's `volumes`.
 pub fn unpacking_remedy<'a>(
     name: &str,
     volume: &str,
@@ -363,8 +366,9 @@ enum Verdict {
 }
 
 impl ForkSearch<'_> {
-    /// Turns the snapshots with missing writes into forks, which never expire. `snapshots` are in the
-    /// order of their arrival. Returns the volumes whose snapshots must stay until a later review.
+    /// Turns the snapshots with missing writes into forks, which never expire. `snapshots` are in
+    /// the order of their arrival. Returns the volumes whose snapshots must stay until a later
+    /// review.
     pub fn mark_forks(
         &self,
         snapshots: &mut [Snapshot],
@@ -456,7 +460,8 @@ impl ForkSearch<'_> {
     }
 }
 
-/// Returns whether the current data has the writes of a snapshot that was taken at `time` during `generation`.
+/// Returns whether the current data has the writes of a snapshot that was taken at `time` during
+/// `generation`.
 fn has_writes(
     history: &VolumeHistory,
     generation: &Generation,

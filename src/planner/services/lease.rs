@@ -1,11 +1,12 @@
 //! The rules that keep two members from writing one volume after a failover (decision 42).
 //!
-//! The owner runs its tasks only while its [`LeaseHolder`] has a lease. Either of the two grantors, the standby and
-//! the witness, can renew the lease. A failover requires both grantors to record durably that they will not renew
-//! it again. A grantor does that only after it has had no request for longer than the lease lasts.
+//! The owner runs its tasks only while its [`LeaseHolder`] has a lease. Either of the two grantors,
+//! the standby and the witness, can renew the lease. A failover requires both grantors to record
+//! durably that they will not renew it again. A grantor does that only after it has had no request
+//! for longer than the lease lasts.
 //!
-//! To change the terms, the owner first has one grantor record that it will never agree to a failover under the old
-//! lease. Then the owner begins a new lease.
+//! To change the terms, the owner first has one grantor record that it will never agree to a
+//! failover under the old lease. Then the owner begins a new lease.
 
 #[cfg(test)]
 mod simulation;
@@ -16,7 +17,8 @@ use raptor_model::Moment;
 use raptor_model::lease::{Lease, LeaseAction, LeaseState, LeaseTerms};
 use serde::{Deserialize, Serialize};
 
-/// The expiry time while the owner has no lease. No failover is possible then, so the tasks may run indefinitely.
+/// The expiry time while the owner has no lease. No failover is possible then, so the tasks may run
+/// indefinitely.
 const NEVER: Moment = Moment::at(Duration::from_millis(u64::MAX));
 
 /// The state of a lease that the volume's owner keeps on its disk.
@@ -41,7 +43,8 @@ pub struct LeaseHolder {
 impl LeaseHolder {
     /// Restores a holder from its stored record.
     ///
-    /// `expiry` is the time that an earlier agent has given to the fence since the machine booted, if any.
+    /// `expiry` is the time that an earlier agent has given to the fence since the machine booted,
+    /// if any.
     pub fn new(record: LeaseHolderRecord, expiry: Option<Moment>) -> Self {
         Self { record, expiry: expiry.unwrap_or_default(), is_revoked: false }
     }
@@ -58,8 +61,8 @@ impl LeaseHolder {
 
     /// Returns the record of a new lease on `terms`, or `None` while the holder still has a lease.
     ///
-    /// The record must be on disk before the call to [`Self::begin`]. `serial_min` is the lowest serial number to
-    /// use, which matters if an earlier record was lost.
+    /// The record must be on disk before the call to [`Self::begin`]. `serial_min` is the lowest
+    /// serial number to use, which matters if an earlier record was lost.
     pub fn propose(&self, terms: LeaseTerms, serial_min: u64) -> Option<LeaseHolderRecord> {
         if self.record.terms.is_some() {
             return None;
@@ -86,17 +89,19 @@ impl LeaseHolder {
 
     /// Returns the request to send to both grantors, or `None` if there is no lease.
     ///
-    /// The request renews the lease if it has the terms `wanted` and is not revoked. Otherwise it releases the lease.
+    /// The request renews the lease if it has the terms `wanted` and is not revoked. Otherwise it
+    /// releases the lease.
     pub fn request(&self, wanted: Option<LeaseTerms>) -> Option<(Lease, LeaseAction)> {
         let lease = self.lease()?;
         let is_kept = !self.is_revoked && wanted == Some(lease.terms);
         Some((lease, if is_kept { LeaseAction::Renew } else { LeaseAction::Release }))
     }
 
-    /// Applies a grantor's response to a request about `lease`. A response about any other lease is ignored.
+    /// Applies a grantor's response to a request about `lease`. A response about any other lease is
+    /// ignored.
     ///
-    /// A renewal counts from `asked_at`, when the request was sent. That is safe, because the grantor has begun to
-    /// wait only after that time.
+    /// A renewal counts from `asked_at`, when the request was sent. That is safe, because the
+    /// grantor has begun to wait only after that time.
     pub fn apply_response(&mut self, lease: Lease, asked_at: Moment, response: LeaseState) {
         if self.lease() != Some(lease) {
             return;
@@ -151,8 +156,9 @@ impl GrantorRecord {
     /// Returns the record that revokes `lease`, by which the grantor agrees to a failover. Returns
     /// `None` if the grantor must not agree.
     ///
-    /// `silence` is the time since the grantor last granted the lease. It counts at most from the start of the
-    /// grantor's agent, because the previous agent may have granted the lease just before.
+    /// `silence` is the time since the grantor last granted the lease. It counts at most from the
+    /// start of the grantor's agent, because the previous agent may have granted the lease just
+    /// before.
     pub fn revoked(self, lease: Lease, silence: Duration) -> Option<Self> {
         let is_revocable = self.lease == lease && self.state != LeaseState::Released;
         if is_revocable && silence >= lease.terms.failover_delay() {
@@ -162,10 +168,11 @@ impl GrantorRecord {
         }
     }
 
-    /// Returns the record that grants a revoked lease again, or `None` if the lease is not revoked or `silence` is
-    /// shorter than the failover timeout.
+    /// Returns the record that grants a revoked lease again, or `None` if the lease is not revoked
+    /// or `silence` is shorter than the failover timeout.
     ///
-    /// Only the witness may call this, and only if the owner is back and the failover has not happened.
+    /// Only the witness may call this, and only if the owner is back and the failover has not
+    /// happened.
     pub fn reinstated(self, silence: Duration) -> Option<Self> {
         if self.revoked(self.lease, silence) == Some(self) {
             Some(Self { state: LeaseState::Granted, ..self })

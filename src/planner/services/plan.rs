@@ -1,4 +1,5 @@
-//! Plans the next steps of each app on all members, by comparing the desired state with the running tasks.
+//! Plans the next steps of each app on all members, by comparing the desired state with the running
+//! tasks.
 //!
 //! The planner keeps no state. After a crash, the next plan continues from the tasks that exist.
 
@@ -56,7 +57,8 @@ const PAUSED: &str =
 const SLOW_TASK_MESSAGE: &str = "it is running and has data, so raptor keeps waiting for it; add a \
                       `healthcheck` to set a time limit";
 
-/// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans again.
+/// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
@@ -103,7 +105,8 @@ pub enum Step {
         /// The member that has the task.
         node: NodeId,
     },
-    /// Prevents the process of a task from starting, unless its member has already told the runtime to start it.
+    /// Prevents the process of a task from starting, unless its member has already told the runtime
+    /// to start it.
     Cancel {
         /// The id of the task to cancel.
         task: String,
@@ -119,7 +122,8 @@ pub enum Step {
     Fail {
         /// The attempt that has failed.
         attempt: Attempt,
-        /// The id and the member of the task that shows the failure, or `None` if there is no such task.
+        /// The id and the member of the task that shows the failure, or `None` if there is no such
+        /// task.
         #[serde(skip_serializing_if = "Option::is_none")]
         task: Option<(String, NodeId)>,
         /// The service that has failed, and the reason.
@@ -155,23 +159,28 @@ pub struct BlockedService {
 /// The next steps for the services of one app, and the changes to the document that go with them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ServicePlan {
-    /// The revision towards which the steps lead. It is empty if that revision is missing or unreadable.
+    /// The revision towards which the steps lead. It is empty if that revision is missing or
+    /// unreadable.
     pub revision: Revision,
     /// The steps that are due now.
     pub steps: Vec<Step>,
-    /// The members on which the steps create data, by [`HostResource::key`]. These entries must be in the document
-    /// before the steps are performed.
+    /// The members on which the steps create data, by [`HostResource::key`]. These entries must be
+    /// in the document before the steps are performed.
     pub volumes: BTreeMap<String, NodeId>,
-    /// The members that reserve memory and ports for replicas which are about to move, by service and slot.
+    /// The members that reserve memory and ports for replicas which are about to move, by service
+    /// and slot.
     #[serde(skip)]
     pub reservations: BTreeMap<(String, u32), NodeId>,
-    /// The job runs that begin or have changed. They must be in the document before the steps are performed.
+    /// The job runs that begin or have changed. They must be in the document before the steps are
+    /// performed.
     #[serde(skip)]
     pub job_runs: JobRuns,
-    /// The entries of [`AppView::moves`] that must be removed from the document, with their outcomes.
+    /// The entries of [`AppView::moves`] that must be removed from the document, with their
+    /// outcomes.
     #[serde(skip)]
     pub ended_moves: BTreeMap<String, MoveOutcome>,
-    /// The services that have turned out to be jobs, because all their tasks have exited with status 0.
+    /// The services that have turned out to be jobs, because all their tasks have exited with
+    /// status 0.
     pub observed_jobs: BTreeSet<String>,
     /// The services with several replicas on one host, of which another member could take one.
     pub uneven: BTreeSet<String>,
@@ -181,12 +190,14 @@ pub struct ServicePlan {
     pub replicas: BTreeMap<String, u32>,
     /// Whether all tasks of the revision are ready, and no other task takes requests.
     pub is_complete: bool,
-    /// Whether the revision can be accepted. Unlike `is_complete`, this ignores services that cannot become ready
-    /// now if the deploy has not changed them, or if it may continue without them.
+    /// Whether the revision can be accepted. Unlike `is_complete`, this ignores services that
+    /// cannot become ready now if the deploy has not changed them, or if it may continue without
+    /// them.
     pub is_settled: bool,
 }
 
-/// Plans the next steps of one app. `members` must already have the load of the other apps (see [`members_with_load`]).
+/// Plans the next steps of one app. `members` must already have the load of the other apps (see
+/// [`members_with_load`]).
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let changed_runs = jobs::changed_runs(view, members);
     let mut view = Cow::Borrowed(view);
@@ -214,7 +225,8 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     jobs::detect_undeclared_jobs(&tasks, &mut plan);
     jobs::cancel_withdrawn(view, &mut plan);
     if view.takeover.is_some() && view.failed.contains(&view.desired) {
-        // The takeover has failed. All tasks stop, so that Compose's containers get their data back.
+        // The takeover has failed. All tasks stop, so that Compose's containers get their data
+        // back.
         plan_removed(view, &BTreeMap::new(), &mut plan);
         return ServicePlan { is_complete: false, is_settled: view.tasks.is_empty(), ..plan };
     }
@@ -325,7 +337,8 @@ struct Progress {
     is_stuck: bool,
 }
 
-/// Starts the tasks that their engine has left stopped after a boot, in the order of their dependencies.
+/// Starts the tasks that their engine has left stopped after a boot, in the order of their
+/// dependencies.
 fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
     for task in view.tasks.iter().filter(|task| task.state == TaskState::Held) {
         let is_retired = next_retirement_step(task).is_some_and(|step| plan.steps.contains(&step));
@@ -342,7 +355,8 @@ fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
 
 /// Stops the tasks of services that are not in `services`.
 ///
-/// Those tasks keep running until the new revision is ready, so that a failed update has changed nothing.
+/// Those tasks keep running until the new revision is ready, so that a failed update has changed
+/// nothing.
 fn plan_removed(
     view: &AppView,
     services: &BTreeMap<String, ServiceTarget>,
@@ -366,9 +380,11 @@ fn plan_removed(
     }
 }
 
-/// Returns the tasks that occupy data or ports of the service `name`, and must stop before it starts.
+/// Returns the tasks that occupy data or ports of the service `name`, and must stop before it
+/// starts.
 ///
-/// These are the tasks of removed services, and the old tasks of a service for which the job `name` prepares that data.
+/// These are the tasks of removed services, and the old tasks of a service for which the job `name`
+/// prepares that data.
 fn blocking_tasks<'a>(
     tasks: &TaskIndex<'a>,
     name: &str,
@@ -409,8 +425,8 @@ fn is_met(need: &ServiceDependency, view: &AppView) -> bool {
 
 /// Plans the next steps of each app, by app name.
 ///
-/// Each plan accounts for the tasks of the other apps, and for those that earlier plans start. `members` must have
-/// no load yet.
+/// Each plan accounts for the tasks of the other apps, and for those that earlier plans start.
+/// `members` must have no load yet.
 pub fn plan_all(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -435,7 +451,8 @@ pub fn plan_all(
     plans
 }
 
-/// Returns a copy of `members` whose task counts and reserved memory include the replicas of `apps`.
+/// Returns a copy of `members` whose task counts and reserved memory include the replicas of
+/// `apps`.
 pub fn members_with_load<'a>(
     members: &MemberViews,
     apps: impl Iterator<Item = &'a AppView>,

@@ -1,4 +1,5 @@
-//! Finds out before a deploy which of the app's data the members already have, and decides what follows from that.
+//! Finds out before a deploy which of the app's data the members already have, and decides what
+//! follows from that.
 //!
 //! The data of an unreachable member is unknown. Such a member is never treated as having no data.
 
@@ -28,13 +29,16 @@ pub use takeover::{TakeoverError, find_takeover, mount_existing_data};
 pub struct Survey {
     /// The name of the app to deploy.
     pub app: String,
-    /// The volumes and paths to look for, by their keys in [`raptor_model::DataOwnership::volumes`].
+    /// The volumes and paths to look for, by their keys in
+    /// [`raptor_model::DataOwnership::volumes`].
     pub data: BTreeMap<String, DataKind>,
-    /// Whether a decision depends on the responses. If not, the deploy does not wait for a slow member.
+    /// Whether a decision depends on the responses. If not, the deploy does not wait for a slow
+    /// member.
     pub is_needed: bool,
     /// Whether the members must inspect the volumes and containers of their Docker engines.
     pub asks_engines: bool,
-    /// The identity of the deploy's project directory, made of the boot id, the device and the inode.
+    /// The identity of the deploy's project directory, made of the boot id, the device and the
+    /// inode.
     pub directory_id: Option<String>,
     /// The SHA-256 hash of the deploy's first Compose file.
     pub file_digest: Option<String>,
@@ -72,7 +76,8 @@ pub struct MemberInventory {
     /// Whether this is a full member or a worker, whose response is not always trusted.
     #[serde(default)]
     pub role: Role,
-    /// Whether the cluster considers the member reachable, even if it has not responded to the survey in time.
+    /// Whether the cluster considers the member reachable, even if it has not responded to the
+    /// survey in time.
     pub is_alive: bool,
     /// The member's response, or `None` if it has not responded.
     pub inventory: Option<Inventory>,
@@ -82,28 +87,36 @@ pub struct MemberInventory {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inventory {
-    /// An id of the member's host. It is equal for members that share their files and their Docker engine.
+    /// An id of the member's host. It is equal for members that share their files and their Docker
+    /// engine.
     pub computer: String,
     /// Whether the member has inspected its Docker engine.
     pub engine: EngineState,
-    /// The reason why the member's engine cannot run tasks, with the remedy, or `None` if it has no such problem.
+    /// The reason why the member's engine cannot run tasks, with the remedy, or `None` if it has no
+    /// such problem.
     pub unsupported_engine: Option<String>,
-    /// The kinds of firewall rules on the host. The member reads them only if there are `projects` to take over.
+    /// The kinds of firewall rules on the host. The member reads them only if there are `projects`
+    /// to take over.
     pub firewall: HostFirewall,
     /// The member's architecture as Docker names it, or `None` if it has no Docker engine.
     pub docker_architecture: Option<String>,
-    /// The data on the member, by ownership key. It covers the requested data and all written project paths.
+    /// The data on the member, by ownership key. It covers the requested data and all written
+    /// project paths.
     pub found: BTreeMap<String, FoundContents>,
     /// The volumes in [`Self::found`] that Docker Compose has created.
     pub compose_volumes: BTreeSet<String>,
-    /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used them.
+    /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used
+    /// them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_volumes: BTreeSet<String>,
-    /// The running containers that write some of the requested data, and are not tasks of this cluster.
+    /// The running containers that write some of the requested data, and are not tasks of this
+    /// cluster.
     pub writers: Vec<Container>,
-    /// The Compose projects with the app's name or project directory, and any project that the app took over before.
+    /// The Compose projects with the app's name or project directory, and any project that the app
+    /// took over before.
     pub projects: Vec<ComposeProject>,
-    /// True while Compose's containers are stopped for a takeover that is neither accepted nor undone.
+    /// True while Compose's containers are stopped for a takeover that is neither accepted nor
+    /// undone.
     pub is_taking_over: bool,
 }
 
@@ -139,9 +152,11 @@ pub struct ComposeProject {
     pub name: String,
     /// The project directory on the member.
     pub directory: String,
-    /// Whether `directory` is the very directory from which the user deploys. See [`Survey::directory_id`].
+    /// Whether `directory` is the very directory from which the user deploys. See
+    /// [`Survey::directory_id`].
     pub is_same_directory: bool,
-    /// Whether the project's Compose file has the same content as the deploy's. See [`Survey::file_digest`].
+    /// Whether the project's Compose file has the same content as the deploy's. See
+    /// [`Survey::file_digest`].
     pub has_same_file: bool,
     /// Whether an earlier deploy of this app has taken over the project.
     pub was_taken_over: bool,
@@ -197,7 +212,8 @@ impl Container {
 impl Survey {
     /// Creates the survey for a deploy of `spec`.
     ///
-    /// The caller adds `directory_id` and `file_digest`, by which members recognise a Compose project to take over.
+    /// The caller adds `directory_id` and `file_digest`, by which members recognise a Compose
+    /// project to take over.
     pub fn new(spec: &AppSpec, record: &AppRecord) -> Self {
         let mut data_uses = data_uses(spec, record);
         data_uses.retain(|_, data_use| data_use.is_new || data_use.kind == DataKind::HostPath);
@@ -228,7 +244,8 @@ impl MemberInventory {
         self.inventory.as_ref().is_some_and(|inventory| inventory.replaced_volumes.contains(key))
     }
 
-    /// Returns whether it is unknown if the member has data of this kind, because it or its engine did not respond.
+    /// Returns whether it is unknown if the member has data of this kind, because it or its engine
+    /// did not respond.
     fn is_silent(&self, kind: DataKind) -> bool {
         match kind {
             DataKind::DockerVolume => self.engine() == EngineState::Unknown,
@@ -260,15 +277,16 @@ impl MemberInventory {
 
     /// Returns whether the member's response may influence the deploy of `spec`.
     ///
-    /// A worker counts only if the placement rules allow it. It could otherwise claim to have the data of any app,
-    /// and so get that app's tasks.
+    /// A worker counts only if the placement rules allow it. It could otherwise claim to have the
+    /// data of any app, and so get that app's tasks.
     pub fn is_trusted_for(&self, spec: &AppSpec) -> bool {
         let member = self.attributes();
         !self.role.is_worker()
             || spec.services.values().any(|service| service.placement.allows(&member, ""))
     }
 
-    /// Returns whether the placement rules and the member's engine allow `service`. Any architecture is assumed to fit.
+    /// Returns whether the placement rules and the member's engine allow `service`. Any
+    /// architecture is assumed to fit.
     fn may_run(&self, service: &ServiceSpec) -> bool {
         service.placement.allows(&self.attributes(), "")
             && (self.engine() != EngineState::NotInstalled || !is_container(service))
@@ -279,17 +297,21 @@ impl MemberInventory {
 pub struct DataPlanInput<'a> {
     /// The revision to deploy.
     pub spec: &'a AppSpec,
-    /// The app's record. For a new app, it has only the data that an earlier app of the same name has left.
+    /// The app's record. For a new app, it has only the data that an earlier app of the same name
+    /// has left.
     pub record: &'a AppRecord,
     /// All apps, including removed apps.
     pub apps: &'a AppRecords,
-    /// The members and names of the data outside this app's record. See [`crate::services::volumes::data_outside_app`].
+    /// The members and names of the data outside this app's record. See
+    /// [`crate::services::volumes::data_outside_app`].
     pub other_data: &'a BTreeSet<(NodeId, String)>,
-    /// The members with their responses. Of several members on one host, the first is chosen for that host's data.
+    /// The members with their responses. Of several members on one host, the first is chosen for
+    /// that host's data.
     pub members: &'a [MemberInventory],
     /// The takeover that this deploy begins or continues, as [`find_takeover`] returns it.
     pub takeover: Option<&'a Takeover>,
-    /// The absolute paths that replace project paths after a takeover, as [`mount_existing_data`] returns them.
+    /// The absolute paths that replace project paths after a takeover, as [`mount_existing_data`]
+    /// returns them.
     pub in_place: &'a BTreeSet<String>,
     /// The project directory on the user's machine.
     pub directory: &'a str,
@@ -301,21 +323,25 @@ impl DataPlanInput<'_> {
     }
 }
 
-/// The entries about data that a deploy adds to the app's record, and the messages that it shows to the user.
+/// The entries about data that a deploy adds to the app's record, and the messages that it shows to
+/// the user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataPlan {
-    /// The owners of existing volumes and paths, by their keys in [`raptor_model::DataOwnership::volumes`].
+    /// The owners of existing volumes and paths, by their keys in
+    /// [`raptor_model::DataOwnership::volumes`].
     pub volumes: BTreeMap<String, NodeId>,
     /// The anonymous volumes of Compose's containers that the app keeps using, by volume name.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
-    /// For each absolute path that the app mounts, which members lack it and whether it may be created.
+    /// For each absolute path that the app mounts, which members lack it and whether it may be
+    /// created.
     pub host_paths: BTreeMap<String, HostPathRecord>,
     /// The takeover for which this deploy stops Compose's containers, if any.
     pub takeover: Option<Takeover>,
     /// The lines of the printed plan that describe which data the app uses or creates.
     pub findings: Vec<String>,
-    /// An action that the user must confirm explicitly, such as `start without the data in shop_db`.
+    /// An action that the user must confirm explicitly, such as
+    /// `start without the data in shop_db`.
     pub question: Option<String>,
     /// Messages about risks that do not prevent the deploy.
     pub warnings: Vec<String>,
@@ -337,7 +363,8 @@ impl DataPlan {
     }
 }
 
-/// Decides which member's data each volume and path of a deploy uses, and rejects deploys that would endanger data.
+/// Decides which member's data each volume and path of a deploy uses, and rejects deploys that
+/// would endanger data.
 pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
     let mut data_uses = data_uses(input.spec, input.record);
     add_read_project_paths(input, &mut data_uses);
@@ -350,7 +377,8 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
     }
     continuity::check(input, &data_uses, &mut plan);
 
-    // Existing data is placed first, because it decides the member for everything that is mounted together with it.
+    // Existing data is placed first, because it decides the member for everything that is mounted
+    // together with it.
     let mut data_uses: Vec<(&String, &DataUse<'_>)> = data_uses.iter().collect();
     data_uses.sort_by_key(|(key, data_use)| {
         (
@@ -365,7 +393,8 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
     plan
 }
 
-/// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including unnamed volumes.
+/// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including
+/// unnamed volumes.
 pub fn written_data_keys(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
     let unnamed =
@@ -391,7 +420,8 @@ struct DataUse<'a> {
 
 type DataUses<'a> = BTreeMap<String, DataUse<'a>>;
 
-/// Returns the volumes and paths that `spec` mounts, and marks those that are new since the last good revision.
+/// Returns the volumes and paths that `spec` mounts, and marks those that are new since the last
+/// good revision.
 fn data_uses<'a>(spec: &'a AppSpec, record: &AppRecord) -> DataUses<'a> {
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
     let old = good.map(mounted).unwrap_or_default();
@@ -411,7 +441,8 @@ fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath
 
 /// Adds to `data_uses` the project paths that were written before, and that services only read now.
 ///
-/// The key is the path that was written. A parent directory as the key would make all its other files count as written.
+/// The key is the path that was written. A parent directory as the key would make all its other
+/// files count as written.
 fn add_read_project_paths<'a>(input: &DataPlanInput<'a>, data_uses: &mut DataUses<'a>) {
     let spec = input.spec;
     let recorded = &input.record.ownership.volumes;
@@ -477,7 +508,8 @@ fn mounted(spec: &AppSpec) -> DataUses<'_> {
     data_uses
 }
 
-/// Returns the ownership key and the kind of the data behind `mount`, or `None` if it has no data on a member.
+/// Returns the ownership key and the kind of the data behind `mount`, or `None` if it has no data
+/// on a member.
 fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(String, DataKind)> {
     let kind = match mount.source {
         MountSource::HostPath { .. } => DataKind::HostPath,

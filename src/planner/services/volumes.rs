@@ -1,4 +1,5 @@
-//! Derives the volumes of apps from their records: the names of the volumes, and the members that have them.
+//! Derives the volumes of apps from their records: the names of the volumes, and the members that
+//! have them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,22 +27,26 @@ pub struct AppVolume {
     pub app: String,
     /// The services that mount the volume.
     pub services: Vec<String>,
-    /// The volume's key in the Compose file, or an empty string for an unnamed volume or the project directory.
+    /// The volume's key in the Compose file, or an empty string for an unnamed volume or the
+    /// project directory.
     pub key: String,
     /// The volume's name on its member.
     pub name: String,
     /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
     pub is_docker_volume: bool,
-    /// Whether the volume is declared `external`, so that it existed before the app and outlives it.
+    /// Whether the volume is declared `external`, so that it existed before the app and outlives
+    /// it.
     pub is_external: bool,
     /// The member that has the volume, or `None` if the volume has no owner yet.
     pub node: Option<NodeId>,
-    /// The keys in [`raptor_model::DataOwnership::volumes`] that record the owner. The project directory has a key for
-    /// each written path. The set is empty for a global service, which has a separate volume on each member.
+    /// The keys in [`raptor_model::DataOwnership::volumes`] that record the owner. The project
+    /// directory has a key for each written path. The set is empty for a global service, which has
+    /// a separate volume on each member.
     pub ownership_keys: BTreeSet<String>,
 }
 
-/// Returns `APP.project`, the name of the volume with the paths of an app's project directory that services write.
+/// Returns `APP.project`, the name of the volume with the paths of an app's project directory that
+/// services write.
 pub fn project_volume_name(app: &str) -> String {
     format!("{app}.project")
 }
@@ -53,29 +58,34 @@ pub fn is_internal_volume(name: &str) -> bool {
     [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Returns the name of the marker volume that exists while a restore of the volume `name` is incomplete.
+/// Returns the name of the marker volume that exists while a restore of the volume `name` is
+/// incomplete.
 pub fn restore_marker_name(name: &str) -> String {
     format!("{name}.restoring")
 }
 
-/// Returns the volume name or the absolute path that a key of [`raptor_model::DataOwnership::volumes`] stands for.
+/// Returns the volume name or the absolute path that a key of
+/// [`raptor_model::DataOwnership::volumes`] stands for.
 pub fn data_name(app: &str, key: &str) -> String {
     if key.starts_with('.') { project_volume_name(app) } else { key.to_owned() }
 }
 
-/// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it writes.
+/// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it
+/// writes.
 pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let mounts =
         service.mounts.iter().filter(|mount| mount.is_local_data() || mount.volume().is_some());
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
-/// Returns the volumes in the running and desired revisions of all apps, with one entry for each app and member.
+/// Returns the volumes in the running and desired revisions of all apps, with one entry for each
+/// app and member.
 pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
     apps.iter().flat_map(|(app, record)| volumes_of(app, record)).collect()
 }
 
-/// Returns the volumes in the running and desired revisions of one app, with one entry for each member that has one.
+/// Returns the volumes in the running and desired revisions of one app, with one entry for each
+/// member that has one.
 pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
     let of_app = record.current_specs().flat_map(|spec| {
@@ -139,7 +149,8 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
     found
 }
 
-/// Returns the histories of the volume `name`. A project directory has a history for each written path.
+/// Returns the histories of the volume `name`. A project directory has a history for each written
+/// path.
 pub fn histories_of<'a>(
     app: &'a str,
     record: &'a AppRecord,
@@ -168,7 +179,8 @@ pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Op
             return Some(UnusedData::Kept);
         }
 
-        // A former owner that shares its Docker engine with its successor may list the current files.
+        // A former owner that shares its Docker engine with its successor may list the current
+        // files.
         let Some(last) = history.last_generation_owned_by(node) else { continue };
         let shared = DataOrigin::SameVolume { parent: last.id() };
         if history.owner().is_some() && history.lineage().all(|later| later.origin != shared) {
@@ -186,19 +198,21 @@ fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item 
     })
 }
 
-/// Returns whether an ownership key only ties an exclusive service to its member, and stands for no data.
+/// Returns whether an ownership key only ties an exclusive service to its member, and stands for no
+/// data.
 pub fn is_exclusivity_key(record: &AppRecord, key: &str) -> bool {
     record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
         && declarations(record, key).next().is_none()
 }
 
-/// Returns whether an ownership key can have snapshots. An absolute path or an exclusive service cannot.
+/// Returns whether an ownership key can have snapshots. An absolute path or an exclusive service
+/// cannot.
 pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
     !key.starts_with('/') && !is_exclusivity_key(record, key)
 }
 
-/// Returns whether the history of `key` is kept when the app is removed, so that the next app of that name must
-/// continue with the data.
+/// Returns whether the history of `key` is kept when the app is removed, so that the next app of
+/// that name must continue with the data.
 ///
 /// `is_empty` says that the owner has reported the volume as empty or missing.
 pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
@@ -255,7 +269,8 @@ pub fn app_data_locations(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, St
 
 /// Returns an app other than `app` that has data in a volume called `name` on `node`.
 ///
-/// A member has only one volume of each name, so no move or recovery may then bring the volume of `app` there.
+/// A member has only one volume of each name, so no move or recovery may then bring the volume of
+/// `app` there.
 pub fn occupying_app<'a>(
     apps: &'a AppRecords,
     app: &str,
@@ -268,7 +283,8 @@ pub fn occupying_app<'a>(
         .map(|(other, _)| other)
 }
 
-/// Explains that a container cannot use the volume of a process, or the reverse, and how to copy the data.
+/// Explains that a container cannot use the volume of a process, or the reverse, and how to copy
+/// the data.
 pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
     let name = quote_for_hint(name);
     let users = if wants_docker { "processes" } else { "containers" };
@@ -306,10 +322,12 @@ pub fn data_outside_app(
     others.flat_map(|(name, record)| app_data_locations(name, record)).chain(left).collect()
 }
 
-/// The key in a machine's record whose value names a module, such as `swarm`, that has data on the machine.
+/// The key in a machine's record whose value names a module, such as `swarm`, that has data on the
+/// machine.
 pub const MODULE_DATA_KEY: &str = "module_data";
 
-/// Describes the data on each member that has any, as a list for the user such as `shop_db of shop, /srv of blog`.
+/// Describes the data on each member that has any, as a list for the user such as
+/// `shop_db of shop, /srv of blog`.
 pub fn describe_data_by_member(
     apps: &AppRecords,
     machines: &MachineRecords,
@@ -336,8 +354,8 @@ pub fn describe_data_by_member(
 
 /// Gives a name to each unnamed volume of a task, so that the volume outlives the task.
 ///
-/// `image_volumes` are the paths in the `VOLUME` lines of the task's image. A one-off task keeps its anonymous volumes,
-/// which are deleted together with it.
+/// `image_volumes` are the paths in the `VOLUME` lines of the task's image. A one-off task keeps
+/// its anonymous volumes, which are deleted together with it.
 pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volumes: &[String]) {
     if spec.id.slot() == 0 {
         return;
@@ -377,7 +395,8 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volum
     }
 }
 
-/// Returns the recorded name of an unnamed volume, or generates a deterministic name if none is recorded.
+/// Returns the recorded name of an unnamed volume, or generates a deterministic name if none is
+/// recorded.
 pub fn unnamed_volume_name(
     cluster: ClusterId,
     app: &str,
@@ -393,7 +412,8 @@ pub fn unnamed_volume_name(
     generate_name(app, volume, &origin)
 }
 
-/// Generates a volume name such as `shop_db_1_data_5f0c9a3e12bd`. `origin` distinguishes apps of the same name.
+/// Generates a volume name such as `shop_db_1_data_5f0c9a3e12bd`. `origin` distinguishes apps of
+/// the same name.
 fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
     let UnnamedVolume { service, slot, target } = volume;
     let last = target.rsplit('/').next().unwrap_or_default();

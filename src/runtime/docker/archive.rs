@@ -59,8 +59,9 @@ pub(super) fn digest_hex(digest: &str) -> String {
     digest.strip_prefix("sha256:").unwrap_or(digest).to_owned()
 }
 
-/// Extracts an image's configuration and its `wanted` layers from a `docker save` archive into a directory.
-/// `layers` holds the diff IDs of all the image's layers, so that unwanted ones can be deleted early.
+/// Extracts an image's configuration and its `wanted` layers from a `docker save` archive into a
+/// directory. `layers` holds the diff IDs of all the image's layers, so that unwanted ones can be
+/// deleted early.
 pub(super) fn unpack(
     archive: impl Read,
     layers: &[String],
@@ -123,8 +124,9 @@ fn write_file(source: &mut impl Read, path: PathBuf) -> io::Result<ImageFile> {
     Ok(ImageFile { sha256, bytes: file.metadata()?.len(), path })
 }
 
-/// Writes a `docker load` archive with one image. `layers` pairs each diff ID with its file. Layers without a file
-/// are omitted, which works because Docker does not open the file of a layer that it already has.
+/// Writes a `docker load` archive with one image. `layers` pairs each diff ID with its file. Layers
+/// without a file are omitted, which works because Docker does not open the file of a layer that it
+/// already has.
 pub(super) fn pack(
     archive: impl Write,
     tag: &str,

@@ -1,5 +1,5 @@
-//! Builds the arguments of `docker create` for a task. The values of environment variables never appear on the
-//! command line.
+//! Builds the arguments of `docker create` for a task. The values of environment variables never
+//! appear on the command line.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ use crate::docker::status::{
 use crate::process::{declared_ports, missing_content_error};
 use crate::{LEASE_MARKER, TaskErrorCause, network_name, volume_name};
 
-/// The longest line that the Docker CLI can read from an environment file (Go's `bufio.MaxScanTokenSize`).
+/// The longest line that the Docker CLI can read from an environment file (Go's
+/// `bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
 /// The log rotation options, which match the limits of the `process` runtime.
 const LOG_OPTIONS: [&str; 2] = ["--log-opt=max-size=10m", "--log-opt=max-file=3"];
@@ -30,7 +31,8 @@ pub(super) struct ContainerArguments {
     pub(super) arguments: Vec<String>,
     /// The contents of the `--env-file`, which the Docker CLI reads from its standard input.
     pub(super) environment_file: String,
-    /// The variables that an environment file cannot express. They are set in the Docker CLI's own environment.
+    /// The variables that an environment file cannot express. They are set in the Docker CLI's own
+    /// environment.
     pub(super) environment: Vec<(String, String)>,
 }
 
@@ -43,7 +45,8 @@ pub(super) struct AppNetwork {
     pub(super) labels: BTreeMap<String, String>,
 }
 
-/// Returns the name of a task's container. It includes the member's ID, because members may share an engine.
+/// Returns the name of a task's container. It includes the member's ID, because members may share
+/// an engine.
 pub(super) fn container_name(spec_id: &raptor_model::TaskId, node: &NodeId) -> String {
     format!("{spec_id}-{}", node.short())
 }
@@ -62,7 +65,8 @@ pub(super) fn app_network(
     }
 }
 
-/// Returns the networks that the task joins. The list is empty if the task has no network namespace of its own.
+/// Returns the networks that the task joins. The list is empty if the task has no network namespace
+/// of its own.
 pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     if spec.service.network_of.is_some() {
         return Vec::new();
@@ -71,7 +75,8 @@ pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     spec.service.network_keys().map(network).collect()
 }
 
-/// Returns the name and mount target of each external volume of the task. These volumes must already exist.
+/// Returns the name and mount target of each external volume of the task. These volumes must
+/// already exist.
 pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
     let mut volumes = Vec::new();
     for mount in &spec.service.mounts {
@@ -84,7 +89,8 @@ pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
     volumes
 }
 
-/// Returns the task's DNS aliases in the network with the Compose key `network`. A one-off task has none.
+/// Returns the task's DNS aliases in the network with the Compose key `network`. A one-off task has
+/// none.
 pub(super) fn dns_aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
     if spec.id.is_one_off() {
         return Vec::new();
@@ -93,7 +99,8 @@ pub(super) fn dns_aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str>
     service.chain(spec.service.aliases_in(network)).collect()
 }
 
-/// Builds the `docker create` arguments for a task. `readiness` is stored in a label of the container.
+/// Builds the `docker create` arguments for a task. `readiness` is stored in a label of the
+/// container.
 pub(super) fn container_create_arguments(
     spec: &TaskSpec,
     image: &str,
@@ -106,7 +113,8 @@ pub(super) fn container_create_arguments(
         format!("--name={}", container_name(&spec.id, node)),
         "--pull=never".to_owned(),
         format!("--restart={}", restart(&service.restart)),
-        // raptor runs health checks itself: they start sooner, and also work for images without a shell.
+        // raptor runs health checks itself: they start sooner, and also work for images without a
+        // shell.
         "--no-healthcheck".to_owned(),
         "--env-file=/dev/stdin".to_owned(),
     ];
@@ -213,7 +221,8 @@ fn network_arguments(spec: &TaskSpec) -> Vec<String> {
     }
 }
 
-/// Formats one `key=value` field of `--mount`, quoting it if necessary. The option is a line of CSV (RFC 4180).
+/// Formats one `key=value` field of `--mount`, quoting it if necessary. The option is a line of CSV
+/// (RFC 4180).
 fn field(key: &str, value: &str) -> String {
     let text = format!("{key}={value}");
     if text.contains([',', '"', '\n']) {
@@ -265,8 +274,8 @@ fn mount_argument(
 
     // Only `--volume`, not `--mount`, supports SELinux labels.
     let is_selinux = mount.options.iter().any(|option| ["z", "Z"].contains(&option.as_str()));
-    // Relabel only raptor's own copies. Other paths belong to the user, and a new label could lock out host
-    // processes.
+    // Relabel only raptor's own copies. Other paths belong to the user, and a new label could lock
+    // out host processes.
     let is_own_copy =
         matches!(mount.source, MountSource::Project { .. } | MountSource::Inline { .. });
     let adds_label = engine.uses_selinux && is_own_copy && !is_selinux;
@@ -305,8 +314,8 @@ fn mount_argument(
     Ok(format!("--mount={}", fields.join(",")))
 }
 
-/// Returns the argument that mounts a volume under Podman, whose `--mount` rejects labels, drivers and `nocopy`.
-/// Labels and drivers are set beforehand through [`volume_requests`].
+/// Returns the argument that mounts a volume under Podman, whose `--mount` rejects labels, drivers
+/// and `nocopy`. Labels and drivers are set beforehand through [`volume_requests`].
 fn podman_volume_argument(
     spec: &TaskSpec,
     mount: &Mount,
@@ -335,8 +344,8 @@ fn podman_volume_argument(
     Ok(format!("--mount={}", fields.join(",")))
 }
 
-/// Returns the body of a `POST /volumes/create` request for each named volume of the task. The engine leaves an
-/// existing volume unchanged.
+/// Returns the body of a `POST /volumes/create` request for each named volume of the task. The
+/// engine leaves an existing volume unchanged.
 pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
     let mut requests = Vec::new();
     for mount in &spec.service.mounts {
@@ -359,7 +368,8 @@ pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
     requests
 }
 
-/// Returns the host path of a bind mount, or `None` for other mounts and for files that have not been provided.
+/// Returns the host path of a bind mount, or `None` for other mounts and for files that have not
+/// been provided.
 fn bind_source(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     let is_pinned = spec.carried.contains_key(&mount.target);
     match &mount.source {
@@ -372,7 +382,8 @@ fn bind_source(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     }
 }
 
-/// Returns the `--mount` fields for a volume. If the volume is missing, the engine creates it with these labels.
+/// Returns the `--mount` fields for a volume. If the volume is missing, the engine creates it with
+/// these labels.
 fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<String> {
     let mut fields = vec!["type=volume".to_owned()];
     let labels = spec.volumes.get(key).into_iter().flat_map(|volume| &volume.labels);
@@ -415,7 +426,8 @@ fn secret_argument(
     Ok(format!("--mount=type=bind,{source},{target},readonly"))
 }
 
-/// Returns the contents of an environment file for `variables`, and the variables that such a file cannot express.
+/// Returns the contents of an environment file for `variables`, and the variables that such a file
+/// cannot express.
 fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, String)>) {
     let mut file = String::new();
     let mut others = Vec::new();
@@ -433,8 +445,8 @@ fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, St
     (file, others)
 }
 
-/// Returns the task's readiness check. The service's health check takes precedence over `image`, the image's
-/// check.
+/// Returns the task's readiness check. The service's health check takes precedence over `image`,
+/// the image's check.
 pub(super) fn readiness_check(
     spec: &TaskSpec,
     image: Option<&raptor_model::service::Healthcheck>,

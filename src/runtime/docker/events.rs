@@ -17,26 +17,30 @@ use tokio::sync::watch;
 use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL};
 use crate::oom::describe_oom_exit;
 
-/// The engine events that change a task's status. Other events are left out because every health check causes
-/// some.
+/// The engine events that change a task's status. Other events are left out because every health
+/// check causes some.
 const EVENTS: [&str; 9] =
     ["create", "start", "kill", "oom", "die", "stop", "destroy", "pause", "unpause"];
 
-/// The numbers of SIGHUP, SIGUSR1 and SIGUSR2, which are used to make a server reload rather than exit.
+/// The numbers of SIGHUP, SIGUSR1 and SIGUSR2, which are used to make a server reload rather than
+/// exit.
 const RELOAD_SIGNALS: [&str; 3] = ["1", "10", "12"];
 
 const INSPECTIONS_AT_ONCE: usize = 8;
 
-/// The time after which a cached container is inspected again even without an event, in case an event was lost.
+/// The time after which a cached container is inspected again even without an event, in case an
+/// event was lost.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The maximum size of one event in bytes. Real events contain their container's labels, but are far smaller.
+/// The maximum size of one event in bytes. Real events contain their container's labels, but are
+/// far smaller.
 const EVENT_SIZE_MAX: usize = 1024 * 1024;
 
 /// The container events that the engine has reported since the last listing.
 #[derive(Debug, Default)]
 pub(super) struct Events {
-    /// The channel that is notified after each engine event and each change of a container's health.
+    /// The channel that is notified after each engine event and each change of a container's
+    /// health.
     pub(super) changes: watch::Sender<()>,
     state: Mutex<EventState>,
 }
@@ -46,7 +50,8 @@ struct EventState {
     is_followed: bool,
     /// The IDs of the containers that had an event. `None` means that events may have been missed.
     changed: Option<BTreeSet<String>>,
-    /// The last exit of each task, keyed by task ID. The engine forgets an exit when it restarts the container.
+    /// The last exit of each task, keyed by task ID. The engine forgets an exit when it restarts
+    /// the container.
     exits: BTreeMap<String, ExitEvent>,
     /// The tasks that have run out of memory since their start.
     out_of_memory: BTreeSet<String>,
@@ -58,7 +63,8 @@ struct EventState {
 struct ExitEvent {
     code: Option<i32>,
     had_oom_kill: bool,
-    /// Whether the container has restarted since this exit. Later events then belong to its next run.
+    /// Whether the container has restarted since this exit. Later events then belong to its next
+    /// run.
     has_restarted: bool,
 }
 
@@ -67,8 +73,8 @@ impl EventState {
         let attributes = &event["Actor"]["Attributes"];
         let Some(task) = attributes[TASK_LABEL].as_str() else { return };
         match event["Action"].as_str() {
-            // `oom` and `die` come in either order. `oom` alone is no exit, because the victim may be a child
-            // process.
+            // `oom` and `die` come in either order. `oom` alone is no exit, because the victim may
+            // be a child process.
             Some("oom") => {
                 self.out_of_memory.insert(task.to_owned());
                 if let Some(exit) = self.exits.get_mut(task)
@@ -102,7 +108,8 @@ impl EventState {
 }
 
 impl Events {
-    /// Subscribes to the events of this member's containers, and records them until the connection closes.
+    /// Subscribes to the events of this member's containers, and records them until the connection
+    /// closes.
     pub(super) async fn follow(&self, engine: &Engine, node: NodeId) {
         let label = format!("{NODE_LABEL}={node}");
         let filters = json!({"type": ["container"], "label": [label], "event": EVENTS}).to_string();
@@ -138,7 +145,8 @@ impl Events {
         self.changes.send_replace(());
     }
 
-    /// Returns the last exit of `task`. The caller provides the memory limit, because events do not contain it.
+    /// Returns the last exit of `task`. The caller provides the memory limit, because events do not
+    /// contain it.
     pub(super) fn last_exit(
         &self,
         task: &TaskId,
@@ -155,8 +163,8 @@ impl Events {
         lock(&self.state).signalled.contains(&task.to_string())
     }
 
-    /// Returns the IDs of the containers that changed since the last call, or `None` if any container may have
-    /// changed.
+    /// Returns the IDs of the containers that changed since the last call, or `None` if any
+    /// container may have changed.
     fn take_changed(&self) -> Option<BTreeSet<String>> {
         let mut state = lock(&self.state);
         let next = state.is_followed.then(BTreeSet::new);
@@ -164,7 +172,8 @@ impl Events {
     }
 }
 
-/// The last inspection result of each container and the time at which it was fetched, keyed by container ID.
+/// The last inspection result of each container and the time at which it was fetched, keyed by
+/// container ID.
 #[derive(Debug, Default)]
 pub(super) struct ContainerCache(BTreeMap<String, (Instant, Container)>);
 
@@ -177,15 +186,16 @@ struct ListedContainer {
 }
 
 impl ContainerCache {
-    /// Returns all containers of the member `node`. This takes one request, plus one for each container that
-    /// changed.
+    /// Returns all containers of the member `node`. This takes one request, plus one for each
+    /// container that changed.
     pub(super) async fn list(
         &mut self,
         engine: &Engine,
         node: NodeId,
         events: &Events,
     ) -> Result<Vec<Container>, DockerError> {
-        // Take the changes first, so that an event which arrives during the requests counts for the next call.
+        // Take the changes first, so that an event which arrives during the requests counts for the
+        // next call.
         match events.take_changed() {
             Some(changed) => {
                 self.0.retain(|id, (at, _)| !changed.contains(id) && at.elapsed() < CACHE_LIFETIME);

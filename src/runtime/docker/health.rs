@@ -1,5 +1,5 @@
-//! Checks the health of running containers, and finds their open ports. raptor does not use the engine's health
-//! checks, because they would only begin after 30 seconds.
+//! Checks the health of running containers, and finds their open ports. raptor does not use the
+//! engine's health checks, because they would only begin after 30 seconds.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,16 +28,17 @@ use crate::health::{
     HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http,
 };
 
-/// How long a restarted agent waits for the first health results, so that running tasks do not appear to be
-/// starting.
+/// How long a restarted agent waits for the first health results, so that running tasks do not
+/// appear to be starting.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long after a container's start raptor verifies that its process exists.
 ///
-/// A busy engine may report a container as running for seconds after its process has exited. After this time
-/// raptor trusts the engine, because the process may be in a PID namespace that the agent cannot see.
+/// A busy engine may report a container as running for seconds after its process has exited. After
+/// this time raptor trusts the engine, because the process may be in a PID namespace that the agent
+/// cannot see.
 const ENGINE_LAG_MAX: Duration = Duration::from_secs(10);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -49,7 +50,8 @@ pub(super) struct HealthMonitors {
 
 #[derive(Debug)]
 struct HealthMonitor {
-    /// The start time of the monitored container. A different value means that the container has restarted.
+    /// The start time of the monitored container. A different value means that the container has
+    /// restarted.
     start: String,
     health: watch::Receiver<Health>,
     task: JoinHandle<()>,
@@ -62,7 +64,8 @@ impl Drop for HealthMonitor {
 }
 
 impl HealthMonitors {
-    /// Starts a monitor for each running container in `all` that has none, and stops all other monitors.
+    /// Starts a monitor for each running container in `all` that has none, and stops all other
+    /// monitors.
     pub(super) fn update(&self, engine: &Engine, all: &[Container], changes: &watch::Sender<()>) {
         let mut monitors = lock(&self.monitors);
         monitors.retain(|id, monitor| {
@@ -99,7 +102,8 @@ impl HealthMonitors {
             monitors.values().map(|monitor| monitor.health.clone()).collect()
         };
         let first = join_all(receivers.into_iter().map(|mut health| async move {
-            // An error means that the monitor has finished, in which case its result is already available.
+            // An error means that the monitor has finished, in which case its result is already
+            // available.
             let _ = health.wait_for(|health| *health != Health::Starting).await;
         }));
         let _ = tokio::time::timeout(ADOPTION_TIMEOUT, first).await;
@@ -143,8 +147,9 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     }
 }
 
-/// Reports a container that has neither a health check nor a port as healthy, unless its process exits right after
-/// starting. Otherwise a deploy would mistake a crashing service for a working one.
+/// Reports a container that has neither a health check nor a port as healthy, unless its process
+/// exits right after starting. Otherwise a deploy would mistake a crashing service for a working
+/// one.
 async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: impl Fn(Health)) {
     let deadline = tokio::time::Instant::now() + ENGINE_LAG_MAX.saturating_sub(age);
     let mut last = Health::Starting;
@@ -161,8 +166,8 @@ async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: im
     }
 }
 
-/// Returns whether the container itself accepts connections at `address`. With host networking, another process
-/// may hold the port and keep the container from binding it.
+/// Returns whether the container itself accepts connections at `address`. With host networking,
+/// another process may hold the port and keep the container from binding it.
 async fn container_accepts_connections(container: &Container, address: SocketAddr) -> bool {
     if !accepts_connections(address).await {
         return false;
@@ -173,8 +178,8 @@ async fn container_accepts_connections(container: &Container, address: SocketAdd
     !spawn_blocking(is_other).await.unwrap_or(false)
 }
 
-/// Returns whether a socket listens on the port of one of `addresses`, in the network namespace of `pid`, or in
-/// the host's if `pid` is `None`.
+/// Returns whether a socket listens on the port of one of `addresses`, in the network namespace of
+/// `pid`, or in the host's if `pid` is `None`.
 async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
     let look = move || {
         listening_sockets(pid.unwrap_or_else(std::process::id))
@@ -194,8 +199,8 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     }
 }
 
-/// Runs `argv` in the container, and returns whether it exited with status 0. Returns `None` if it could not run
-/// because the container is paused for a snapshot.
+/// Runs `argv` in the container, and returns whether it exited with status 0. Returns `None` if it
+/// could not run because the container is paused for a snapshot.
 async fn exec(
     engine: &Engine,
     container: &str,
@@ -231,13 +236,14 @@ async fn exec(
     Ok(Some(has_succeeded))
 }
 
-/// How long a container's open ports are cached. This is shorter than the interval at which a new task is polled.
+/// How long a container's open ports are cached. This is shorter than the interval at which a new
+/// task is polled.
 const OPEN_PORTS_LIFETIME: Duration = Duration::from_millis(900);
 
 /// A cache of the ports on which containers listen, which their images need not declare.
 ///
-/// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent therefore
-/// caches the result, and reads it on a separate thread.
+/// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent
+/// therefore caches the result, and reads it on a separate thread.
 #[derive(Debug, Default)]
 pub(super) struct ListeningPortsCache {
     /// The last reading for each container, keyed by the PID of its main process.
@@ -252,8 +258,8 @@ struct PortReading {
 }
 
 impl ListeningPortsCache {
-    /// Returns the listening TCP ports in the network namespace of `pid`. A change of `health` bypasses the cache,
-    /// because the container may have opened or closed ports.
+    /// Returns the listening TCP ports in the network namespace of `pid`. A change of `health`
+    /// bypasses the cache, because the container may have opened or closed ports.
     pub(super) async fn ports_of_process(&mut self, pid: u32, health: Health) -> Vec<u16> {
         self.known.retain(|_, reading| reading.at.elapsed() < OPEN_PORTS_LIFETIME);
         if let Some(reading) = self.known.get(&pid)

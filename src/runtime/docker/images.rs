@@ -1,4 +1,5 @@
-//! Manages the images of a container engine: finds them locally, pulls them, or copies them from another member.
+//! Manages the images of a container engine: finds them locally, pulls them, or copies them from
+//! another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -20,14 +21,17 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::docker::archive::{self, ImageFiles, digest_hex};
 
-/// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow connection.
+/// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow
+/// connection.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
-/// How long to wait for a registry's first response if the image is also available locally or from another member.
+/// How long to wait for a registry's first response if the image is also available locally or from
+/// another member.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 const INSPECTIONS_AT_ONCE: usize = 8;
 
-/// A progress callback, which receives a short description of the current step, such as `pulling nginx`.
+/// A progress callback, which receives a short description of the current step, such as
+/// `pulling nginx`.
 pub type ProgressCallback<'a> = &'a (dyn Fn(&str) + Send + Sync);
 
 /// The image that a task needs, and the settings for pulling it.
@@ -39,7 +43,8 @@ pub struct ImageRequest<'a> {
     pub policy: PullPolicy,
     /// The value for `docker pull --platform`. `None` selects the engine's own platform.
     pub platform: Option<&'a str>,
-    /// A directory with registry credentials, to use as `DOCKER_CONFIG`. `None` uses the default configuration.
+    /// A directory with registry credentials, to use as `DOCKER_CONFIG`. `None` uses the default
+    /// configuration.
     pub logins: Option<&'a Path>,
 }
 
@@ -98,13 +103,15 @@ pub trait ImageSource: Send + Sync {
     fn note(&self, image: &Image);
 }
 
-/// A handle to the images of one container engine. Clones share the connection and the per-image locks.
+/// A handle to the images of one container engine. Clones share the connection and the per-image
+/// locks.
 #[derive(Debug, Clone)]
 pub struct DockerImages {
     shared: Arc<Shared>,
 }
 
-/// A set of asynchronous locks identified by name, used to avoid fetching the same thing twice at once.
+/// A set of asynchronous locks identified by name, used to avoid fetching the same thing twice at
+/// once.
 #[derive(Debug, Default)]
 pub struct NamedLocks(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
@@ -139,7 +146,8 @@ struct ListedImage {
 }
 
 impl DockerImages {
-    /// Creates a handle that uses the Docker CLI binary `program`. It connects to the engine on first use.
+    /// Creates a handle that uses the Docker CLI binary `program`. It connects to the engine on
+    /// first use.
     pub fn new(program: &str) -> Self {
         let client = DockerClient::new(program);
         let locks = NamedLocks::default();
@@ -150,8 +158,9 @@ impl DockerImages {
         self.shared.client.engine().await
     }
 
-    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by the tag that
-    /// a copy from another member has. Returns `None` if the engine does not have the image.
+    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by
+    /// the tag that a copy from another member has. Returns `None` if the engine does not have the
+    /// image.
     ///
     /// # Errors
     ///
@@ -183,13 +192,13 @@ impl DockerImages {
         Ok(found.map(|image| image.with_name(name)))
     }
 
-    /// Makes an image available and returns it. Subject to the pull policy, this tries the engine first, then the
-    /// registry, and then the members that `source` knows.
+    /// Makes an image available and returns it. Subject to the pull policy, this tries the engine
+    /// first, then the registry, and then the members that `source` knows.
     ///
     /// # Errors
     ///
-    /// Returns [`DockerError::ImageUnavailable`] if none of them provides the image. Also fails if the engine is
-    /// unreachable or the disk is full.
+    /// Returns [`DockerError::ImageUnavailable`] if none of them provides the image. Also fails if
+    /// the engine is unreachable or the disk is full.
     pub async fn ensure_available(
         &self,
         request: ImageRequest<'_>,
@@ -254,9 +263,9 @@ impl DockerImages {
         Ok(image)
     }
 
-    /// Pulls an image. The inner error means that the registry does not provide it, so a fallback may be tried.
-    /// If such a fallback exists (`has_fallback`), an unresponsive registry is abandoned after
-    /// [`REGISTRY_TIMEOUT`].
+    /// Pulls an image. The inner error means that the registry does not provide it, so a fallback
+    /// may be tried. If such a fallback exists (`has_fallback`), an unresponsive registry is
+    /// abandoned after [`REGISTRY_TIMEOUT`].
     async fn pull(
         &self,
         request: ImageRequest<'_>,
@@ -313,7 +322,8 @@ impl DockerImages {
             }
             stage(&format!("pulling {name}: {done} of {known} layers"));
         };
-        // A separate `DOCKER_CONFIG` has no Docker contexts, so the engine must be given explicitly.
+        // A separate `DOCKER_CONFIG` has no Docker contexts, so the engine must be given
+        // explicitly.
         let host = self.engine().await?.docker_host();
         let logins = request.logins.map(|directory| {
             let directory = directory.to_string_lossy().into_owned();
@@ -324,8 +334,8 @@ impl DockerImages {
         self.shared.client.run_with_lines(call, on_line).await
     }
 
-    /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux architectures
-    /// that it supports. `login` is the value of the `X-Registry-Auth` header.
+    /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux
+    /// architectures that it supports. `login` is the value of the `X-Registry-Auth` header.
     ///
     /// # Errors
     ///
@@ -360,7 +370,8 @@ impl DockerImages {
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
     }
 
-    /// Returns whether the engine is known to be Podman, which does not implement [`Self::registry_digest`].
+    /// Returns whether the engine is known to be Podman, which does not implement
+    /// [`Self::registry_digest`].
     pub async fn is_podman(&self) -> bool {
         let Ok(engine) = self.engine().await else { return false };
         engine.fetch_profile().await.is_ok_and(|profile| profile.is_podman)
@@ -381,14 +392,15 @@ impl DockerImages {
         Ok(version.map(|version| version.arch).unwrap_or_default())
     }
 
-    /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if it is unknown.
+    /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if
+    /// it is unknown.
     pub async fn data_root(&self) -> Option<PathBuf> {
         let info: serde_json::Value = self.engine().await.ok()?.get("/info").await.ok()??;
         info["DockerRootDir"].as_str().map(PathBuf::from)
     }
 
-    /// Inspects the image `name` through the Docker CLI, which also works with a remote engine. Returns `None`
-    /// if the engine does not have the image.
+    /// Inspects the image `name` through the Docker CLI, which also works with a remote engine.
+    /// Returns `None` if the engine does not have the image.
     ///
     /// # Errors
     ///
@@ -406,8 +418,8 @@ impl DockerImages {
         }
     }
 
-    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix that they
-    /// share with any of its images.
+    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix
+    /// that they share with any of its images.
     ///
     /// # Errors
     ///
@@ -432,12 +444,13 @@ impl DockerImages {
         Ok(images.into_iter().flatten().map(in_common).max().unwrap_or_default())
     }
 
-    /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as files in a
-    /// directory.
+    /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as
+    /// files in a directory.
     ///
     /// # Errors
     ///
-    /// Fails if `docker save` fails, if its archive lacks a needed file, or if the files cannot be written.
+    /// Fails if `docker save` fails, if its archive lacks a needed file, or if the files cannot be
+    /// written.
     pub async fn save(
         &self,
         image: &Image,
@@ -454,8 +467,8 @@ impl DockerImages {
         self.shared.client.run_piped(call, work).await
     }
 
-    /// Imports an image into the engine under `tag`. `layers` pairs each diff ID with its file, base layer first.
-    /// A layer without a file must already be in the engine.
+    /// Imports an image into the engine under `tag`. `layers` pairs each diff ID with its file,
+    /// base layer first. A layer without a file must already be in the engine.
     ///
     /// # Errors
     ///
@@ -474,13 +487,13 @@ impl DockerImages {
         self.shared.client.run_piped(call, work).await
     }
 
-    /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the image is in
-    /// use.
+    /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the
+    /// image is in use.
     ///
     /// # Errors
     ///
-    /// Fails if the engine is unreachable or rejects the removal for another reason. A missing image is not an
-    /// error.
+    /// Fails if the engine is unreachable or rejects the removal for another reason. A missing
+    /// image is not an error.
     pub async fn remove(&self, name: &str) -> Result<bool, DockerError> {
         let path = format!("/images/{name}");
         let response = self.engine().await?.call(Method::DELETE, &path, None).await?;
@@ -492,8 +505,8 @@ impl DockerImages {
     }
 }
 
-/// Prefixes `image` with the registry that Docker would assume. Podman would reject a short name, or search other
-/// registries.
+/// Prefixes `image` with the registry that Docker would assume. Podman would reject a short name,
+/// or search other registries.
 fn with_registry(image: &str) -> String {
     let prefix = format!("{}/", ImageReference::parse(image).registry());
     if image.starts_with(&prefix) { image.to_owned() } else { format!("{prefix}{image}") }
@@ -503,7 +516,8 @@ fn with_registry(image: &str) -> String {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Image {
-    /// The image ID, `sha256:DIGITS`. The same image has different IDs in engines with different storage backends.
+    /// The image ID, `sha256:DIGITS`. The same image has different IDs in engines with different
+    /// storage backends.
     pub id: String,
     /// The image's size on disk in bytes, including layers that it shares with other images.
     pub size: u64,
@@ -548,21 +562,22 @@ impl Image {
         Self { name: name.to_owned(), ..self }
     }
 
-    /// Returns the diff IDs (SHA-256 of the uncompressed contents) of the image's layers, base layer first.
+    /// Returns the diff IDs (SHA-256 of the uncompressed contents) of the image's layers, base
+    /// layer first.
     pub fn layers(&self) -> Vec<String> {
         self.root_fs.layers.iter().flatten().map(|layer| digest_hex(layer)).collect()
     }
 
-    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if it has none
-    /// there.
+    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if
+    /// it has none there.
     pub fn registry_digest(&self, reference: &ImageReference<'_>) -> Option<&str> {
         let mut known = self.repo_digests.iter().flatten().filter_map(|text| text.split_once('@'));
         let repository = reference.familiar_repository();
         known.find(|(name, _)| *name == repository).map(|(_, digest)| digest)
     }
 
-    /// Pins the reference `image` to this exact image, by adding the registry's digest or else the image ID.
-    /// A reference that already has a digest is returned unchanged.
+    /// Pins the reference `image` to this exact image, by adding the registry's digest or else the
+    /// image ID. A reference that already has a digest is returned unchanged.
     pub fn pin_reference(&self, image: &str) -> String {
         let reference = ImageReference::parse(image);
         match reference.digest {

@@ -1,7 +1,8 @@
 //! Reads a container's log, continuing across restarts of the container.
 //!
-//! The engine stores a line in pieces of at most 16 KiB. All pieces have the timestamp of the first, only the last
-//! ends with a line break, and lines from the other stream may come in between. [`Decoder`] reassembles the lines.
+//! The engine stores a line in pieces of at most 16 KiB. All pieces have the timestamp of the
+//! first, only the last ends with a line break, and lines from the other stream may come in
+//! between. [`Decoder`] reassembles the lines.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -19,16 +20,17 @@ use crate::split_off_overlong;
 
 /// How often to reconnect to a followed log, which the engine closes whenever the container stops.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for the rest of a line when following a log. The `local` log driver drops the line break of a
-/// long line.
+/// How long to wait for the rest of a line when following a log. The `local` log driver drops the
+/// line break of a long line.
 const OPEN_LINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The length of a log frame's header: one byte for the stream, three zeros, and four bytes for the content
-/// length.
+/// The length of a log frame's header: one byte for the stream, three zeros, and four bytes for the
+/// content length.
 const HEADER_LENGTH: usize = 8;
 /// The maximum length of a log frame. Anything longer is treated as corrupt, and reading stops.
 const FRAME_LENGTH_MAX: usize = 1024 * 1024;
 
-/// Sends the container's log lines that match `query`, until the log is exhausted or the receiver is dropped.
+/// Sends the container's log lines that match `query`, until the log is exhausted or the receiver
+/// is dropped.
 pub(super) async fn send_lines(
     engine: &Engine,
     name: &str,
@@ -64,7 +66,8 @@ pub(super) async fn send_lines(
             outcome = send => outcome,
             () = lines.closed() => return Ok(()),
         };
-        // When following, reconnect even after a broken connection, as long as the engine is reachable.
+        // When following, reconnect even after a broken connection, as long as the engine is
+        // reachable.
         if !query.follow || (outcome.is_ok() && container.has_exited_for_good()) {
             return outcome;
         }
@@ -72,7 +75,8 @@ pub(super) async fn send_lines(
     }
 }
 
-/// The position up to which a log has been sent. A timestamp is not enough, because several lines can share one.
+/// The position up to which a log has been sent. A timestamp is not enough, because several lines
+/// can share one.
 #[derive(Debug, Clone, Copy, Default)]
 struct Cursor {
     newest: Option<SystemTime>,
@@ -89,8 +93,8 @@ impl Cursor {
         }
     }
 
-    /// Returns whether the next line of a new connection was already sent. Call this once per line, on a copy
-    /// of the cursor, because it counts down the lines that share the newest timestamp.
+    /// Returns whether the next line of a new connection was already sent. Call this once per line,
+    /// on a copy of the cursor, because it counts down the lines that share the newest timestamp.
     fn skips(&mut self, time: SystemTime) -> bool {
         if self.newest == Some(time) && self.count > 0 {
             self.count -= 1;
@@ -114,7 +118,8 @@ impl Log<'_> {
     ) -> Result<Reader, DockerError> {
         let response =
             self.engine.call(Method::GET, &log_path(self.name, query, newest), None).await?;
-        // The engine rejects the request while it removes the container, or if the log driver stores nothing.
+        // The engine rejects the request while it removes the container, or if the log driver
+        // stores nothing.
         let response = if response.status().is_success() { Some(response) } else { None };
         Ok(Reader { response, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
     }
@@ -141,8 +146,9 @@ impl Log<'_> {
     }
 }
 
-/// Returns how many of `total` log pieces make up the last `count` lines. `starts` holds the index of each line's
-/// first piece. Returns `None` unless there is an earlier line, which proves that those lines are complete.
+/// Returns how many of `total` log pieces make up the last `count` lines. `starts` holds the index
+/// of each line's first piece. Returns `None` unless there is an earlier line, which proves that
+/// those lines are complete.
 fn pieces_from_end(mut starts: Vec<usize>, total: usize, count: usize) -> Option<usize> {
     starts.sort_unstable();
     let first = starts.len().checked_sub(count).filter(|first| *first > 0)?;
@@ -204,8 +210,8 @@ struct Line {
     first_piece: usize,
 }
 
-/// A log line whose end has not arrived yet. It is kept as bytes, because a piece may end inside a UTF-8
-/// character.
+/// A log line whose end has not arrived yet. It is kept as bytes, because a piece may end inside a
+/// UTF-8 character.
 struct OpenLine {
     time: SystemTime,
     stream: LogStream,
@@ -271,7 +277,8 @@ impl Decoder {
             if earlier.time == time {
                 open = earlier;
             } else {
-                // A different timestamp means that the incomplete line was the last output of the previous run.
+                // A different timestamp means that the incomplete line was the last output of the
+                // previous run.
                 self.lines.push_back(earlier.line(&earlier.bytes));
             }
         }
@@ -308,8 +315,8 @@ fn split_frame(bytes: &[u8]) -> Option<Piece<'_>> {
     Some(Piece { stream, bytes: piece, rest })
 }
 
-/// Splits the first piece off the log of a container with a TTY. Such a log has no frames, so a piece ends at a
-/// line break or where its timestamp repeats.
+/// Splits the first piece off the log of a container with a TTY. Such a log has no frames, so a
+/// piece ends at a line break or where its timestamp repeats.
 fn split_terminal_piece(bytes: &[u8]) -> Option<Piece<'_>> {
     let time = bytes.get(..time_length(bytes)?)?;
     let end = (time.len()..=bytes.len()).find(|end| {
@@ -320,8 +327,8 @@ fn split_terminal_piece(bytes: &[u8]) -> Option<Piece<'_>> {
     Some(Piece { stream: LogStream::Stdout, bytes: piece, rest })
 }
 
-/// Returns the length of the leading timestamp and the space after it. The length varies, because Docker prints
-/// nanoseconds and Podman whole seconds.
+/// Returns the length of the leading timestamp and the space after it. The length varies, because
+/// Docker prints nanoseconds and Podman whole seconds.
 fn time_length(piece: &[u8]) -> Option<usize> {
     Some(piece.iter().position(|byte| *byte == b' ')? + 1)
 }

@@ -1,7 +1,7 @@
 //! Creates and inspects the Docker networks of apps.
 //!
-//! A network is *shared* if containers get addresses only from the lower half of its subnet. The gateway uses the
-//! upper half for the addresses of services.
+//! A network is *shared* if containers get addresses only from the lower half of its subnet. The
+//! gateway uses the upper half for the addresses of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -34,8 +34,8 @@ const BRIDGE_ID_LENGTH: usize = 12;
 /// address, and 2,000 containers fit into the lower half.
 const LARGE_PREFIX_LENGTH: u32 = 20;
 
-/// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may give to
-/// another new network.
+/// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may
+/// give to another new network.
 const SHARE_ATTEMPTS: usize = 5;
 
 /// How long to wait while another member creates networks. That member may be suspended.
@@ -101,8 +101,8 @@ impl Network {
         subnets.find_map(|subnet| Some((ContainerNetwork::new(&bridge, &subnet.subnet)?, subnet)))
     }
 
-    /// Returns the network if half of its addresses are free for the gateway, or `None` if containers may get
-    /// any address.
+    /// Returns the network if half of its addresses are free for the gateway, or `None` if
+    /// containers may get any address.
     fn shared(&self) -> Option<ContainerNetwork> {
         let (network, subnet) = self.shareable()?;
         let is_large = subnet.range.is_empty() && network.prefix_length <= LARGE_PREFIX_LENGTH;
@@ -143,7 +143,8 @@ impl DockerRuntime {
         let found = self.inspect_network(&network.name).await?;
         let Some(shared) = found.and_then(|found| found.shared()) else { return Ok(None) };
 
-        // Podman creates the bridge with the first container. The agent asks again once that has started.
+        // Podman creates the bridge with the first container. The agent asks again once that has
+        // started.
         if self.profile().await?.is_podman
             && !Path::new("/sys/class/net").join(&shared.bridge).exists()
         {
@@ -152,8 +153,8 @@ impl DockerRuntime {
         Ok(Some(shared))
     }
 
-    /// Returns the bridges of the app networks in which no container may reach the cloud's metadata service.
-    /// This covers all members that share the engine, so that they agree on the result.
+    /// Returns the bridges of the app networks in which no container may reach the cloud's metadata
+    /// service. This covers all members that share the engine, so that they agree on the result.
     pub(super) async fn find_bridges_without_metadata(
         &self,
     ) -> Result<BTreeSet<String>, DockerError> {
@@ -181,8 +182,8 @@ impl DockerRuntime {
             .collect())
     }
 
-    /// Returns the host path of the container's `/etc/hosts`. Returns `None` if the container does not exist,
-    /// or if it mounts its own file there.
+    /// Returns the host path of the container's `/etc/hosts`. Returns `None` if the container does
+    /// not exist, or if it mounts its own file there.
     pub(super) async fn find_hosts_file(
         &self,
         container: &str,
@@ -243,11 +244,12 @@ impl DockerRuntime {
     }
 }
 
-/// Keeps other `local` members from creating networks. Docker 20.10 accepts concurrent requests for the same
-/// name, and then rejects every use of that name as ambiguous.
+/// Keeps other `local` members from creating networks. Docker 20.10 accepts concurrent requests for
+/// the same name, and then rejects every use of that name as ambiguous.
 ///
-/// Returns `None` if the lock file is unusable. Most hosts have only one member, so a full disk must not keep
-/// tasks from starting. Fails if another member holds the lock for longer than [`LOCK_TIMEOUT`].
+/// Returns `None` if the lock file is unusable. Most hosts have only one member, so a full disk
+/// must not keep tasks from starting. Fails if another member holds the lock for longer than
+/// [`LOCK_TIMEOUT`].
 async fn lock_networks(path: &Path) -> Result<Option<FileLock>, SystemError> {
     let lock = async {
         if let Some(directory) = path.parent() {
@@ -280,9 +282,9 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerE
 
 /// Recreates a network so that containers use only half of its addresses.
 ///
-/// This takes two steps, because the engine accepts an IP range only together with a subnet, and only the
-/// engine knows which subnets are free. Returns `false` if another network took the subnet in between. The
-/// network then has a new subnet, and the caller should try again.
+/// This takes two steps, because the engine accepts an IP range only together with a subnet, and
+/// only the engine knows which subnets are free. Returns `false` if another network took the subnet
+/// in between. The network then has a new subnet, and the caller should try again.
 async fn reserve_gateway_addresses(
     engine: &Engine,
     name: &str,

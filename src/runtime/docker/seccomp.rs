@@ -1,5 +1,5 @@
-//! Writes seccomp profiles to temporary files. A revision contains a profile's text, but the Docker CLI needs a
-//! path.
+//! Writes seccomp profiles to temporary files. A revision contains a profile's text, but the Docker
+//! CLI needs a path.
 
 use std::io::Write as _;
 
@@ -7,8 +7,8 @@ use raptor_model::service::{SECCOMP_FLAG, ServiceSpec};
 use raptor_sys::error::SystemError;
 use tempfile::NamedTempFile;
 
-/// Replaces each inline seccomp profile in `arguments` by the path of a temporary file. The caller must keep the
-/// returned files until the container has been created.
+/// Replaces each inline seccomp profile in `arguments` by the path of a temporary file. The caller
+/// must keep the returned files until the container has been created.
 pub(super) fn write_profiles(
     arguments: &mut [String],
     service: &ServiceSpec,

@@ -1,5 +1,5 @@
-//! Converts the engine's description of a container into a task's status, and defines the labels that identify
-//! a task.
+//! Converts the engine's description of a container into a task's status, and defines the labels
+//! that identify a task.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,12 +20,13 @@ pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
 pub(super) const REVISION_LABEL: &str = "raptor.revision";
 pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
-/// The label that stores a task's [`ReadinessCheck`] as JSON, so that a restarted agent can resume its health checks.
+/// The label that stores a task's [`ReadinessCheck`] as JSON, so that a restarted agent can resume
+/// its health checks.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 /// The label that stores [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
-/// The label that lists, separated by spaces, the networks from which this task may reach the cloud's metadata
-/// service.
+/// The label that lists, separated by spaces, the networks from which this task may reach the
+/// cloud's metadata service.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
 /// The health check and ports by which raptor decides whether a container is ready.
@@ -33,8 +34,8 @@ pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 #[serde(default)]
 pub(super) struct ReadinessCheck {
     pub(super) check: Healthcheck,
-    /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must accept
-    /// connections.
+    /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must
+    /// accept connections.
     pub(super) port: Option<u16>,
     pub(super) other_ports: Vec<u16>,
 }
@@ -52,7 +53,8 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default)]
     network_settings: NetworkSettings,
-    /// The ports on which the container listens. The engine does not report these; raptor reads them from `/proc`.
+    /// The ports on which the container listens. The engine does not report these; raptor reads
+    /// them from `/proc`.
     #[serde(skip)]
     pub(super) open_ports: Vec<u16>,
     /// Whether the container was still running when its host lost power.
@@ -123,7 +125,8 @@ struct Network {
     gateway: String,
 }
 
-/// Deserialises `null` as the type's default, because the engine writes `null` for empty lists and maps.
+/// Deserialises `null` as the type's default, because the engine writes `null` for empty lists and
+/// maps.
 pub(super) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -162,7 +165,8 @@ impl Container {
         self.config.tty
     }
 
-    /// Returns the time of the container's last start, unparsed. It serves to tell one run from the next.
+    /// Returns the time of the container's last start, unparsed. It serves to tell one run from the
+    /// next.
     pub(super) fn raw_start_time(&self) -> &str {
         &self.state.started_at
     }
@@ -172,8 +176,8 @@ impl Container {
         time(self.raw_start_time()).map_or(Duration::MAX, |start| now.since(start))
     }
 
-    /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine
-    /// does.
+    /// Returns whether the container's main process still exists. The kernel knows of an exit
+    /// before the engine does.
     pub(super) fn has_process(&self) -> bool {
         !i32::try_from(self.state.pid).is_ok_and(process::is_gone)
     }
@@ -183,22 +187,24 @@ impl Container {
         label.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
     }
 
-    /// Returns the container's IP address, preferring IPv4. With host networking, this is the loopback address.
+    /// Returns the container's IP address, preferring IPv4. With host networking, this is the
+    /// loopback address.
     fn address(&self) -> Option<IpAddr> {
         if self.host_config.network_mode == "host" {
             return Some(Ipv4Addr::LOCALHOST.into());
         }
         let networks = &self.network_settings.networks;
         let addresses = |pick: fn(&Network) -> &String| {
-            // Prefer a network with a default gateway, because responses to clients leave through the first
-            // such network.
+            // Prefer a network with a default gateway, because responses to clients leave through
+            // the first such network.
             let routed = networks.values().filter(|network| !network.gateway.is_empty());
             routed.chain(networks.values()).find_map(|network| pick(network).parse().ok())
         };
         addresses(|network| &network.ipv4).or_else(|| addresses(|network| &network.ipv6))
     }
 
-    /// Returns the address at which this host reaches each of the container's ports, keyed by container port.
+    /// Returns the address at which this host reaches each of the container's ports, keyed by
+    /// container port.
     pub(super) fn port_addresses(&self) -> BTreeMap<u16, SocketAddr> {
         let Some(address) = self.address() else { return BTreeMap::new() };
 
@@ -213,13 +219,14 @@ impl Container {
         ports.into_iter().map(|port| (port, SocketAddr::new(address, port))).collect()
     }
 
-    /// Returns the PID of a process in the container's network namespace. Returns `None` if the container is not
-    /// running or uses host networking.
+    /// Returns the PID of a process in the container's network namespace. Returns `None` if the
+    /// container is not running or uses host networking.
     pub(super) fn network_namespace_pid(&self) -> Option<u32> {
         Some(self.state.pid).filter(|pid| *pid != 0 && self.host_config.network_mode != "host")
     }
 
-    /// Returns the PID of the container's main process if the container is running with host networking.
+    /// Returns the PID of the container's main process if the container is running with host
+    /// networking.
     pub(super) fn host_network_pid(&self) -> Option<i32> {
         let pid = i32::try_from(self.state.pid).ok();
         pid.filter(|pid| *pid != 0 && self.host_config.network_mode == "host")
@@ -229,7 +236,8 @@ impl Container {
         u64::try_from(self.host_config.memory).ok().filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the facts needed to measure this container's resource usage, or `None` if it lacks raptor's labels.
+    /// Returns the facts needed to measure this container's resource usage, or `None` if it lacks
+    /// raptor's labels.
     pub(super) fn summary(&self) -> Option<ContainerSummary> {
         let network_mode = &self.host_config.network_mode;
         Some(ContainerSummary {
@@ -241,9 +249,9 @@ impl Container {
         })
     }
 
-    /// Marks an exit that was caused by a shutdown or crash of the host, given the time at which the engine
-    /// started. Servers exit with status 0 when their host shuts down, which would otherwise look like finished
-    /// work.
+    /// Marks an exit that was caused by a shutdown or crash of the host, given the time at which
+    /// the engine started. Servers exit with status 0 when their host shuts down, which would
+    /// otherwise look like finished work.
     pub(super) fn mark_exit_before_engine_start(&mut self, started_at: Timestamp) {
         let is_earlier = time(&self.state.finished_at).is_some_and(|end| end < started_at);
         if self.state.status == "exited" && self.state.exit_code == 0 && is_earlier {
@@ -254,7 +262,8 @@ impl Container {
         self.lost_power = self.state.exit_code == 255 && began_earlier && !is_earlier;
     }
 
-    /// Marks an exit with status 0 as caused by a stop signal, so that it does not count as finished work.
+    /// Marks an exit with status 0 as caused by a stop signal, so that it does not count as
+    /// finished work.
     pub(super) fn mark_stopped_by_signal(&mut self) {
         if self.state.status == "exited" && self.state.exit_code == 0 {
             "it was stopped manually".clone_into(&mut self.state.error);
@@ -274,7 +283,8 @@ impl Container {
             );
             return TaskExit { reason, at, ..TaskExit::default() };
         }
-        // A reboot removes the pinned mounts, and a pinned mount stops working once a task has deleted its file.
+        // A reboot removes the pinned mounts, and a pinned mount stops working once a task has
+        // deleted its file.
         if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
             let reason = Some("it is waiting for the agent to mount its paths again".to_owned());
             return TaskExit { reason, at, ..TaskExit::default() };
@@ -292,10 +302,12 @@ impl Container {
         }
     }
 
-    /// Returns the status of the task in this container, or `None` if the container lacks raptor's labels.
+    /// Returns the status of the task in this container, or `None` if the container lacks raptor's
+    /// labels.
     pub(super) fn status(&self, health: Health) -> Option<TaskStatus> {
         let phase = match self.state.status.as_str() {
-            // A container that failed to start also has the state `created`, but with a non-zero exit code.
+            // A container that failed to start also has the state `created`, but with a non-zero
+            // exit code.
             "created" if self.is_never_started() => TaskPhase::Starting,
             "running" | "paused" => TaskPhase::Running,
             "restarting" => TaskPhase::Restarting { exit: self.exit() },

@@ -1,4 +1,5 @@
-//! Assigns free ports to a process task, finds out where it really listens, and checks whether it is ready.
+//! Assigns free ports to a process task, finds out where it really listens, and checks whether it
+//! is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, ready};
@@ -48,12 +49,14 @@ impl Checks {
         pending::<()>().await;
     }
 
-    /// Sends a result to the supervisor. Sending cannot fail, because the receiver outlives the checks.
+    /// Sends a result to the supervisor. Sending cannot fail, because the receiver outlives the
+    /// checks.
     fn notify(&self, change: CheckUpdate) {
         let _ = self.notify.send(change);
     }
 
-    /// Returns whether the task has no health check, so that its readiness depends only on its ports.
+    /// Returns whether the task has no health check, so that its readiness depends only on its
+    /// ports.
     fn needs_only_port(&self) -> bool {
         let check = &self.spec.service.healthcheck;
         matches!(check.test, HealthTest::Default | HealthTest::Disabled)
@@ -113,8 +116,8 @@ impl Checks {
     }
 
     async fn succeeds(&self, argv: &[String]) -> bool {
-        // Look the user up again: `self.user` is `None` if the account is gone, and the check must not then run
-        // as root.
+        // Look the user up again: `self.user` is `None` if the account is gone, and the check must
+        // not then run as root.
         let Ok(user) = User::of(&self.spec.service) else { return false };
         let command = program::build_task_command(
             &self.directory,
@@ -153,7 +156,8 @@ pub(crate) fn declared_ports(service: &ServiceSpec) -> BTreeSet<u16> {
     published.chain(service.expose.iter().copied()).collect()
 }
 
-/// Maps each of `targets` to a free port on this host, reusing the assignment in `before` where it is still free.
+/// Maps each of `targets` to a free port on this host, reusing the assignment in `before` where it
+/// is still free.
 pub(super) fn assign_ports(
     targets: &BTreeSet<u16>,
     before: &BTreeMap<u16, u16>,
@@ -179,8 +183,9 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Returns the address at which the process group `group` accepts connections for the declared port `target`.
-/// Tries the assigned port `given` first, and then `target` itself, in case the task ignores the assignment.
+/// Returns the address at which the process group `group` accepts connections for the declared port
+/// `target`. Tries the assigned port `given` first, and then `target` itself, in case the task
+/// ignores the assignment.
 pub(super) async fn find_listener(
     group: i32,
     user: Option<&User>,
@@ -190,9 +195,11 @@ pub(super) async fn find_listener(
     for port in [given, target] {
         for ip in LOOPBACK {
             let address = SocketAddr::new(ip, port);
-            // An unrelated process may listen on a well-known port, so also check who owns the socket.
+            // An unrelated process may listen on a well-known port, so also check who owns the
+            // socket.
             if accepts_connections(address).await && listens(group, user, port) {
-                // Retry IPv4, which may have opened since the first attempt, because more clients can reach it.
+                // Retry IPv4, which may have opened since the first attempt, because more clients
+                // can reach it.
                 let ipv4 = SocketAddr::new(LOOPBACK[0], port);
                 return Some(if address != ipv4 && accepts_connections(ipv4).await {
                     ipv4

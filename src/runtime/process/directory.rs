@@ -1,4 +1,5 @@
-//! The directory of a process task. The agent and the supervisor communicate only through it, so either may crash.
+//! The directory of a process task. The agent and the supervisor communicate only through it, so
+//! either may crash.
 //!
 //! | file | content | written by |
 //! |---|---|---|
@@ -36,7 +37,8 @@ use tokio::net::UnixDatagram;
 
 use crate::{TaskErrorCause, volume_name};
 
-/// The maximum size in bytes of a JSON file in a task's directory. A revision has at most a few hundred kilobytes.
+/// The maximum size in bytes of a JSON file in a task's directory. A revision has at most a few
+/// hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
 /// The size in bytes of a preallocated spare file, which lets a JSON file be replaced on a full
@@ -59,7 +61,8 @@ pub struct TaskDirectory {
 #[serde(default)]
 pub(super) struct ProcessState {
     pub(super) phase: TaskPhase,
-    /// Whether a supervisor has attempted to start the task. It may have been killed before it recorded the PID.
+    /// Whether a supervisor has attempted to start the task. It may have been killed before it
+    /// recorded the PID.
     pub(super) has_started: bool,
     pub(super) health: Health,
     pub(super) restarts: u32,
@@ -92,7 +95,8 @@ impl ProcessState {
     }
 }
 
-/// A PID together with the process's start time, which identifies the process even if the PID is reused.
+/// A PID together with the process's start time, which identifies the process even if the PID is
+/// reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessIdentity {
     pub(super) pid: i32,
@@ -106,7 +110,8 @@ pub(super) struct StopRequest {
     pub(super) grace_ms: u64,
 }
 
-/// The lock that marks this process as a task's supervisor. The kernel releases it when the process exits.
+/// The lock that marks this process as a task's supervisor. The kernel releases it when the process
+/// exits.
 #[derive(Debug)]
 pub(super) struct SupervisorLock {
     _file: File,
@@ -123,7 +128,8 @@ impl TaskDirectory {
         Self::new(tasks.join(id.to_string()))
     }
 
-    /// Creates a task's directory atomically. `prepare` is called to populate the working directory in it.
+    /// Creates a task's directory atomically. `prepare` is called to populate the working directory
+    /// in it.
     pub(super) fn create<E: From<FileError>>(
         tasks: &Path,
         spec: &TaskSpec,
@@ -196,7 +202,8 @@ impl TaskDirectory {
         self.read("task.json")
     }
 
-    /// Returns whether the task must wait for the agent to rewrite its secrets, which a reboot has erased.
+    /// Returns whether the task must wait for the agent to rewrite its secrets, which a reboot has
+    /// erased.
     pub(super) fn awaits_secrets(&self) -> bool {
         let Ok(spec) = self.spec() else { return false };
         let mut paths = spec.secrets.iter().chain(&spec.secret_variables);
@@ -206,15 +213,16 @@ impl TaskDirectory {
     /// Replaces each symlink to a single project file in the working directory with a copy, unless
     /// a service writes that file.
     ///
-    /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may
-    /// be unable to read the original. The supervisor does the copying, because a sandboxed agent may be unable
-    /// to read it too.
+    /// Interpreters such as Python look for sibling files next to a symlink's target, and the
+    /// task's user may be unable to read the original. The supervisor does the copying, because a
+    /// sandboxed agent may be unable to read it too.
     pub(super) fn replace_links_with_copies(&self, spec: &TaskSpec) -> io::Result<()> {
         let work_lock = File::open(self.working_directory())?;
         if work_lock.metadata()?.uid() == geteuid().as_raw() {
             work_lock.lock()?;
         }
-        // Once the task's user owns the directory, that user could redirect root's writes with symlinks.
+        // Once the task's user owns the directory, that user could redirect root's writes with
+        // symlinks.
         if work_lock.metadata()?.uid() != geteuid().as_raw() {
             return Ok(());
         }
@@ -237,12 +245,14 @@ impl TaskDirectory {
         Ok(())
     }
 
-    /// Returns the home directory of the task's member. A task's directory is `HOME/services/tasks/ID`.
+    /// Returns the home directory of the task's member. A task's directory is
+    /// `HOME/services/tasks/ID`.
     pub(super) fn member_home(&self) -> &Path {
         self.path.ancestors().nth(3).unwrap_or(&self.path)
     }
 
-    /// Fails if the directory of one of the task's volumes has disappeared since the task was created.
+    /// Fails if the directory of one of the task's volumes has disappeared since the task was
+    /// created.
     pub(super) fn check_volumes(&self, spec: &TaskSpec) -> io::Result<()> {
         for mount in &spec.service.mounts {
             if let MountSource::Volume { name, subpath: None } = &mount.source
@@ -258,7 +268,8 @@ impl TaskDirectory {
         Ok(())
     }
 
-    /// Returns the state that the supervisor last wrote, or the state of a new task if there is none.
+    /// Returns the state that the supervisor last wrote, or the state of a new task if there is
+    /// none.
     pub(super) fn state(&self) -> ProcessState {
         self.read("state.json").unwrap_or_default()
     }
@@ -288,7 +299,8 @@ impl TaskDirectory {
             return Err(error);
         }
 
-        // The PID comes from the kernel's record of the lock, so the signal cannot reach an unrelated process.
+        // The PID comes from the kernel's record of the lock, so the signal cannot reach an
+        // unrelated process.
         if let Some(pid) = self.supervisor_pid() {
             let _ = rustix::process::kill_process(pid, Signal::TERM);
         }
@@ -325,15 +337,15 @@ impl TaskDirectory {
         }
     }
 
-    /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must not call this,
-    /// because closing the file would release its lock.
+    /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must
+    /// not call this, because closing the file would release its lock.
     pub(super) fn supervisor_pid(&self) -> Option<Pid> {
         let file = OpenOptions::new().write(true).open(self.path.join("supervisor.lock")).ok()?;
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
 
-    /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed agent may not
-    /// delete, such as those of other users, are left there.
+    /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed
+    /// agent may not delete, such as those of other users, are left there.
     pub fn removal_path(&self) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"))
@@ -358,7 +370,8 @@ impl TaskDirectory {
         Ok(serde_json::from_slice(&bytes)?)
     }
 
-    /// Replaces a JSON file atomically, but without `fsync`: after a power failure, no task is running anyway.
+    /// Replaces a JSON file atomically, but without `fsync`: after a power failure, no task is
+    /// running anyway.
     fn write(&self, name: &str, value: &impl Serialize) -> Result<(), FileError> {
         let path = self.path.join(name);
         let staging = self.path.join(format!("{name}.new"));
@@ -371,8 +384,8 @@ impl TaskDirectory {
         self.path.join(format!("{name}.spare"))
     }
 
-    /// Replaces a JSON file on a full disk, by overwriting and renaming its preallocated spare. This works once per
-    /// file.
+    /// Replaces a JSON file on a full disk, by overwriting and renaming its preallocated spare.
+    /// This works once per file.
     fn write_with_spare(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let mut spare = OpenOptions::new().write(true).open(self.spare(name))?;
         spare.write_all(&to_json(value))?;
@@ -386,8 +399,8 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(content)
 }
 
-/// Returns whether a reboot has erased a path on a memory file system, even if another user has since recreated
-/// it.
+/// Returns whether a reboot has erased a path on a memory file system, even if another user has
+/// since recreated it.
 fn is_lost(path: &Path) -> bool {
     let is_foreign = |link: &Path| link.is_symlink() && memory_directory::find(link).is_none();
     !path.exists() || path.parent().is_some_and(is_foreign)
@@ -404,14 +417,16 @@ pub(super) fn read_secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<Stri
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// Serialises `value` to JSON. This cannot fail for the types in this module, whose map keys are valid JSON keys.
+/// Serialises `value` to JSON. This cannot fail for the types in this module, whose map keys are
+/// valid JSON keys.
 fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
 const CHANGES_SOCKET: &str = "changes.sock";
 
-/// Notifies the agent that a task's state has changed. Errors are ignored, because there may be no agent running.
+/// Notifies the agent that a task's state has changed. Errors are ignored, because there may be no
+/// agent running.
 pub(super) fn notify_agent(directory: &TaskDirectory) {
     let Some(tasks) = directory.path().parent() else { return };
     let send = || {
@@ -424,15 +439,16 @@ pub(super) fn notify_agent(directory: &TaskDirectory) {
     let _: io::Result<usize> = send();
 }
 
-/// Binds the socket on which supervisors announce changes, replacing the socket of an earlier agent.
+/// Binds the socket on which supervisors announce changes, replacing the socket of an earlier
+/// agent.
 pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
     let path = tasks.join(CHANGES_SOCKET);
     let _ = std::fs::remove_file(&path);
     UnixDatagram::bind(SocketPath::new(&path)?.as_path())
 }
 
-/// Populates the working directory `work` with a symlink or directory for each mount. Named volumes are
-/// directories inside `volumes`.
+/// Populates the working directory `work` with a symlink or directory for each mount. Named volumes
+/// are directories inside `volumes`.
 pub(super) fn populate_working_directory(
     work: &Path,
     volumes: &Path,
@@ -465,15 +481,16 @@ pub(super) fn populate_working_directory(
     Ok(())
 }
 
-/// Returns whether [`TaskDirectory::replace_links_with_copies`] gives the task its own copy of this mount.
+/// Returns whether [`TaskDirectory::replace_links_with_copies`] gives the task its own copy of this
+/// mount.
 pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
     let source = spec.carried.get(&mount.target);
     !matches!(mount.source, MountSource::Project { is_written: true, .. })
         && source.is_some_and(|source| source.symlink_metadata().is_ok_and(|found| found.is_file()))
 }
 
-/// Returns the host path behind a mount, or `None` if the mount is a new, empty directory (tmpfs or unnamed
-/// volume).
+/// Returns the host path behind a mount, or `None` if the mount is a new, empty directory (tmpfs or
+/// unnamed volume).
 pub(super) fn mount_source(
     volumes: &Path,
     spec: &TaskSpec,

@@ -1,5 +1,6 @@
-//! Writes and reads the log of a process task: the files `log/1`, `log/2` and so on, with a timestamp on each
-//! line. The supervisor writes and rotates the files, and the agent can follow them as they grow.
+//! Writes and reads the log of a process task: the files `log/1`, `log/2` and so on, with a
+//! timestamp on each line. The supervisor writes and rotates the files, and the agent can follow
+//! them as they grow.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -41,8 +42,8 @@ struct OutputPipe {
 impl LogCopier {
     pub(super) fn open(directory: &TaskDirectory) -> io::Result<Self> {
         let open = |name: &str, stream| {
-            // Open for writing too, so that the pipe does not reach end-of-file each time the task's process
-            // exits.
+            // Open for writing too, so that the pipe does not reach end-of-file each time the
+            // task's process exits.
             let file = File::options().read(true).write(true).open(directory.path().join(name))?;
             let pipe = Receiver::from_file(file)?;
             io::Result::Ok(OutputPipe { pipe, stream, line: Vec::new() })
@@ -73,7 +74,8 @@ impl LogCopier {
     /// Copies the output that remains in the pipes after the task has exited.
     pub(super) fn finish(&mut self) {
         for output in [&mut self.stdout, &mut self.stderr] {
-            // Read directly, because `try_read` returns nothing until tokio has noticed that the pipe is readable.
+            // Read directly, because `try_read` returns nothing until tokio has noticed that the
+            // pipe is readable.
             output.copy(&mut self.log, |pipe, chunk| Ok(rustix::io::read(pipe, chunk)?));
             output.end_line(&mut self.log);
         }
@@ -114,7 +116,8 @@ impl OutputPipe {
     }
 }
 
-/// Appends a timestamped line to the log. If the disk is full, the line is dropped and the task keeps running.
+/// Appends a timestamped line to the log. If the disk is full, the line is dropped and the task
+/// keeps running.
 fn append(log: &mut LogWriter, stream: LogStream, text: &[u8]) {
     let stream = match stream {
         LogStream::Stdout => "out",
@@ -138,8 +141,8 @@ struct LogReader {
     rest: Vec<u8>,
 }
 
-/// Streams the lines of a log that has the format of a task's log but never finishes, such as a gateway's
-/// access log.
+/// Streams the lines of a log that has the format of a task's log but never finishes, such as a
+/// gateway's access log.
 pub fn stream_endless_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
     spawn(async move {
@@ -150,7 +153,8 @@ pub fn stream_endless_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver
     receiver
 }
 
-/// Sends the task's log lines that match `query`, until the log is exhausted or the receiver is dropped.
+/// Sends the task's log lines that match `query`, until the log is exhausted or the receiver is
+/// dropped.
 pub(super) async fn send_lines(
     directory: &TaskDirectory,
     query: LogQuery,
@@ -183,7 +187,8 @@ async fn send_until(
     };
     loop {
         let is_next_there = file_path(directory, reader.number + 1).exists();
-        // Only the newest file is written to. If the next file already existed, this one is therefore complete.
+        // Only the newest file is written to. If the next file already existed, this one is
+        // therefore complete.
         while let Some(found) = reader.read()? {
             for line in found.into_iter().filter(|line| query.since.is_none_or(|at| line.at >= at))
             {
@@ -209,7 +214,8 @@ async fn send_until(
 }
 
 impl LogReader {
-    /// Opens a log at its oldest line, or at its last `tail` lines. Returns `None` if there are no log files.
+    /// Opens a log at its oldest line, or at its last `tail` lines. Returns `None` if there are no
+    /// log files.
     fn open(directory: &Path, tail: Option<usize>) -> io::Result<Option<Self>> {
         let numbers = file_numbers(directory);
         let mut missing = tail.unwrap_or(usize::MAX);
@@ -251,8 +257,8 @@ impl LogReader {
     }
 }
 
-/// Returns the offset at which the last `missing` lines of `file` begin, and subtracts the lines found from
-/// `missing`.
+/// Returns the offset at which the last `missing` lines of `file` begin, and subtracts the lines
+/// found from `missing`.
 fn tail_start(file: &File, missing: &mut usize) -> io::Result<u64> {
     let mut chunk = vec![0; READ_SIZE];
     let mut end = file.metadata()?.len();
@@ -280,7 +286,8 @@ fn tail_start(file: &File, missing: &mut usize) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Parses a log line of the form `TIME out|err TEXT`. Returns `None` if a full disk or a crash has damaged it.
+/// Parses a log line of the form `TIME out|err TEXT`. Returns `None` if a full disk or a crash has
+/// damaged it.
 fn parse(line: &[u8]) -> Option<LogLine> {
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let at = std::str::from_utf8(parts.next()?).ok()?;

@@ -1,4 +1,5 @@
-//! Runtime plug-ins: executables that wrap the commands of a process task (`docs/guides/runtime-plugins.md`, decision 57).
+//! Runtime plug-ins: executables that wrap the commands of a process task
+//! (`docs/guides/runtime-plugins.md`, decision 57).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -17,10 +18,12 @@ use crate::process::directory::{TaskDirectory, is_copied, mount_source};
 const PREFIX: &str = "raptor-runtime-";
 const PROTOCOL: &str = "1";
 
-/// The environment variables, besides `LD_*`, that control which code a shell script or a binary loads.
+/// The environment variables, besides `LD_*`, that control which code a shell script or a binary
+/// loads.
 const LOADER_VARIABLES: [&str; 4] = ["PATH", "BASH_ENV", "GCONV_PATH", "LOCPATH"];
 
-/// The maximum number of plug-ins. It is limited because their names are part of every report of the member.
+/// The maximum number of plug-ins. It is limited because their names are part of every report of
+/// the member.
 const PLUGINS_MAX: usize = 32;
 
 /// The kind of command that a plug-in is asked to run, which is passed as its first argument.
@@ -28,7 +31,8 @@ const PLUGINS_MAX: usize = 32;
 pub(super) enum PluginAction {
     /// The plug-in starts the service's main command.
     Run,
-    /// The plug-in runs an extra command in the task: a health check, a lifecycle hook or `service exec`.
+    /// The plug-in runs an extra command in the task: a health check, a lifecycle hook or
+    /// `service exec`.
     Exec,
 }
 
@@ -36,7 +40,8 @@ pub(super) fn directory(home: &Path) -> PathBuf {
     home.join("runtimes")
 }
 
-/// Returns the names of the usable runtime plug-ins that are installed in the member's home directory `home`.
+/// Returns the names of the usable runtime plug-ins that are installed in the member's home
+/// directory `home`.
 pub fn enabled_plugins(home: &Path) -> BTreeSet<Name> {
     let entries = fs::read_dir(directory(home)).into_iter().flatten().flatten();
     entries
@@ -62,7 +67,8 @@ fn find(home: &Path, name: &Name) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the command line that runs `argv` through the plug-in `name`, and adapts the task's `environment`.
+/// Returns the command line that runs `argv` through the plug-in `name`, and adapts the task's
+/// `environment`.
 pub(super) fn wrap_command_line(
     directory: &TaskDirectory,
     spec: &TaskSpec,
@@ -78,7 +84,8 @@ pub(super) fn wrap_command_line(
     let mut wrapped =
         vec![find(directory.member_home(), name)?.display().to_string(), action.to_owned()];
 
-    // With `PATH: node_modules/.bin`, the task could plant a binary that the plug-in runs outside its sandbox.
+    // With `PATH: node_modules/.bin`, the task could plant a binary that the plug-in runs outside
+    // its sandbox.
     let loader_settings: Vec<String> = environment
         .extract_if(.., |key, _| key.starts_with("LD_") || LOADER_VARIABLES.contains(&key.as_str()))
         .map(|(key, value)| format!("{key}={value}"))
@@ -94,11 +101,11 @@ pub(super) fn wrap_command_line(
     Ok(wrapped)
 }
 
-/// Replaces [`OWN_BINARY`] at the start of `argv` by the path of an inherited descriptor, which the caller
-/// must keep open.
+/// Replaces [`OWN_BINARY`] at the start of `argv` by the path of an inherited descriptor, which the
+/// caller must keep open.
 ///
-/// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started, [`OWN_BINARY`] refers to
-/// another binary.
+/// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started,
+/// [`OWN_BINARY`] refers to another binary.
 pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>> {
     let Some(program) = argv.first_mut().filter(|program| *program == OWN_BINARY) else {
         return Ok(None);
@@ -108,8 +115,8 @@ pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>
     Ok(Some(binary))
 }
 
-/// Fails if the mount source passes through a symlink, which another task could have planted to redirect this
-/// mount.
+/// Fails if the mount source passes through a symlink, which another task could have planted to
+/// redirect this mount.
 fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
     let mut parts = source
         .ancestors()
@@ -123,9 +130,11 @@ fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the value of `RAPTOR_MOUNTS`: one line of `ro PATH` or `rw PATH` for each path that the task needs.
+/// Returns the value of `RAPTOR_MOUNTS`: one line of `ro PATH` or `rw PATH` for each path that the
+/// task needs.
 fn mount_list(directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<String> {
-    // The links in the working directory lead to the same paths, but the task can replace those links.
+    // The links in the working directory lead to the same paths, but the task can replace those
+    // links.
     let volumes = directory.member_home().join("volumes");
     let mut mounts = String::new();
     for mount in spec.service.mounts.iter().filter(|mount| !is_copied(spec, mount)) {

@@ -1,4 +1,5 @@
-//! Starts, adopts and signals the main process of a process task, and builds its command and environment.
+//! Starts, adopts and signals the main process of a process task, and builds its command and
+//! environment.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -20,12 +21,14 @@ use crate::process::directory::{ProcessIdentity, TaskDirectory, read_secret_vari
 use crate::process::plugin::{self, PluginAction};
 use crate::process::user::{User, holds_as_self_or_user, run_as};
 
-/// The environment variable that holds the task's directory. A new supervisor finds the task's processes by it.
+/// The environment variable that holds the task's directory. A new supervisor finds the task's
+/// processes by it.
 const TASK_VARIABLE: &str = "RAPTOR_TASK";
-/// The environment variable that holds the directory with the task's secrets. The name is the one systemd uses.
+/// The environment variable that holds the directory with the task's secrets. The name is the one
+/// systemd uses.
 const SECRETS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
-/// The variables that a task inherits from the agent. Other variables are withheld, as they may hold cluster
-/// secrets.
+/// The variables that a task inherits from the agent. Other variables are withheld, as they may
+/// hold cluster secrets.
 const INHERITED: [&str; 9] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
@@ -85,8 +88,8 @@ fn substitute_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> 
     }
 }
 
-/// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it
-/// as `user`.
+/// Builds a command that runs `argv` in the task's working directory and environment. The caller
+/// must spawn it as `user`.
 pub(super) fn build_task_command(
     directory: &TaskDirectory,
     spec: &TaskSpec,
@@ -116,9 +119,11 @@ pub(super) fn build_task_command(
     Ok(command)
 }
 
-/// Replaces `error` with a clearer one if the program of `command` is in no directory of its `PATH`.
+/// Replaces `error` with a clearer one if the program of `command` is in no directory of its
+/// `PATH`.
 ///
-/// `execvp` reports "Permission denied" in that case if the task's user may not search one of the directories.
+/// `execvp` reports "Permission denied" in that case if the task's user may not search one of the
+/// directories.
 pub(super) fn explain_spawn_error(command: &std::process::Command, error: io::Error) -> io::Error {
     let program = command.get_program();
     let path = command.get_envs().find(|(name, _)| *name == "PATH").and_then(|(_, value)| value);
@@ -168,8 +173,8 @@ impl MainProcess {
         Ok(Self { record: ProcessIdentity { pid, start_ticks }, child: Some(child) })
     }
 
-    /// Finds the main process that an earlier supervisor started, or returns `None` if it is not running.
-    /// `record` is `None` if that supervisor died before it recorded the PID.
+    /// Finds the main process that an earlier supervisor started, or returns `None` if it is not
+    /// running. `record` is `None` if that supervisor died before it recorded the PID.
     pub(super) fn adopt(
         directory: &TaskDirectory,
         user: Option<&User>,
@@ -196,8 +201,8 @@ impl MainProcess {
         Some(Self { record, child: None })
     }
 
-    /// Waits for the process to exit. Returns its exit code, or 128 plus the number of the signal that killed it.
-    /// Returns `None` for an adopted process, whose status is not available.
+    /// Waits for the process to exit. Returns its exit code, or 128 plus the number of the signal
+    /// that killed it. Returns `None` for an adopted process, whose status is not available.
     pub(super) async fn wait(&mut self) -> Option<i32> {
         if let Some(child) = &mut self.child {
             let status = child.wait().await.ok()?;
@@ -208,8 +213,8 @@ impl MainProcess {
         None
     }
 
-    /// Sends `signal` to the main process only, as Docker does, and leaves it to that process to stop its
-    /// children.
+    /// Sends `signal` to the main process only, as Docker does, and leaves it to that process to
+    /// stop its children.
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.record.pid)
             && !self.is_id_reused()
@@ -218,7 +223,8 @@ impl MainProcess {
         }
     }
 
-    /// Sends `signal` to the whole process group, because sandboxes such as bubblewrap do not forward signals.
+    /// Sends `signal` to the whole process group, because sandboxes such as bubblewrap do not
+    /// forward signals.
     pub(super) fn signal_group(&self, signal: Signal) {
         if !self.is_id_reused()
             && let Some(group) = ProcessGroup::led_by(self.record.pid)
@@ -232,8 +238,8 @@ impl MainProcess {
             .is_some_and(|stat| stat.start_ticks != self.record.start_ticks)
     }
 
-    /// Terminates the rest of the process group after the main process has exited: with SIGTERM until
-    /// `deadline`, and then with SIGKILL.
+    /// Terminates the rest of the process group after the main process has exited: with SIGTERM
+    /// until `deadline`, and then with SIGKILL.
     pub(super) async fn terminate_group(&self, deadline: Instant) {
         let Some(group) = ProcessGroup::led_by(self.record.pid) else { return };
         if self.is_id_reused() || group.is_empty() {
@@ -246,8 +252,8 @@ impl MainProcess {
     }
 }
 
-/// Kills the task's processes that have left its process group, as happens when a container exits. They are
-/// recognised by their environment.
+/// Kills the task's processes that have left its process group, as happens when a container exits.
+/// They are recognised by their environment.
 pub(super) fn kill_strays(directory: &TaskDirectory, user: Option<&User>) {
     /// How often to repeat the search, because a process may fork before it is killed.
     const ROUNDS_MAX: usize = 10;
@@ -263,8 +269,8 @@ pub(super) fn kill_strays(directory: &TaskDirectory, user: Option<&User>) {
     }
 }
 
-/// Opens one of the task's named pipes for its output. The pipe is also opened for reading, so that without a
-/// supervisor the task blocks instead of receiving `SIGPIPE`.
+/// Opens one of the task's named pipes for its output. The pipe is also opened for reading, so that
+/// without a supervisor the task blocks instead of receiving `SIGPIPE`.
 fn output(directory: &TaskDirectory, name: &str) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(directory.path().join(name))
 }
@@ -278,7 +284,8 @@ pub(super) async fn wait_for_exit(pid: i32, start_ticks: u64) {
         ProcessStat::read(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.ended)
     };
     let handle = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid).ok());
-    // The pidfd is wrapped as a pipe only to wait for readability, because `AsyncFd` needs unsafe code.
+    // The pidfd is wrapped as a pipe only to wait for readability, because `AsyncFd` needs unsafe
+    // code.
     let handle = handle.and_then(|handle| Receiver::from_owned_fd_unchecked(handle).ok());
     // Check again, because the PID may have been reused before the pidfd was opened.
     if let Some(handle) = handle

@@ -1,5 +1,5 @@
-//! The supervisor process of one process task. It outlives the agent, uses little memory, and exits with its task.
-//! If a supervisor is killed, a new one adopts the running task.
+//! The supervisor process of one process task. It outlives the agent, uses little memory, and exits
+//! with its task. If a supervisor is killed, a new one adopts the running task.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -25,20 +25,21 @@ use crate::process::user::User;
 use crate::restart::RestartCounter;
 use crate::{DEFAULT_STOP_GRACE, EXIT_KILLED, NO_LEASE_EXIT_REASON};
 
-/// How often to check whether the task's directory has been deleted, which means that its machine was destroyed.
+/// How often to check whether the task's directory has been deleted, which means that its machine
+/// was destroyed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Terminate = tokio::signal::unix::Signal;
 
-/// Supervises the task in the given directory until it has exited for good. Returns at once if the task already
-/// has a supervisor.
+/// Supervises the task in the given directory until it has exited for good. Returns at once if the
+/// task already has a supervisor.
 ///
 /// # Errors
 ///
-/// Fails if signal handlers cannot be installed, or if the task's lock, specification, pipes or log cannot be
-/// opened. A failure of the task itself is recorded in its state instead.
+/// Fails if signal handlers cannot be installed, or if the task's lock, specification, pipes or log
+/// cannot be opened. A failure of the task itself is recorded in its state instead.
 pub fn supervise(directory: &Path) -> io::Result<()> {
     // This fails only if the process already leads a session, in which case it needs no new one.
     let _ = rustix::process::setsid();
@@ -47,10 +48,11 @@ pub fn supervise(directory: &Path) -> io::Result<()> {
 }
 
 async fn run(directory: TaskDirectory) -> io::Result<()> {
-    // Install the handler before taking the lock, because the agent may send SIGTERM as soon as it sees the lock.
+    // Install the handler before taking the lock, because the agent may send SIGTERM as soon as it
+    // sees the lock.
     let mut terminate = signal(SignalKind::terminate())?;
-    // The task would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss its
-    // `stop_signal`. A signal that has a handler gets its default action back in execve(2).
+    // The task would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss
+    // its `stop_signal`. A signal that has a handler gets its default action back in execve(2).
     let _handlers = [
         signal(SignalKind::hangup())?,
         signal(SignalKind::interrupt())?,
@@ -105,7 +107,8 @@ enum RunOutcome {
 }
 
 impl Supervisor {
-    /// Runs the task, restarting it as its restart policy demands. Returns the phase in which the task is left.
+    /// Runs the task, restarting it as its restart policy demands. Returns the phase in which the
+    /// task is left.
     async fn run(&mut self, terminate: &mut Terminate) -> TaskPhase {
         loop {
             let started = Instant::now();
@@ -149,8 +152,8 @@ impl Supervisor {
         self.spec.lease.as_deref().is_some_and(|path| !lease_file::is_held(path))
     }
 
-    /// Waits until the member holds the lease again or the task must stop, and then returns `None`. If SIGTERM
-    /// arrives first, returns the exit to record.
+    /// Waits until the member holds the lease again or the task must stop, and then returns `None`.
+    /// If SIGTERM arrives first, returns the exit to record.
     async fn await_lease(&mut self, terminate: &mut Terminate) -> Option<TaskExit> {
         // Without an exit code, the task would be reported as unable to start.
         let exit = TaskExit {
@@ -170,8 +173,8 @@ impl Supervisor {
         None
     }
 
-    /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task already
-    /// reports them.
+    /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task
+    /// already reports them.
     fn user(&self) -> Option<User> {
         User::of(&self.spec.service).ok().flatten()
     }
@@ -180,8 +183,9 @@ impl Supervisor {
         self.directory.stop_request().is_some() || !self.directory.exists()
     }
 
-    /// Returns the task's phase after the supervisor received SIGTERM. Without a stop request, the signal means
-    /// that the host is shutting down, so the task is marked to restart after the reboot.
+    /// Returns the task's phase after the supervisor received SIGTERM. Without a stop request, the
+    /// signal means that the host is shutting down, so the task is marked to restart after the
+    /// reboot.
     fn stopped(&self, exit: TaskExit) -> TaskPhase {
         let comes_back = self.spec.service.restart.condition != RestartCondition::Never;
         if comes_back && !self.must_stop() {
@@ -191,7 +195,8 @@ impl Supervisor {
         }
     }
 
-    /// Adopts the process of an earlier supervisor, or starts a new one. The error says why no process is running.
+    /// Adopts the process of an earlier supervisor, or starts a new one. The error says why no
+    /// process is running.
     fn adopt_or_start(&mut self) -> Result<MainProcess, RunOutcome> {
         let exit = |reason| TaskExit { reason, at: Some(now()), ..TaskExit::default() };
         if mem::take(&mut self.may_have_orphan)
@@ -211,8 +216,8 @@ impl Supervisor {
             return Err(RunOutcome::Fenced);
         }
 
-        // Record the attempt first, so that if this supervisor is killed right after the start, the next one
-        // searches for the process.
+        // Record the attempt first, so that if this supervisor is killed right after the start, the
+        // next one searches for the process.
         self.state.has_started = true;
         self.state.phase = TaskPhase::Starting;
         self.save();
@@ -222,7 +227,8 @@ impl Supervisor {
                 Some(plugin) => &format!("the runtime plug-in {plugin}"),
                 None => words.flatten().next().map_or("its command", String::as_str),
             };
-            // Apply the restart policy rather than giving up, because the binary may be installed later.
+            // Apply the restart policy rather than giving up, because the binary may be installed
+            // later.
             RunOutcome::Exited(exit(Some(format!("cannot start {name}: {error}"))))
         })?;
         self.state.program = Some(program.record);
@@ -293,8 +299,8 @@ impl Supervisor {
         }
     }
 
-    /// Sends the task its stop signal, and kills what is left of its process group after the grace period. A
-    /// further stop request can shorten that period.
+    /// Sends the task its stop signal, and kills what is left of its process group after the grace
+    /// period. A further stop request can shorten that period.
     async fn stop(&mut self, mut program: MainProcess, terminate: &mut Terminate) -> TaskExit {
         let grace = || {
             let request = self.directory.stop_request();

@@ -1,5 +1,5 @@
-//! Resolves the user that a process task runs as, grants that user access to the task's files, and acts as that
-//! user.
+//! Resolves the user that a process task runs as, grants that user access to the task's files, and
+//! acts as that user.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -33,7 +33,8 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Returns the user that the service's tasks must switch to, or `None` if they run as the agent's own user.
+    /// Returns the user that the service's tasks must switch to, or `None` if they run as the
+    /// agent's own user.
     pub(super) fn of(service: &ServiceSpec) -> io::Result<Option<Self>> {
         let is_root = geteuid().is_root();
         let default = (service.drops_root && is_root).then_some("nobody");
@@ -55,8 +56,8 @@ impl User {
         user.map(Some)
     }
 
-    /// Resolves `USER[:GROUP]` against the contents of `/etc/passwd` and `/etc/group`, as Docker does. Unlike
-    /// in Docker, a numeric user without an account does not get root's group.
+    /// Resolves `USER[:GROUP]` against the contents of `/etc/passwd` and `/etc/group`, as Docker
+    /// does. Unlike in Docker, a numeric user without an account does not get root's group.
     fn find(written: &str, passwd: &str, groups: &str) -> io::Result<Self> {
         let (user, group) = written.split_once(':').unwrap_or((written, ""));
         let unknown = |kind: &str, name: &str| {
@@ -92,8 +93,9 @@ impl User {
         })
     }
 
-    /// Makes this user the owner of the task's files, and lets the user traverse raptor's home directory to
-    /// reach them. This is done only once, because afterwards the user could redirect root with symlinks.
+    /// Makes this user the owner of the task's files, and lets the user traverse raptor's home
+    /// directory to reach them. This is done only once, because afterwards the user could redirect
+    /// root with symlinks.
     pub(super) fn grant_access(
         &self,
         directory: &TaskDirectory,
@@ -121,8 +123,8 @@ impl User {
             paths_to_reach.push(plugin::directory(home));
         }
         for path in spec.carried.values() {
-            // Stop at the volume's root: below it, a project directory has the user's own modes, and tasks may
-            // change it.
+            // Stop at the volume's root: below it, a project directory has the user's own modes,
+            // and tasks may change it.
             let volume =
                 path.ancestors().find(|ancestor| ancestor.parent() == Some(volumes.as_path()));
             if let Some(parent) = volume.or(path.parent()) {
@@ -167,8 +169,8 @@ impl User {
         self.take_ownership(&directory.working_directory())
     }
 
-    /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service may depend
-    /// on it.
+    /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service
+    /// may depend on it.
     fn check_volume(&self, volume: &Path) -> io::Result<()> {
         if run_as(Some(self), || volume.join(".").metadata()).is_ok() {
             return Ok(());
@@ -182,8 +184,8 @@ impl User {
         )))
     }
 
-    /// Makes this user the owner of the task's secrets. The directory keeps root's group, through which a
-    /// sandboxed agent can still delete the files.
+    /// Makes this user the owner of the task's secrets. The directory keeps root's group, through
+    /// which a sandboxed agent can still delete the files.
     fn take_secrets(&self, directory: &Path, service: &ServiceSpec) -> io::Result<()> {
         let lock_handle = File::open(directory)?;
         if lock_handle.metadata()?.uid() == 0 {
@@ -222,10 +224,12 @@ impl User {
         ))
     }
 
-    /// Recursively transfers the root-owned files at `path` to this user. A directory is transferred after its
-    /// contents, so that the user cannot modify it in the meantime, and an interrupted run can be resumed.
+    /// Recursively transfers the root-owned files at `path` to this user. A directory is
+    /// transferred after its contents, so that the user cannot modify it in the meantime, and an
+    /// interrupted run can be resumed.
     fn take_ownership(&self, path: &Path) -> io::Result<()> {
-        // A running task may be allowed to write to a directory of root, and replace its entries with links.
+        // A running task may be allowed to write to a directory of root, and replace its entries
+        // with links.
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         let found = handle.metadata()?;
@@ -241,8 +245,8 @@ impl User {
     }
 }
 
-/// Removes all permissions for "others" from the entries of `home`. Until a user may traverse the home directory,
-/// only its own mode protects the files that operators and scripts put there.
+/// Removes all permissions for "others" from the entries of `home`. Until a user may traverse the
+/// home directory, only its own mode protects the files that operators and scripts put there.
 fn revoke_access_of_others(home: &Path) -> io::Result<()> {
     for entry in fs::read_dir(home)?.flatten() {
         if let Ok(found) = entry.metadata()
@@ -258,13 +262,14 @@ fn revoke_access_of_others(home: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Splits the contents of passwd(5) or group(5) into the fields of each line, skipping malformed lines.
+/// Splits the contents of passwd(5) or group(5) into the fields of each line, skipping malformed
+/// lines.
 fn entries(table: &str) -> impl Iterator<Item = Vec<&str>> {
     table.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|fields| fields.len() > 3)
 }
 
-/// Runs `work` as `user` on a separate thread, so that the processes it spawns belong to that user. With
-/// `None`, runs `work` directly.
+/// Runs `work` as `user` on a separate thread, so that the processes it spawns belong to that user.
+/// With `None`, runs `work` directly.
 pub(super) fn run_as<T: Send>(
     user: Option<&User>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -290,8 +295,8 @@ pub(super) fn run_as<T: Send>(
     })
 }
 
-/// Returns whether `predicate` holds when evaluated as this process or as `user`. Inside a container, even root
-/// may be unable to inspect the processes of other users.
+/// Returns whether `predicate` holds when evaluated as this process or as `user`. Inside a
+/// container, even root may be unable to inspect the processes of other users.
 pub(super) fn holds_as_self_or_user(
     user: Option<&User>,
     predicate: impl Fn() -> bool + Sync,

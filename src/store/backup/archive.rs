@@ -1,7 +1,8 @@
 //! The backup archive: everything that is needed to restore a cluster, in one encrypted file.
 //!
-//! The file consists of `raptBKUP`, the format version (u32), the length of the header (u32), the header as
-//! unencrypted JSON, and an age file that is encrypted for the recovery keys. Numbers are little-endian.
+//! The file consists of `raptBKUP`, the format version (u32), the length of the header (u32), the
+//! header as unencrypted JSON, and an age file that is encrypted for the recovery keys. Numbers are
+//! little-endian.
 //!
 //! The age file contains, in this order:
 //!
@@ -74,13 +75,15 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Encodes the archive, and encrypts its content for `recipients`. Use a new random `seed` for each call.
+    /// Encodes the archive, and encrypts its content for `recipients`. Use a new random `seed` for
+    /// each call.
     ///
     /// With `proof`, the file also gets a MAC which proves that a trusted member wrote it.
     ///
     /// # Errors
     ///
-    /// Fails if `recipients` is empty or contains a weak key, or if the archive cannot be serialised.
+    /// Fails if `recipients` is empty or contains a weak key, or if the archive cannot be
+    /// serialised.
     pub fn seal(
         &self,
         recipients: &[AgeRecipient],
@@ -106,13 +109,13 @@ impl Archive {
         Ok(bytes)
     }
 
-    /// Decrypts an archive with a recovery key. Also returns whether a valid MAC proves that a trusted member wrote
-    /// it.
+    /// Decrypts an archive with a recovery key. Also returns whether a valid MAC proves that a
+    /// trusted member wrote it.
     ///
     /// # Errors
     ///
-    /// Fails if `bytes` is not an archive of a supported version, was not encrypted for `key`, or has been
-    /// modified.
+    /// Fails if `bytes` is not an archive of a supported version, was not encrypted for `key`, or
+    /// has been modified.
     pub fn open(bytes: &[u8], key: &AgeIdentity) -> Result<(Self, bool), ArchiveError> {
         let ArchiveParts { head, before, sealed } = split(bytes)?;
         let text = age::open(sealed, std::slice::from_ref(key)).map_err(|error| match error {
@@ -138,7 +141,8 @@ impl Archive {
 }
 
 impl ArchiveHeader {
-    /// Reads the header of an archive without verifying it, for example to find out which recovery key to try.
+    /// Reads the header of an archive without verifying it, for example to find out which recovery
+    /// key to try.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! The interface of backup targets, which store files by name, and the parsing of their addresses and credentials.
-//! This file also has the simplest target, a local directory.
+//! The interface of backup targets, which store files by name, and the parsing of their addresses
+//! and credentials. This file also has the simplest target, a local directory.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -19,14 +19,15 @@ use crate::backup::sftp::Sftp;
 /// The suffix of an archive's file name.
 pub(crate) const ARCHIVE_SUFFIX: &str = ".raptor";
 
-/// The URL schemes that a backup target's address can have. An address without a scheme is a local path.
+/// The URL schemes that a backup target's address can have. An address without a scheme is a local
+/// path.
 pub(crate) const SCHEMES: [&str; 8] =
     ["http", "https", "webdav", "webdavs", "s3", "sftp", "couchdb", "couchdbs"];
 
 /// A backup target: a place that stores files by name.
 ///
-/// A name may include directories, separated by `/`, which are created as needed. Every method fails if the target
-/// is unreachable or rejects the operation.
+/// A name may include directories, separated by `/`, which are created as needed. Every method
+/// fails if the target is unreachable or rejects the operation.
 #[async_trait]
 pub trait BackupBackend: Send + Sync {
     /// Reads the file `name`. Returns `None` if it does not exist.
@@ -35,8 +36,8 @@ pub trait BackupBackend: Send + Sync {
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError>;
     /// Deletes a file. A missing file is not an error.
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError>;
-    /// Returns a text in any format that contains the names of the target's files. The text is empty if the target
-    /// cannot list them.
+    /// Returns a text in any format that contains the names of the target's files. The text is
+    /// empty if the target cannot list them.
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError>;
 }
 
@@ -46,7 +47,8 @@ pub struct BackupLocation {
     pub title: String,
     /// The client that reads and writes the target's files.
     pub backend: Box<dyn BackupBackend>,
-    /// The name of the archive at the end of the address, or `None` if the address names only a directory.
+    /// The name of the archive at the end of the address, or `None` if the address names only a
+    /// directory.
     pub file: Option<String>,
 }
 
@@ -57,7 +59,8 @@ pub struct BackupTargetAccess {
     pub credentials: Option<Credentials>,
     /// raptor's own file of known SSH host keys, for an SFTP target.
     pub known_hosts: PathBuf,
-    /// The private SSH key for an SFTP target. `None` leaves the choice to the user's SSH configuration.
+    /// The private SSH key for an SFTP target. `None` leaves the choice to the user's SSH
+    /// configuration.
     pub identity_file: Option<PathBuf>,
 }
 
@@ -65,8 +68,8 @@ pub struct BackupTargetAccess {
 ///
 /// # Errors
 ///
-/// Fails if the address is malformed, has an unknown scheme or contains a password, or if credentials are missing
-/// for S3 or would be sent without TLS.
+/// Fails if the address is malformed, has an unknown scheme or contains a password, or if
+/// credentials are missing for S3 or would be sent without TLS.
 pub fn open(
     address: &str,
     access: BackupTargetAccess,
@@ -125,13 +128,14 @@ pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupTarge
         .map_err(|error| BackupTargetError::new(text, "use this address", error.to_string()))
 }
 
-/// The credentials for a backup target. They are wiped from memory when dropped, and `Debug` does not show them.
+/// The credentials for a backup target. They are wiped from memory when dropped, and `Debug` does
+/// not show them.
 #[derive(Clone)]
 pub struct Credentials(Zeroizing<String>);
 
 impl Credentials {
-    /// Creates credentials from `USER:PASSWORD` or from a bearer token. For S3, `text` is the access key id, its
-    /// secret and optionally a session token, separated by spaces.
+    /// Creates credentials from `USER:PASSWORD` or from a bearer token. For S3, `text` is the
+    /// access key id, its secret and optionally a session token, separated by spaces.
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.trim_matches(is_invisible).to_owned()))
     }
@@ -160,11 +164,11 @@ impl DirectoryBackend {
         Self(path)
     }
 
-    /// Returns the path of the file `name`. For a name with directories, fails if a component is neither a file nor
-    /// a directory.
+    /// Returns the path of the file `name`. For a name with directories, fails if a component is
+    /// neither a file nor a directory.
     ///
-    /// Other users may be able to write to the target. A symbolic link there could lead outside it, and reading a
-    /// pipe would never finish.
+    /// Other users may be able to write to the target. A symbolic link there could lead outside it,
+    /// and reading a pipe would never finish.
     async fn path(&self, name: &str) -> Result<PathBuf, BackupTargetError> {
         let mut path = self.0.clone();
         for part in name.split('/') {

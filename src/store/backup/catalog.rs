@@ -1,8 +1,8 @@
 //! Writes, verifies, finds and prunes the backup archives at a backup target.
 //!
-//! The file `raptor.index.json` lists a target's archives, newest first, because some targets cannot list their
-//! files. The index needs no protection: it contains only names, and each archive protects itself. A lost or
-//! damaged index is rebuilt.
+//! The file `raptor.index.json` lists a target's archives, newest first, because some targets
+//! cannot list their files. The index needs no protection: it contains only names, and each archive
+//! protects itself. A lost or damaged index is rebuilt.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,8 @@ const OLDER_MAX: usize = 5;
 const INDEX: &str = "raptor.index.json";
 const INDEX_VERSION: u32 = 1;
 
-/// The maximum number of archives that are read to rebuild an index. The newest archives are read first.
+/// The maximum number of archives that are read to rebuild an index. The newest archives are read
+/// first.
 const REBUILT_MAX: usize = 64;
 
 /// The number of archives that are read concurrently to rebuild an index.
@@ -53,18 +54,21 @@ pub struct FoundArchive {
     pub bytes: Vec<u8>,
     /// The names of a few older archives at the same target, newest first.
     pub older: Vec<String>,
-    /// The newest archive of each ancestor cluster that kept running after this cluster was restored from it.
+    /// The newest archive of each ancestor cluster that kept running after this cluster was
+    /// restored from it.
     pub passed_over: Vec<String>,
 }
 
-/// Writes `archive` to `target`, verifies it, and deletes all but the newest `keep` archives of its cluster.
+/// Writes `archive` to `target`, verifies it, and deletes all but the newest `keep` archives of its
+/// cluster.
 ///
 /// If `target` names a file, only that file is written.
 ///
 /// # Errors
 ///
-/// Fails if the target is unreachable, rejects a write or returns different bytes, or if a newer version of raptor
-/// wrote its index. A new archive that could not be added to the index is deleted again.
+/// Fails if the target is unreachable, rejects a write or returns different bytes, or if a newer
+/// version of raptor wrote its index. A new archive that could not be added to the index is deleted
+/// again.
 pub async fn upload_archive_and_prune(
     target: &BackupLocation,
     head: &ArchiveHeader,
@@ -151,13 +155,13 @@ async fn delete_archives(
     deletion
 }
 
-/// Reads the archive that `target` names, or else the newest archive at `target`. `cluster` limits the search to
-/// clusters with that name.
+/// Reads the archive that `target` names, or else the newest archive at `target`. `cluster` limits
+/// the search to clusters with that name.
 ///
 /// # Errors
 ///
-/// Fails if the target cannot be read, if it has no such archive, or if it has archives of several clusters and
-/// none of those clusters was restored from all the others.
+/// Fails if the target cannot be read, if it has no such archive, or if it has archives of several
+/// clusters and none of those clusters was restored from all the others.
 pub async fn download_archive(
     target: &BackupLocation,
     cluster: Option<&Name>,
@@ -232,19 +236,20 @@ impl ArchiveEntry {
     }
 }
 
-/// The archives from which a cluster can be restored, at a backup target that several clusters may share.
+/// The archives from which a cluster can be restored, at a backup target that several clusters may
+/// share.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RestoreCandidates<'e> {
-    /// The archives of the chosen cluster, followed by its ancestors' archives from before the restore, each newest
-    /// first.
+    /// The archives of the chosen cluster, followed by its ancestors' archives from before the
+    /// restore, each newest first.
     pub(super) archives: Vec<&'e ArchiveEntry>,
     /// The latest archive of each ancestor that kept running after the restore.
     pub(super) passed_over: Vec<&'e ArchiveEntry>,
 }
 
 impl ArchiveIndex {
-    /// Reads the target's index. If the index lists no archive of `cluster`, also searches the target for archives,
-    /// because a readable index may still be incomplete.
+    /// Reads the target's index. If the index lists no archive of `cluster`, also searches the
+    /// target for archives, because a readable index may still be incomplete.
     pub(super) async fn read(
         target: &BackupLocation,
         cluster: Option<&Name>,
@@ -281,7 +286,8 @@ impl ArchiveIndex {
         target.backend.put(INDEX, &text).await
     }
 
-    /// Adds an archive to the index. Removes and returns the same cluster's archives beyond the newest `keep`.
+    /// Adds an archive to the index. Removes and returns the same cluster's archives beyond the
+    /// newest `keep`.
     pub(super) fn add_and_prune(&mut self, entry: ArchiveEntry, keep: usize) -> Vec<ArchiveEntry> {
         let cluster_id = entry.cluster_id;
         self.archives.retain(|known| known.name != entry.name);
@@ -317,9 +323,9 @@ impl ArchiveIndex {
 
 /// Chooses the cluster to restore, among all clusters that have `archives`.
 ///
-/// The chosen cluster is the one that was restored from the backups of all the others. It has replaced them, even
-/// if they kept running. If there is no such cluster, the error has the newest archive of each, so that the user
-/// can choose.
+/// The chosen cluster is the one that was restored from the backups of all the others. It has
+/// replaced them, even if they kept running. If there is no such cluster, the error has the newest
+/// archive of each, so that the user can choose.
 pub(super) fn choose_cluster_to_restore<'e>(
     archives: &'e [ArchiveEntry],
     cluster: Option<&Name>,
@@ -351,8 +357,8 @@ pub(super) fn choose_cluster_to_restore<'e>(
     Ok(RestoreCandidates { archives: chosen, passed_over })
 }
 
-/// Searches for archives of `cluster` in the target's file listing and in the text of a `damaged` index. Only names
-/// that raptor generates are considered, because other files belong to the user.
+/// Searches for archives of `cluster` in the target's file listing and in the text of a `damaged`
+/// index. Only names that raptor generates are considered, because other files belong to the user.
 async fn search_archives(
     target: &BackupLocation,
     damaged: &[u8],
@@ -395,7 +401,8 @@ fn time_in(name: &str) -> &str {
     name.rsplit_once('-').map_or(name, |(_, time)| time)
 }
 
-/// Returns the file name for an archive with this header, such as `default-20261121T180000.123Z.raptor`.
+/// Returns the file name for an archive with this header, such as
+/// `default-20261121T180000.123Z.raptor`.
 pub(super) fn archive_file_name(head: &ArchiveHeader) -> String {
     let time: String = head
         .created_at

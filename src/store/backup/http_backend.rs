@@ -1,8 +1,9 @@
-//! The backup targets that use HTTP: plain HTTP (`PUT`, `GET`, `DELETE`), `WebDAV`, `CouchDB` and S3.
+//! The backup targets that use HTTP: plain HTTP (`PUT`, `GET`, `DELETE`), `WebDAV`, `CouchDB` and
+//! S3.
 //!
-//! Their client has a timeout and a size limit, follows no redirects, and sends credentials only over TLS or to the
-//! local host. Requests to S3, at Amazon or a compatible service, are signed with `SigV4`:
-//! <https://docs.aws.amazon.com/AmazonS3/latest/API/Welcome.html>
+//! Their client has a timeout and a size limit, follows no redirects, and sends credentials only
+//! over TLS or to the local host. Requests to S3, at Amazon or a compatible service, are signed
+//! with `SigV4`: <https://docs.aws.amazon.com/AmazonS3/latest/API/Welcome.html>
 
 use std::time::Duration;
 
@@ -38,8 +39,8 @@ pub(super) struct HttpResponse {
 }
 
 impl HttpBackend {
-    /// Creates a client for the directory at `base`. Fails if credentials would be sent to another host without
-    /// TLS.
+    /// Creates a client for the directory at `base`. Fails if credentials would be sent to another
+    /// host without TLS.
     pub(super) fn open(
         mut base: Url,
         credentials: Option<Credentials>,
@@ -74,7 +75,8 @@ impl HttpBackend {
         BackupTargetError::new(self.display_address(), step, why)
     }
 
-    /// Starts a request that carries the credentials, either for basic authentication or as a bearer token.
+    /// Starts a request that carries the credentials, either for basic authentication or as a
+    /// bearer token.
     pub(super) fn authenticated_request(&self, method: Method, url: Url) -> RequestBuilder {
         let builder = self.http.request(method, url);
         match &self.credentials {
@@ -86,8 +88,8 @@ impl HttpBackend {
         }
     }
 
-    /// Sends a request, and returns the whole response even if it has an error status. `step` names the operation
-    /// in errors.
+    /// Sends a request, and returns the whole response even if it has an error status. `step` names
+    /// the operation in errors.
     pub(super) async fn send(
         &self,
         step: &str,
@@ -140,8 +142,8 @@ impl HttpBackend {
     }
 }
 
-/// A backup target on a plain HTTP server, or on a `WebDAV` server (RFC 4918), where directories must be created
-/// first.
+/// A backup target on a plain HTTP server, or on a `WebDAV` server (RFC 4918), where directories
+/// must be created first.
 pub(super) struct WebDav {
     web: HttpBackend,
     creates_directories: bool,
@@ -165,8 +167,8 @@ impl WebDav {
         Ok(Self { web, creates_directories: true })
     }
 
-    /// Creates the directory of the file `name`, and its parents. Error statuses are ignored, because the
-    /// directories may already exist.
+    /// Creates the directory of the file `name`, and its parents. Error statuses are ignored,
+    /// because the directories may already exist.
     async fn create_directories(&self, step: &str, name: &str) -> Result<(), BackupTargetError> {
         let place = self.web.url(name.rsplit_once('/').map_or("./", |(directory, _)| directory))?;
         let mut path = String::from("/");
@@ -210,8 +212,8 @@ impl BackupBackend for WebDav {
         self.web.success_body(&step, response).map(drop)
     }
 
-    /// Lists the directory with `PROPFIND`, or with `GET` on a plain server, which may respond with a page of
-    /// links.
+    /// Lists the directory with `PROPFIND`, or with `GET` on a plain server, which may respond with
+    /// a page of links.
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
         let method = if self.creates_directories { &b"PROPFIND"[..] } else { b"GET" };
@@ -237,7 +239,8 @@ impl BackupBackend for WebDav {
 
 const ATTACHMENT: &str = "archive";
 
-/// A backup target in a `CouchDB` database. Each file is the attachment of its own `CouchDB` document.
+/// A backup target in a `CouchDB` database. Each file is the attachment of its own `CouchDB`
+/// document.
 pub(super) struct CouchDb(HttpBackend);
 
 impl CouchDb {
@@ -249,14 +252,14 @@ impl CouchDb {
         HttpBackend::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
     }
 
-    /// Returns the URL of the `CouchDB` document `name`, followed by `rest`. Slashes in `name` are escaped, because
-    /// a slash would start the name of an attachment.
+    /// Returns the URL of the `CouchDB` document `name`, followed by `rest`. Slashes in `name` are
+    /// escaped, because a slash would start the name of an attachment.
     fn document(&self, name: &str, rest: &str) -> Result<Url, BackupTargetError> {
         self.0.url(&(name.replace('/', "%2F") + rest))
     }
 
-    /// Fetches the current revision of a `CouchDB` document, which every change must include. Returns `None` if the
-    /// document does not exist.
+    /// Fetches the current revision of a `CouchDB` document, which every change must include.
+    /// Returns `None` if the document does not exist.
     async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupTargetError> {
         let request = self.0.authenticated_request(Method::GET, self.document(name, "")?);
         let response = self.0.send(step, request).await?;
@@ -323,8 +326,8 @@ impl BackupBackend for CouchDb {
 
 const REGION_DEFAULT: &str = "us-east-1";
 
-/// The maximum number of pages in a listing, in case a server never sends the last page. A page has up to 1,000
-/// names, or about 300 KB.
+/// The maximum number of pages in a listing, in case a server never sends the last page. A page has
+/// up to 1,000 names, or about 300 KB.
 const LISTING_PAGES_MAX: usize = 1000;
 const LISTING_SIZE_MAX: usize = 64 << 20;
 
@@ -365,14 +368,16 @@ fn uri_encode(text: &str) -> String {
 pub(super) struct S3 {
     web: HttpBackend,
     bucket: Url,
-    /// The prefix of the object names in the bucket: the target's directory with a trailing slash, or empty.
+    /// The prefix of the object names in the bucket: the target's directory with a trailing slash,
+    /// or empty.
     prefix: String,
     region: String,
     credentials: sigv4::Credentials,
 }
 
 impl S3 {
-    /// Opens the target at `s3://BUCKET/DIRECTORY?region=R&endpoint=https://HOST`. The default endpoint is Amazon's.
+    /// Opens the target at `s3://BUCKET/DIRECTORY?region=R&endpoint=https://HOST`. The default
+    /// endpoint is Amazon's.
     pub(super) fn open(
         url: &Url,
         credentials: Option<&Credentials>,

@@ -1,5 +1,5 @@
-//! The backup target on an SFTP server. It runs OpenSSH's `sftp`, so the user's keys, SSH agent and `ssh_config`
-//! apply.
+//! The backup target on an SFTP server. It runs OpenSSH's `sftp`, so the user's keys, SSH agent and
+//! `ssh_config` apply.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -32,8 +32,8 @@ pub(super) struct Sftp {
 }
 
 impl Sftp {
-    /// Opens the target at `sftp://USER@HOST:PORT/DIRECTORY`. A path that starts with `/~/` is relative to the
-    /// remote user's home directory.
+    /// Opens the target at `sftp://USER@HOST:PORT/DIRECTORY`. A path that starts with `/~/` is
+    /// relative to the remote user's home directory.
     pub(super) fn open(url: &Url, access: BackupTargetAccess) -> Result<Self, BackupTargetError> {
         let reject = |why: &str| BackupTargetError::new(url.as_str(), "use this address", why);
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
@@ -47,7 +47,8 @@ impl Sftp {
 
         let path = url.path();
         let directory = path.strip_prefix("/~/").unwrap_or(path).trim_end_matches('/').to_owned();
-        // The directory appears unquoted in sftp commands, so allow only characters that need no quotes.
+        // The directory appears unquoted in sftp commands, so allow only characters that need no
+        // quotes.
         if !directory.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
             return Err(reject("the directory may contain only letters, digits and / . _ -"));
         }
@@ -86,8 +87,8 @@ impl Sftp {
         }
     }
 
-    /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless that command starts
-    /// with `-`.
+    /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless
+    /// that command starts with `-`.
     async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupTargetError> {
         let output = self.run(step, commands).await?;
         if output.status.success() {
@@ -199,8 +200,8 @@ impl BackupBackend for Sftp {
                 batch.extend(["-mkdir ", made, "\n"]);
             }
         }
-        // Upload under a temporary name and then rename, so that the file is never incomplete. Remove the old file
-        // first, because a plain rename does not replace it.
+        // Upload under a temporary name and then rename, so that the file is never incomplete.
+        // Remove the old file first, because a plain rename does not replace it.
         let file = quoted(&file);
         let put = ["put ", &file, " ", &path, ".new\n-rm ", &path, "\n"];
         batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));

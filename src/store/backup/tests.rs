@@ -23,7 +23,8 @@ use crate::backup::catalog;
 enum Kind {
     /// A plain HTTP server that requires basic authentication.
     Plain,
-    /// A `WebDAV` server that requires a bearer token, and on which directories must be created first.
+    /// A `WebDAV` server that requires a bearer token, and on which directories must be created
+    /// first.
     WebDav,
     S3,
     Couch,

@@ -30,7 +30,8 @@ fn ban(list: &mut BanList, address: IpAddr, ttl: Duration, now: Timestamp) {
     list.set_entry((address, Origin::Person), ttl, "me", "", now);
 }
 
-/// Sends `to` the entries of `from` that it may lack, as agents do. Returns the number of entries sent.
+/// Sends `to` the entries of `from` that it may lack, as agents do. Returns the number of entries
+/// sent.
 fn repair(from: &mut BanList, clock: Timestamp, to: &mut BanList, now: Timestamp) -> usize {
     from.expire(clock);
     to.expire(now);
@@ -167,8 +168,8 @@ fn flood_pushes_out_only_the_oldest_bans_of_programs() {
 }
 
 proptest! {
-    /// Each step has a member, an address, a TTL in hours (0 lifts the ban), and the member that is then sent the
-    /// list.
+    /// Each step has a member, an address, a TTL in hours (0 lifts the ban), and the member that is
+    /// then sent the list.
     #[test]
     fn members_with_different_clocks_agree_after_any_history(
         skews in prop::array::uniform3(0..100u32),

@@ -1,6 +1,8 @@
-//! Finds out which member wrote each current value of the document, for the review after a theft (decision 36).
+//! Finds out which member wrote each current value of the document, for the review after a theft
+//! (decision 36).
 //!
-//! The authors come from the signed batches, so a thief cannot hide a change by flooding the history.
+//! The authors come from the signed batches, so a thief cannot hide a change by flooding the
+//! history.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +13,8 @@ use crate::document::{Document, Hlc, MEMBERS_SECTION};
 
 /// Patterns of the paths that members write routinely, and that give nobody access.
 ///
-/// A pattern has one word for each key. `*` matches any key, and `|` separates alternatives. Everything below a
-/// matching path also matches.
+/// A pattern has one word for each key. `*` matches any key, and `|` separates alternatives.
+/// Everything below a matching path also matches.
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
@@ -25,8 +27,8 @@ const ROUTINE: [&str; 9] = [
     "cluster|version",
 ];
 
-/// Patterns of the paths at which adding a value is routine. Replacing a value there is not, because that could
-/// move data.
+/// Patterns of the paths at which adding a value is routine. Replacing a value there is not,
+/// because that could move data.
 const ROUTINE_ADDITIONS: [&str; 2] =
     ["apps * unnamed_volumes", "machines * machine|node|left_data|module_data"];
 
@@ -58,7 +60,8 @@ pub struct Authorship {
     pub changes: Vec<AuthoredChange>,
 }
 
-/// Returns whether `path` or one of its ancestors matches any of `patterns`. [`ROUTINE`] describes the syntax.
+/// Returns whether `path` or one of its ancestors matches any of `patterns`. [`ROUTINE`] describes
+/// the syntax.
 fn matches(patterns: &[&str], path: &[&str]) -> bool {
     patterns.iter().any(|pattern| {
         let mut keys = path.iter();
@@ -71,8 +74,8 @@ fn matches(patterns: &[&str], path: &[&str]) -> bool {
 }
 
 impl Document {
-    /// Returns the changes still in effect whose author satisfies `is_selected`, oldest first. The routine writes
-    /// of members are omitted.
+    /// Returns the changes still in effect whose author satisfies `is_selected`, oldest first. The
+    /// routine writes of members are omitted.
     pub fn changes_by_authors(&self, is_selected: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
         let mut found = Vec::new();
         for batch in self.merged.batches(Hlc::default(), Hlc(u64::MAX)) {

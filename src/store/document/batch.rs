@@ -1,14 +1,16 @@
-//! The encoding and verification of batches. A batch is a set of changes that were written together and signed by
-//! their author. Members store and forward batches unchanged.
+//! The encoding and verification of batches. A batch is a set of changes that were written together
+//! and signed by their author. Members store and forward batches unchanged.
 //!
-//! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates | changes`.
-//! The signature covers the version, the cluster's id, and everything after the signature. See `docs/internals/document.md`.
+//! Layout:
+//! `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates | changes`.
+//! The signature covers the version, the cluster's id, and everything after the signature. See
+//! `docs/internals/document.md`.
 //!
-//! A certificate in a batch admits a new author. It is a permission to write, signed by an author who already has
-//! that permission.
+//! A certificate in a batch admits a new author. It is a permission to write, signed by an author
+//! who already has that permission.
 //!
-//! Every length is checked against the remaining bytes, so no field can make a reader allocate more memory than the
-//! size of the message.
+//! Every length is checked against the remaining bytes, so no field can make a reader allocate more
+//! memory than the size of the message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +33,8 @@ pub(crate) const CHANGES_MAX: usize = 65_536;
 
 const CERTIFICATES_MAX: usize = 1_024;
 
-/// The maximum length of a batch's note, in characters. A longer note is truncated when the batch is signed.
+/// The maximum length of a batch's note, in characters. A longer note is truncated when the batch
+/// is signed.
 const NOTE_LENGTH_MAX: usize = 500;
 
 const SIGNED_START: usize = 1 + Signature::LENGTH;
@@ -44,7 +47,8 @@ const HAS_SAW: u8 = 4;
 /// The JSON of an object without keys, which is the only kind of object that is stored as a leaf.
 pub(super) const EMPTY_OBJECT: &str = "{}";
 
-/// The id of a batch: the first 16 bytes of the SHA-256 of its encoding. It is displayed in hexadecimal.
+/// The id of a batch: the first 16 bytes of the SHA-256 of its encoding. It is displayed in
+/// hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(pub(super) [u8; 16]);
 
@@ -96,8 +100,8 @@ pub(super) struct UnsignedChange {
     /// The creation time of the record that is changed, which decides conflicts. See
     /// [`super::merged_tree::LwwTimestamp`].
     pub(super) birth: Hlc,
-    /// The time of the newest change at or below the path that the author knew, or `None` if the author knew of
-    /// none.
+    /// The time of the newest change at or below the path that the author knew, or `None` if the
+    /// author knew of none.
     pub(super) saw: Option<Hlc>,
 }
 
@@ -121,7 +125,8 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Encodes `draft`, and signs it with `key` for `cluster`. Fails if the batch would be too large or malformed.
+    /// Encodes `draft`, and signs it with `key` for `cluster`. Fails if the batch would be too
+    /// large or malformed.
     pub(super) fn sign(
         draft: &UnsignedBatch,
         cluster: ClusterId,
@@ -179,8 +184,8 @@ impl Batch {
         Ok(Self { id: id_of(bytes), bytes: bytes.into() })
     }
 
-    /// Returns whether the batch names `author` and has that author's signature for `cluster`. All admission
-    /// certificates in the batch must have valid signatures too.
+    /// Returns whether the batch names `author` and has that author's signature for `cluster`. All
+    /// admission certificates in the batch must have valid signatures too.
     pub(crate) fn is_signed_by(&self, author: NodeId, cluster: ClusterId) -> bool {
         let Some(signature) = self.bytes.get(1..).and_then(<[u8]>::first_chunk) else {
             return false;
@@ -233,7 +238,8 @@ impl Batch {
         self.after_times().text().unwrap_or_default()
     }
 
-    /// Returns the certificates that admit new authors. See `docs/decisions/0001-admission-is-monotone.md`.
+    /// Returns the certificates that admit new authors. See
+    /// `docs/decisions/0001-admission-is-monotone.md`.
     pub(super) fn certificates(&self) -> impl Iterator<Item = AdmissionProof> {
         let mut reader = self.after_times();
         let count =
@@ -241,7 +247,8 @@ impl Batch {
         (0..count).map_while(move |_| reader.array().map(AdmissionProof::from_bytes))
     }
 
-    /// Calls `visit` with the path, the byte offset and the content of each change, in the order of their paths.
+    /// Calls `visit` with the path, the byte offset and the content of each change, in the order of
+    /// their paths.
     pub(super) fn for_each_change(&self, mut visit: impl FnMut(&[&str], u32, ChangeBody<'_>)) {
         let mut reader = self.after_times();
         let _ = reader.text();
@@ -272,8 +279,8 @@ fn id_of(bytes: &[u8]) -> BatchId {
     BatchId(id)
 }
 
-/// Returns the bytes that a batch's signature covers. They include the cluster's id, so that the batch is invalid
-/// in any other cluster.
+/// Returns the bytes that a batch's signature covers. They include the cluster's id, so that the
+/// batch is invalid in any other cluster.
 fn signed_message(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     [&[BATCH_VERSION], cluster.as_bytes().as_slice(), body].concat()
 }
@@ -341,8 +348,8 @@ fn read_changes<'b>(
             }
             path.push(key);
         }
-        // Requiring strictly ascending keys ensures that each path appears once, and shares the longest possible
-        // prefix with the previous path.
+        // Requiring strictly ascending keys ensures that each path appears once, and shares the
+        // longest possible prefix with the previous path.
         if replaced.is_some_and(|replaced| path.get(shared).is_none_or(|key| *key <= replaced)) {
             return Err(BatchError::Malformed("its paths are not sorted"));
         }
@@ -387,7 +394,8 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
 
 /// A signed certificate with which an admitted author, the issuer, admits another key, the subject.
 ///
-/// A certificate has no time, so it stays valid when its batch is replaced because the author's clock was wrong.
+/// A certificate has no time, so it stays valid when its batch is replaced because the author's
+/// clock was wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AdmissionProof([u8; Self::LENGTH]);
 
@@ -482,14 +490,15 @@ impl Document {
     }
 }
 
-/// The minimum number of signatures for which another thread is worth starting. One signature takes about 60
-/// microseconds.
+/// The minimum number of signatures for which another thread is worth starting. One signature takes
+/// about 60 microseconds.
 const SIGNATURES_PER_THREAD_MIN: usize = 64;
 
-/// Verifies the signatures of `batches`. Returns the valid batches, and an error for each of the others.
+/// Verifies the signatures of `batches`. Returns the valid batches, and an error for each of the
+/// others.
 ///
-/// Many batches are verified on all cores, because a new member receives thousands. `known` has the public keys
-/// that have already been parsed.
+/// Many batches are verified on all cores, because a new member receives thousands. `known` has the
+/// public keys that have already been parsed.
 pub(super) fn verify_batch_signatures(
     batches: Vec<Batch>,
     known: &BTreeMap<[u8; 32], NodeId>,
@@ -503,7 +512,8 @@ pub(super) fn verify_batch_signatures(
     let signed: Vec<bool> = if batches.len() <= SIGNATURES_PER_THREAD_MIN {
         batches.iter().map(is_signed).collect()
     } else {
-        // Asking for the number of cores reads several cgroup files, which is too slow to do for a single write.
+        // Asking for the number of cores reads several cgroup files, which is too slow to do for a
+        // single write.
         let threads = thread::available_parallelism().map_or(1, usize::from);
         let chunk_size = batches.len().div_ceil(threads).max(SIGNATURES_PER_THREAD_MIN);
         thread::scope(|scope| {
@@ -532,7 +542,8 @@ pub(super) fn verify_batch_signatures(
     (valid, forged)
 }
 
-/// A cursor that reads binary data from the front of a slice. Its methods return `None` if too few bytes remain.
+/// A cursor that reads binary data from the front of a slice. Its methods return `None` if too few
+/// bytes remain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'b> {
     rest: &'b [u8],
@@ -568,8 +579,8 @@ impl<'b> Reader<'b> {
         self.array().map(|bytes| u64::from_le_bytes(*bytes))
     }
 
-    /// Reads an unsigned LEB128 number. An encoding that is longer than necessary is rejected, so that equal
-    /// content has equal bytes.
+    /// Reads an unsigned LEB128 number. An encoding that is longer than necessary is rejected, so
+    /// that equal content has equal bytes.
     pub(super) fn varint(&mut self) -> Option<u64> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
@@ -586,8 +597,8 @@ impl<'b> Reader<'b> {
         None
     }
 
-    /// Reads the number of items that follow. Returns `None` if that many items of at least `size` bytes do not fit
-    /// into the remaining bytes.
+    /// Reads the number of items that follow. Returns `None` if that many items of at least `size`
+    /// bytes do not fit into the remaining bytes.
     pub(super) fn item_count(&mut self, size: usize) -> Option<usize> {
         let count = usize::try_from(self.varint()?).ok()?;
         (count <= self.left() / size.max(1)).then_some(count)

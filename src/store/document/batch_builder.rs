@@ -1,7 +1,7 @@
 //! Turns a list of changes into the changes of a batch.
 //!
-//! Only values that differ from the current document are written, so that concurrent writes to other keys of the
-//! same object survive. [`is_always_written`] has the exceptions.
+//! Only values that differ from the current document are written, so that concurrent writes to
+//! other keys of the same object survive. [`is_always_written`] has the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,8 @@ impl WorkingCopy {
                 if ancestor.own.as_ref().is_some_and(|own| !is_empty_object(own))
                     && merged.json(*node).is_some_and(|json| json.starts_with('{'))
                 {
-                    // Another member has concurrently written below this value, so readers see an object.
+                    // Another member has concurrently written below this value, so readers see an
+                    // object.
                     ancestor.own = Some(Json::from_checked(EMPTY_OBJECT));
                 }
                 ancestor
@@ -85,7 +86,8 @@ impl WorkingCopy {
         path.iter().try_fold(self, |here, key| here.below.get(key))
     }
 
-    /// Returns what a reader sees at this node. Visible children take precedence over the node's own value.
+    /// Returns what a reader sees at this node. Visible children take precedence over the node's
+    /// own value.
     fn visible_value(&self) -> VisibleValue {
         if self.below.values().any(|below| below.visible_value() != VisibleValue::Nothing) {
             return VisibleValue::Object;
@@ -130,8 +132,8 @@ pub(super) struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Applies `changes` in order to a working copy of `merged`, and collects the resulting changes for a batch at
-    /// `time`.
+    /// Applies `changes` in order to a working copy of `merged`, and collects the resulting changes
+    /// for a batch at `time`.
     pub(super) fn new(
         merged: &MergedTree,
         changes: &[FieldChange],
@@ -168,8 +170,8 @@ impl BatchBuilder {
 
     /// Returns whether `change` was planned before its app was removed.
     ///
-    /// The removal then wins over the change, as it would on another member. Only a write that sets `created_at`
-    /// brings the app back.
+    /// The removal then wins over the change, as it would on another member. Only a write that sets
+    /// `created_at` brings the app back.
     fn is_for_removed_app(&self, change: &FieldChange, write: &[FieldChange]) -> bool {
         let Some(app) = enclosing_app(change.path().keys()) else { return false };
         let creates_app = |other: &FieldChange| {
@@ -187,8 +189,9 @@ impl BatchBuilder {
     /// Inside an app, it is the time of the app's last removal.
     fn birth_for(&self, keys: &[String]) -> Hlc {
         if let Some(app) = enclosing_app(keys) {
-            // The birth of an app is the time of its last removal, or zero. Two members that create the
-            // same app therefore agree on its birth, and the next removal beats all their changes.
+            // The birth of an app is the time of its last removal, or zero. Two members that create
+            // the same app therefore agree on its birth, and the next removal beats all their
+            // changes.
             let section = self.working_copy.below.get(APPS_SECTION).map(|section| section.birth);
             let record = self.working_copy.find(app).map(WorkingCopy::youngest);
             return section.max(record).unwrap_or_default();
@@ -208,7 +211,8 @@ impl BatchBuilder {
         self.working_copy.find(path).map_or(VisibleValue::Nothing, WorkingCopy::visible_value)
     }
 
-    /// Checks that all ancestors of `path` are objects or missing. An ancestor that is `null` is deleted.
+    /// Checks that all ancestors of `path` are objects or missing. An ancestor that is `null` is
+    /// deleted.
     fn prepare_parents(&mut self, path: &[String], birth: Hlc) -> Result<(), FieldChangeError> {
         for depth in 1..path.len() {
             let above = &path[..depth];
@@ -229,8 +233,8 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Sets `path` to `json`. An object is split into one change for each leaf that differs, and one deletion for
-    /// each key that it lacks.
+    /// Sets `path` to `json`. An object is split into one change for each leaf that differs, and
+    /// one deletion for each key that it lacks.
     fn put(&mut self, path: Vec<String>, json: &Json, birth: Hlc) {
         let visible = self.visible_value(&path);
         let Some(members) = json.object_entries().filter(|members| !members.is_empty()) else {
@@ -262,8 +266,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Adds a change to the batch and to the working copy. The change replaces earlier changes at or below its
-    /// path.
+    /// Adds a change to the batch and to the working copy. The change replaces earlier changes at
+    /// or below its path.
     fn emit(&mut self, path: Vec<String>, value: Option<Json>, birth: Hlc) {
         let mut here = &mut self.working_copy;
         for key in &path {
@@ -304,7 +308,8 @@ impl BatchBuilder {
     }
 }
 
-/// Returns the path of the app that contains the path `keys`, or `None` if `keys` is not inside an app.
+/// Returns the path of the app that contains the path `keys`, or `None` if `keys` is not inside an
+/// app.
 fn enclosing_app(keys: &[String]) -> Option<&[String]> {
     match keys {
         [section, _app, _field, ..] if section == APPS_SECTION => keys.get(..2),
@@ -314,8 +319,8 @@ fn enclosing_app(keys: &[String]) -> Option<&[String]> {
 
 /// Returns whether a change at `keys` is written even if it makes no difference on this member.
 ///
-/// For example, `service start` must win over an earlier `service stop` that has not arrived yet. Also, a
-/// concurrent deletion would leave a partly written object incomplete.
+/// For example, `service start` must win over an earlier `service stop` that has not arrived yet.
+/// Also, a concurrent deletion would leave a partly written object incomplete.
 fn is_always_written(keys: &[String]) -> bool {
     match keys {
         // A new value must not outlive the fields that say who may read it.
@@ -328,8 +333,8 @@ fn is_always_written(keys: &[String]) -> bool {
     }
 }
 
-/// Returns how many leading keys of a path select the subtree that a write must read. For a change inside a record,
-/// that subtree is the whole record.
+/// Returns how many leading keys of a path select the subtree that a write must read. For a change
+/// inside a record, that subtree is the whole record.
 fn subtree_depth(keys: &[String]) -> usize {
     let is_member_or_app =
         keys.first().is_some_and(|key| key == MEMBERS_SECTION || key == APPS_SECTION);

@@ -8,10 +8,12 @@
 //! | server | the short ids that it wants, and frames of the batches that the client lacks | [`Document::respond_to_sync`] |
 //! | client | frames of the batches that the server wants | [`Document::requested_batches`] |
 //!
-//! Each step only reads the document. Both sides apply the received batches at once, after the last frame.
-//! Fingerprints and short ids depend on a random salt, so an attacker cannot prepare two batches that collide.
+//! Each step only reads the document. Both sides apply the received batches at once, after the last
+//! frame. Fingerprints and short ids depend on a random salt, so an attacker cannot prepare two
+//! batches that collide.
 //!
-//! This file also has the queues in which a batch waits for its author's admission, or for the disk.
+//! This file also has the queues in which a batch waits for its author's admission, or for the
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +27,12 @@ use crate::document::{CommitResult, DOCUMENT_SIZE_MAX, Document};
 /// The maximum size of one message of the sync protocol, in bytes.
 pub const MESSAGE_SIZE_MAX: usize = 4 * 1024 * 1024;
 
-/// The approximate size in bytes of a message that carries batches. It is small enough for a slow link to make
-/// progress within a timeout.
+/// The approximate size in bytes of a message that carries batches. It is small enough for a slow
+/// link to make progress within a timeout.
 const FRAME_SIZE: usize = 512 * 1024;
 
-/// The maximum number of bytes of batches that one exchange accepts. It is above the document's limit, because both
-/// sides of a network partition may have written a lot.
+/// The maximum number of bytes of batches that one exchange accepts. It is above the document's
+/// limit, because both sides of a network partition may have written a lot.
 const EXCHANGE_SIZE_MAX: usize = 2 * DOCUMENT_SIZE_MAX;
 
 /// The maximum number of short ids in one message. The next exchange handles the remaining ranges.
@@ -49,8 +51,8 @@ pub enum SyncError {
     /// The other member has sent more batches than one exchange accepts.
     #[error("the other member sends over 128 MiB of updates")]
     TooLarge,
-    /// A batch cannot be decoded, perhaps because a newer version wrote it. Skipping it would make the members
-    /// diverge.
+    /// A batch cannot be decoded, perhaps because a newer version wrote it. Skipping it would make
+    /// the members diverge.
     #[error("cannot take over the other member's document: {0}")]
     Batch(#[from] BatchError),
 }
@@ -60,8 +62,8 @@ pub enum SyncError {
 pub struct SyncRequest {
     /// The encoded message, which lists the client's batches in the time ranges that differ.
     pub message: Vec<u8>,
-    /// The number of the client's batches that the server does not accept yet, because they are too far ahead of
-    /// its clock.
+    /// The number of the client's batches that the server does not accept yet, because they are too
+    /// far ahead of its clock.
     pub ahead: usize,
 }
 
@@ -83,13 +85,14 @@ struct SyncRange {
 }
 
 impl Document {
-    /// Builds the client's first message of a sync, which has its clock and its digest. Send it every few seconds.
+    /// Builds the client's first message of a sync, which has its clock and its digest. Send it
+    /// every few seconds.
     pub fn build_sync_offer(&self, now: Timestamp) -> Vec<u8> {
         [now.as_millis().to_le_bytes().as_slice(), &self.digest()].concat()
     }
 
-    /// Builds the server's response to an `offer`: fingerprints of its batches by time range, or an empty message
-    /// if both documents are equal. `salt` must be random.
+    /// Builds the server's response to an `offer`: fingerprints of its batches by time range, or an
+    /// empty message if both documents are equal. `salt` must be random.
     ///
     /// # Errors
     ///
@@ -110,7 +113,8 @@ impl Document {
             return Ok(Vec::new());
         }
 
-        // Leave out the batches that are too far ahead for either side. They would be rejected and sent again each time.
+        // Leave out the batches that are too far ahead for either side. They would be rejected and
+        // sent again each time.
         let horizon = Hlc::latest_acceptable(now.min(their_clock));
         let mut starts = vec![Hlc::default()];
         let mut last = Hlc::default();
@@ -137,8 +141,8 @@ impl Document {
         Ok(message)
     }
 
-    /// Compares the server's `summary` with this document, and builds the client's request for the time ranges that
-    /// differ.
+    /// Compares the server's `summary` with this document, and builds the client's request for the
+    /// time ranges that differ.
     ///
     /// # Errors
     ///
@@ -181,8 +185,8 @@ impl Document {
         Ok(SyncRequest { message: write_ranges(salt, &differing), ahead })
     }
 
-    /// Builds the server's response to the client's `request`: the batches that the client lacks, and the ids of
-    /// those that the server lacks.
+    /// Builds the server's response to the client's `request`: the batches that the client lacks,
+    /// and the ids of those that the server lacks.
     ///
     /// # Errors
     ///
@@ -201,7 +205,8 @@ impl Document {
         Ok(SyncResponse { wanted: write_ranges(salt, &ranges), batches })
     }
 
-    /// Returns the batches that the server has asked for in the message `wanted`. Send them as [`encode_batch_frames`].
+    /// Returns the batches that the server has asked for in the message `wanted`. Send them as
+    /// [`encode_batch_frames`].
     ///
     /// # Errors
     ///
@@ -231,10 +236,11 @@ impl Document {
         fingerprint
     }
 
-    /// Returns whether an author of `batches` has written earlier batches that this document has not seen.
+    /// Returns whether an author of `batches` has written earlier batches that this document has
+    /// not seen.
     ///
-    /// The caller should then run a full sync instead of applying `batches`. The earlier batches may have been lost
-    /// in transit, and may belong to the same operation.
+    /// The caller should then run a full sync instead of applying `batches`. The earlier batches
+    /// may have been lost in transit, and may belong to the same operation.
     pub fn lacks_earlier(&self, batches: &[Batch]) -> bool {
         let mut batches: Vec<&Batch> = batches.iter().collect();
         batches.sort_by_key(|batch| batch.time());
@@ -259,7 +265,8 @@ fn range_length(count: usize) -> usize {
     (count * 4 / 3).isqrt().max(1)
 }
 
-/// Turns the ascending `starts` of time ranges into inclusive ranges, the last of which ends at `horizon`.
+/// Turns the ascending `starts` of time ranges into inclusive ranges, the last of which ends at
+/// `horizon`.
 fn ranges(starts: &[Hlc], horizon: Hlc) -> impl Iterator<Item = (Hlc, Hlc)> {
     let ends = starts.iter().skip(1).map(|next| Hlc(next.0 - 1)).chain([horizon]);
     starts.iter().copied().zip(ends)
@@ -322,8 +329,8 @@ fn read_short_id(reader: &mut Reader<'_>) -> Option<u64> {
 
 /// Encodes `batches` as a sequence of messages of limited size, for a sync or a push.
 ///
-/// A message starts with 1 if more messages follow, and otherwise with 0. Then comes each batch with its length.
-/// There is always at least one message, even without batches.
+/// A message starts with 1 if more messages follow, and otherwise with 0. Then comes each batch
+/// with its length. There is always at least one message, even without batches.
 pub fn encode_batch_frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
     let mut rest = Some(batches);
     std::iter::from_fn(move || {
@@ -359,8 +366,8 @@ impl BatchReceiver {
     ///
     /// # Errors
     ///
-    /// Fails if the frame or one of its batches is malformed, or if the exchange has become too large. The whole
-    /// exchange must then be abandoned.
+    /// Fails if the frame or one of its batches is malformed, or if the exchange has become too
+    /// large. The whole exchange must then be abandoned.
     pub fn add(&mut self, frame: &[u8]) -> Result<bool, SyncError> {
         self.size = self.size.saturating_add(frame.len());
         if self.size > EXCHANGE_SIZE_MAX {
@@ -394,17 +401,17 @@ pub(super) struct LatestBatchTimes {
     pub(super) previous: Hlc,
 }
 
-/// The times of each author's newest batch, by public key. They reveal when an author's disk was reset to an older
-/// state, for example from a disk image.
+/// The times of each author's newest batch, by public key. They reveal when an author's disk was
+/// reset to an older state, for example from a disk image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct VersionVector(pub(super) BTreeMap<[u8; 32], LatestBatchTimes>);
 
 impl VersionVector {
-    /// Records a batch. Returns true if its author has forked its own history, by writing a batch without knowing
-    /// one of its earlier batches.
+    /// Records a batch. Returns true if its author has forked its own history, by writing a batch
+    /// without knowing one of its earlier batches.
     ///
-    /// Each batch names the time of its author's previous batch. An author with an intact disk therefore never
-    /// causes this, even if its batches arrive out of order or with gaps.
+    /// Each batch names the time of its author's previous batch. An author with an intact disk
+    /// therefore never causes this, even if its batches arrive out of order or with gaps.
     pub(super) fn record_and_detect_fork(&mut self, batch: &Batch) -> bool {
         let new = LatestBatchTimes { time: batch.time(), previous: batch.previous_batch_time() };
         let Some(known) = self.0.get_mut(batch.author()) else {
@@ -432,8 +439,8 @@ const UNADMITTED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 const UNADMITTED_COUNT_MAX: usize = 1024;
 
-/// The verified batches whose author has not been admitted yet. Their number and size are limited, because anyone
-/// can create any number of keys.
+/// The verified batches whose author has not been admitted yet. Their number and size are limited,
+/// because anyone can create any number of keys.
 #[derive(Debug, Default)]
 pub(super) struct UnadmittedBatches {
     batches: Vec<Batch>,
@@ -466,8 +473,8 @@ impl UnadmittedBatches {
     }
 }
 
-/// The batches that have been applied locally but are not on disk yet, in order. No other member gets them, and
-/// they are undone if they cannot be saved.
+/// The batches that have been applied locally but are not on disk yet, in order. No other member
+/// gets them, and they are undone if they cannot be saved.
 #[derive(Debug, Default)]
 pub(super) struct UnsavedBatches {
     /// The sequence number of each unsaved batch.
@@ -475,8 +482,8 @@ pub(super) struct UnsavedBatches {
     /// What each unsaved batch has changed, by sequence number.
     outcomes: BTreeMap<u64, CommitResult>,
     next: u64,
-    /// The batches that an unsaved batch has replaced, each with the sequence number of that unsaved batch. They
-    /// take effect again if it cannot be saved.
+    /// The batches that an unsaved batch has replaced, each with the sequence number of that
+    /// unsaved batch. They take effect again if it cannot be saved.
     replaced: Vec<(u64, Batch)>,
 }
 
@@ -488,7 +495,8 @@ impl UnsavedBatches {
         self.next += 1;
     }
 
-    /// Records that `batches` and all earlier batches are on disk. Returns what `batches` have changed.
+    /// Records that `batches` and all earlier batches are on disk. Returns what `batches` have
+    /// changed.
     pub(super) fn mark_saved(&mut self, batches: &[Batch]) -> CommitResult {
         let mut committed = CommitResult::default();
         let mut last = None;

@@ -1,9 +1,10 @@
-//! Tracks which paths of the document have been written, so that readers need to parse only those again.
+//! Tracks which paths of the document have been written, so that readers need to parse only those
+//! again.
 
 use std::collections::BTreeMap;
 
-/// The number of keys to which longer paths are truncated. The deepest path that a reader asks about is
-/// `apps.<app>.revisions.<revision>`.
+/// The number of keys to which longer paths are truncated. The deepest path that a reader asks
+/// about is `apps.<app>.revisions.<revision>`.
 const DEPTH_MAX: usize = 4;
 
 /// The paths at which a document may differ from an earlier state, as a prefix tree.

@@ -1,5 +1,5 @@
-//! The hybrid logical clock (HLC) that dates all writes, and the re-dating of batches that a member wrote while its
-//! clock was ahead.
+//! The hybrid logical clock (HLC) that dates all writes, and the re-dating of batches that a member
+//! wrote while its clock was ahead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use crate::document::batch::{Batch, UnsignedBatch, UnsignedChange};
 use crate::document::merged_tree::MergedTree;
 use crate::document::{Document, DocumentError};
 
-/// How far ahead of the local clock a received batch may be dated. A later batch stays with its author until its
-/// time has come.
+/// How far ahead of the local clock a received batch may be dated. A later batch stays with its
+/// author until its time has come.
 pub(crate) const CLOCK_LEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The largest difference from the neighbours' clocks at which a member still uses its own clock.
@@ -20,8 +20,8 @@ const SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 /// The number of bits of the counter that orders writes within one millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// A timestamp of the hybrid logical clock. The upper 48 bits are milliseconds since 1970, and the lower 16 bits
-/// are a counter.
+/// A timestamp of the hybrid logical clock. The upper 48 bits are milliseconds since 1970, and the
+/// lower 16 bits are a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Hlc(pub(super) u64);
 
@@ -31,8 +31,8 @@ impl Hlc {
         Self(time.as_millis().min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS)
     }
 
-    /// Returns the timestamp for a new write at `now`. It is later than `newest_seen`, even if the local clock is
-    /// behind.
+    /// Returns the timestamp for a new write at `now`. It is later than `newest_seen`, even if the
+    /// local clock is behind.
     pub fn next(now: Timestamp, newest_seen: Self) -> Self {
         Self::at(now).max(Self(newest_seen.0.saturating_add(1)))
     }
@@ -63,22 +63,25 @@ pub fn agreed_time(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
 }
 
 impl Document {
-    /// Returns the number of batches that are dated too far after `now` for other members to accept them.
+    /// Returns the number of batches that are dated too far after `now` for other members to accept
+    /// them.
     pub(crate) fn future_batch_count(&self, now: Timestamp) -> usize {
         self.merged
             .batches(Hlc(Hlc::latest_acceptable(now).0.saturating_add(1)), Hlc(u64::MAX))
             .count()
     }
 
-    /// Replaces the batches that are dated too far in the future with new batches, dated back by the clock's error.
-    /// Returns whether any batch was replaced.
+    /// Replaces the batches that are dated too far in the future with new batches, dated back by
+    /// the clock's error. Returns whether any batch was replaced.
     ///
-    /// Call this once `now` agrees with the neighbours' clocks again. Members with a correct clock have not
-    /// accepted the old batches. After `true`, write [`Document::snapshot`] to disk before anything else.
+    /// Call this once `now` agrees with the neighbours' clocks again. Members with a correct clock
+    /// have not accepted the old batches. After `true`, write [`Document::snapshot`] to disk before
+    /// anything else.
     ///
     /// # Errors
     ///
-    /// Fails if `key` is not admitted, or if a re-dated batch is invalid. The document is unchanged after an error.
+    /// Fails if `key` is not admitted, or if a re-dated batch is invalid. The document is unchanged
+    /// after an error.
     pub fn redate_future_batches(
         &mut self,
         key: &SecretKey,
@@ -111,7 +114,8 @@ impl Document {
             }
         }
 
-        // A record's birth is the time of the batch that created it, so births must be re-dated too.
+        // A record's birth is the time of the batch that created it, so births must be re-dated
+        // too.
         let mut births = BTreeMap::new();
         let mut last = previous;
         for batch in self.merged.batches(Hlc(horizon.0.saturating_add(1)), Hlc(u64::MAX)) {

@@ -1,5 +1,5 @@
-//! Tests the document against its specification: after any reordering, duplication, loss and partition, it equals
-//! what [`fold`] computes.
+//! Tests the document against its specification: after any reordering, duplication, loss and
+//! partition, it equals what [`fold`] computes.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use crate::document::testing::{admission, empty, set, transfer, unset};
 /// Every batch that a member has applied, including those that have since been replaced.
 type KnownBatches = BTreeMap<BatchId, Batch>;
 
-/// Computes the document by its specification: a change is in effect unless a newer change exists at its path or
-/// above.
+/// Computes the document by its specification: a change is in effect unless a newer change exists
+/// at its path or above.
 fn fold(known: &KnownBatches) -> Value {
     let mut newest: BTreeMap<Vec<String>, (LwwTimestamp, Option<Value>)> = BTreeMap::new();
     for batch in known.values() {
@@ -292,8 +292,8 @@ fn run(steps: Vec<ScenarioStep>) {
     }
 }
 
-/// Returns the number of random histories to test: 1,000, or the value of `RAPTOR_DOCUMENT_HISTORIES` (see `just
-/// simulate`).
+/// Returns the number of random histories to test: 1,000, or the value of
+/// `RAPTOR_DOCUMENT_HISTORIES` (see `just simulate`).
 fn histories() -> u32 {
     let asked = std::env::var("RAPTOR_DOCUMENT_HISTORIES").ok();
     asked.and_then(|count| count.parse().ok()).unwrap_or(1_000)

@@ -1,6 +1,8 @@
-//! The document's change history for users: who changed what, when and why, and what the previous value was.
+//! The document's change history for users: who changed what, when and why, and what the previous
+//! value was.
 //!
-//! Each member records the batches that it applies. The document itself never depends on the history.
+//! Each member records the batches that it applies. The document itself never depends on the
+//! history.
 
 use std::time::Duration;
 
@@ -69,7 +71,8 @@ pub enum RevertError {
         /// The size of the old value.
         bytes: usize,
     },
-    /// A path or an old value cannot be parsed. The history was edited by hand, or written by a newer version.
+    /// A path or an old value cannot be parsed. The history was edited by hand, or written by a
+    /// newer version.
     #[error("the history of {path} cannot be read")]
     Unreadable {
         /// The path of the change that cannot be parsed.
@@ -120,19 +123,21 @@ pub struct LostUpdate {
     pub note: String,
 }
 
-/// Builds the history entry of a batch, from the document's values before and after the batch is applied.
+/// Builds the history entry of a batch, from the document's values before and after the batch is
+/// applied.
 pub(super) struct HistoryRecorder {
     entry: HistoryEntry,
     paths: Vec<Vec<String>>,
 }
 
 impl HistoryRecorder {
-    /// Records the current values at the paths that `batch` changes. Call this before applying the batch.
+    /// Records the current values at the paths that `batch` changes. Call this before applying the
+    /// batch.
     pub(super) fn start(merged: &MergedTree, batch: &Batch, author: NodeId) -> Self {
         let mut paths: Vec<Vec<String>> = Vec::new();
         batch.for_each_change(|path, _, _| {
-            // The value of a path includes everything below it, and the paths are sorted, so skip the descendants
-            // of the previous path.
+            // The value of a path includes everything below it, and the paths are sorted, so skip
+            // the descendants of the previous path.
             let is_inside = paths.last().is_some_and(|last| {
                 last.len() <= path.len() && last.iter().zip(path).all(|(a, b)| a == b)
             });
@@ -156,7 +161,8 @@ impl HistoryRecorder {
         Self { entry, paths }
     }
 
-    /// Records the new values after the batch was applied. Returns `None` if the batch changed nothing.
+    /// Records the new values after the batch was applied. Returns `None` if the batch changed
+    /// nothing.
     pub(super) fn finish(mut self, merged: &MergedTree) -> Option<HistoryEntry> {
         for (change, keys) in self.entry.changes.iter_mut().zip(&self.paths) {
             change.after = recorded_value(merged, keys);
@@ -174,7 +180,8 @@ fn recorded_value(merged: &MergedTree, keys: &[String]) -> RecordedValue {
     }
 }
 
-/// Returns the recent writes of `me` that `batch` will overwrite although its author `by` did not know of them.
+/// Returns the recent writes of `me` that `batch` will overwrite although its author `by` did not
+/// know of them.
 pub(super) fn find_lost_updates(
     merged: &MergedTree,
     batch: &Batch,

@@ -1,5 +1,5 @@
-//! Assigns IPv4 addresses in the mesh to members (decision 28). The assignment depends only on the document, so all
-//! members agree on it.
+//! Assigns IPv4 addresses in the mesh to members (decision 28). The assignment depends only on the
+//! document, so all members agree on it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,15 +18,16 @@ pub struct Ipv4Assignments {
     pub members: BTreeMap<NodeId, Ipv4Addr>,
     /// Every address that was ever assigned, with the earliest-admitted member that has or had it.
     pub owners: BTreeMap<Ipv4Addr, NodeId>,
-    /// The document changes that assign an address to each member without a valid one, while free addresses last.
+    /// The document changes that assign an address to each member without a valid one, while free
+    /// addresses last.
     pub corrections: Vec<FieldChange>,
     /// The members that get no address, because the range is exhausted.
     pub left_out: Vec<NodeId>,
 }
 
 impl Document {
-    /// Returns the configured range of the mesh's IPv4 addresses, or the default if the setting is missing or
-    /// invalid.
+    /// Returns the configured range of the mesh's IPv4 addresses, or the default if the setting is
+    /// missing or invalid.
     pub fn ipv4_range(&self) -> Ipv4Range {
         let setting =
             self.get(&FieldPath::root().join(CONFIG_SECTION).join("mesh").join("ipv4_range"));
@@ -35,8 +36,8 @@ impl Document {
 }
 
 impl Ipv4Assignments {
-    /// Computes the assignment from the members' records. `admissions` must include the evicted members, whose
-    /// addresses are never reused.
+    /// Computes the assignment from the members' records. `admissions` must include the evicted
+    /// members, whose addresses are never reused.
     pub fn new(range: Ipv4Range, admissions: &BTreeMap<NodeId, MemberRecord>) -> Self {
         let mut by_age: Vec<_> = admissions.iter().collect();
         by_age.sort_by_key(|(node, record)| (record.added_at, **node));
@@ -82,10 +83,11 @@ impl Ipv4Assignments {
         all
     }
 
-    /// Returns an address for `node` that no member has ever had, or `None` if the range is exhausted.
+    /// Returns an address for `node` that no member has ever had, or `None` if the range is
+    /// exhausted.
     ///
-    /// The search starts at a position that is derived from the member's key, so that concurrent admissions rarely
-    /// choose the same address.
+    /// The search starts at a position that is derived from the member's key, so that concurrent
+    /// admissions rarely choose the same address.
     pub fn free_address(&self, node: NodeId) -> Option<Ipv4Addr> {
         let [.., a, b, c, d] = node.address().octets();
         let mut hosts = self.range.hosts(u32::from_be_bytes([a, b, c, d]));
@@ -101,8 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// Completes `records` as member records that were admitted in this order. Returns the members' ids and their
-    /// records.
+    /// Completes `records` as member records that were admitted in this order. Returns the members'
+    /// ids and their records.
     fn admitted(records: Vec<Value>) -> (Vec<NodeId>, BTreeMap<NodeId, MemberRecord>) {
         let mut nodes = Vec::new();
         let mut members = BTreeMap::new();

@@ -1,8 +1,9 @@
 //! The tree of all changes that are currently in effect, merged from the document's batches.
 //!
-//! A change is in effect unless a change with a greater [`LwwTimestamp`] exists at its path or above. This depends
-//! only on the set of batches, and not on their order. A batch that has no change in effect is dropped, because
-//! whatever it could override is also overridden by the changes that replaced it.
+//! A change is in effect unless a change with a greater [`LwwTimestamp`] exists at its path or
+//! above. This depends only on the set of batches, and not on their order. A batch that has no
+//! change in effect is dropped, because whatever it could override is also overridden by the
+//! changes that replaced it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -19,7 +20,8 @@ use crate::document::clock::Hlc;
 /// over a concurrent change inside that record. The author and the id only break ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LwwTimestamp {
-    /// The time at which the changed record was created, or the batch's time for a change outside a record.
+    /// The time at which the changed record was created, or the batch's time for a change outside a
+    /// record.
     pub(super) birth: Hlc,
     pub(super) time: Hlc,
     pub(super) author: [u8; 32],
@@ -61,8 +63,8 @@ struct StoredBatch {
 /// The batches that still have an effect, and a tree of their changes by path.
 #[derive(Debug, Default)]
 pub(super) struct MergedTree {
-    /// The nodes by their parent's id and their interned key. One flat map takes less memory than a map in each
-    /// node, because most nodes are leaves.
+    /// The nodes by their parent's id and their interned key. One flat map takes less memory than a
+    /// map in each node, because most nodes are leaves.
     nodes: BTreeMap<(u32, u32), TreeNode>,
     names: StringInterner,
     node_count: u32,
@@ -72,13 +74,14 @@ pub(super) struct MergedTree {
     /// The slot of each batch, ordered by the batch's time and id.
     order: BTreeMap<(Hlc, BatchId), u32>,
     size: usize,
-    /// The batches that were dropped since the last call of [`MergedTree::take_superseded_batches`].
+    /// The batches that were dropped since the last call of
+    /// [`MergedTree::take_superseded_batches`].
     dropped: Vec<Batch>,
 }
 
 impl MergedTree {
-    /// Merges a batch into the tree. Returns false if the tree already has the batch, or if the batch has no
-    /// effect.
+    /// Merges a batch into the tree. Returns false if the tree already has the batch, or if the
+    /// batch has no effect.
     pub(super) fn apply(&mut self, batch: &Batch) -> bool {
         let key = (batch.time(), batch.id());
         if self.order.contains_key(&key) {
@@ -109,8 +112,8 @@ impl MergedTree {
         has_effect
     }
 
-    /// Stores a change at `path` unless a newer change overrides it, and removes the older changes that it
-    /// overrides.
+    /// Stores a change at `path` unless a newer change overrides it, and removes the older changes
+    /// that it overrides.
     fn put(&mut self, path: &[&str], location: ChangeLocation, stamp: &LwwTimestamp) {
         if !self.would_take_effect(path, stamp) {
             return;
@@ -133,8 +136,8 @@ impl MergedTree {
         self.remove_older_below(node.id, stamp);
     }
 
-    /// Returns whether a change at `path` with priority `stamp` would take effect, because no newer change exists
-    /// at that path or above.
+    /// Returns whether a change at `path` with priority `stamp` would take effect, because no newer
+    /// change exists at that path or above.
     pub(super) fn would_take_effect(&self, path: &[&str], stamp: &LwwTimestamp) -> bool {
         let mut node = ROOT;
         for name in path {
@@ -149,7 +152,8 @@ impl MergedTree {
         true
     }
 
-    /// Returns the child `name` of the node `parent`, with its key in `nodes`. A missing child is created.
+    /// Returns the child `name` of the node `parent`, with its key in `nodes`. A missing child is
+    /// created.
     fn get_or_insert_child(&mut self, parent: u32, name: &str) -> ((u32, u32), TreeNode) {
         if let Some(number) = self.names.find(name)
             && let Some(node) = self.nodes.get(&(parent, number))
@@ -166,7 +170,8 @@ impl MergedTree {
         (key, node)
     }
 
-    /// Removes all changes below `parent` that are older than `stamp`, and the nodes that become empty.
+    /// Removes all changes below `parent` that are older than `stamp`, and the nodes that become
+    /// empty.
     fn remove_older_below(&mut self, parent: u32, stamp: &LwwTimestamp) {
         let range = self.nodes.range((parent, 0)..=(parent, u32::MAX));
         let below: Vec<((u32, u32), TreeNode)> = range.map(|(key, node)| (*key, *node)).collect();
@@ -192,8 +197,8 @@ impl MergedTree {
         }
     }
 
-    /// Records that one change of the batch in `slot` has been overridden. Drops the batch if that was its last
-    /// change in effect.
+    /// Records that one change of the batch in `slot` has been overridden. Drops the batch if that
+    /// was its last change in effect.
     fn release(&mut self, slot: u32) {
         let Some(stored) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else {
             return;
@@ -260,7 +265,8 @@ impl MergedTree {
         children
     }
 
-    /// Returns the root, followed by the node for each key of `path` for as long as those nodes exist.
+    /// Returns the root, followed by the node for each key of `path` for as long as those nodes
+    /// exist.
     pub(super) fn nodes_along<K: AsRef<str>>(&self, path: &[K]) -> Vec<TreeNode> {
         let mut nodes = vec![ROOT];
         for key in path {
@@ -284,7 +290,8 @@ impl MergedTree {
         self.change(location).map(|(batch, change)| LwwTimestamp::of(batch, &change))
     }
 
-    /// Appends the JSON at `node`: the object of its children, or else its own value. Returns false if it has neither.
+    /// Appends the JSON at `node`: the object of its children, or else its own value. Returns false
+    /// if it has neither.
     pub(super) fn write_json(&self, node: TreeNode, out: &mut String) -> bool {
         if self.write_object(self.children(node), out) {
             return true;
@@ -295,12 +302,14 @@ impl MergedTree {
         true
     }
 
-    /// Returns the JSON that was written at `node` itself. Values below the node take precedence over it.
+    /// Returns the JSON that was written at `node` itself. Values below the node take precedence
+    /// over it.
     pub(super) fn own_value(&self, node: TreeNode) -> Option<&str> {
         self.change(node.change?)?.1.value
     }
 
-    /// Appends a JSON object. Returns false, and appends nothing, if none of the `fields` has a value.
+    /// Appends a JSON object. Returns false, and appends nothing, if none of the `fields` has a
+    /// value.
     fn write_object(&self, fields: Vec<(&str, TreeNode)>, out: &mut String) -> bool {
         let mut is_empty = true;
         for (name, child) in fields {
@@ -320,7 +329,8 @@ impl MergedTree {
         !is_empty
     }
 
-    /// Returns the JSON object at `node` without one of its fields, or `None` if it has no other fields.
+    /// Returns the JSON object at `node` without one of its fields, or `None` if it has no other
+    /// fields.
     pub(super) fn object_without(&self, node: TreeNode, omitted: &str) -> Option<String> {
         let mut fields = self.children(node);
         fields.retain(|(name, _)| *name != omitted);
@@ -329,8 +339,8 @@ impl MergedTree {
         if self.write_object(fields, &mut out) { Some(out) } else { None }
     }
 
-    /// Returns the keys of the top-level `section` that may have changed. `changes` are the changes below that
-    /// section.
+    /// Returns the keys of the top-level `section` that may have changed. `changes` are the changes
+    /// below that section.
     ///
     /// For [`ChangedPaths::Everything`], the result has only the keys that still exist.
     pub(super) fn possibly_changed_keys<'a>(
@@ -357,8 +367,8 @@ impl MergedTree {
     }
 }
 
-/// A reference-counted table that stores each distinct key of the document once, and identifies it by a number. For
-/// example, ten thousand machines have the same ten field names.
+/// A reference-counted table that stores each distinct key of the document once, and identifies it
+/// by a number. For example, ten thousand machines have the same ten field names.
 #[derive(Debug, Default)]
 pub(super) struct StringInterner {
     numbers: BTreeMap<Arc<str>, u32>,
@@ -396,7 +406,8 @@ impl StringInterner {
         number
     }
 
-    /// Decrements the reference count of the key `number`, and frees the number when the count reaches zero.
+    /// Decrements the reference count of the key `number`, and frees the number when the count
+    /// reaches zero.
     pub(super) fn release(&mut self, number: u32) {
         let Some((text, uses)) = self.texts.get_mut(number as usize) else { return };
         *uses -= 1;

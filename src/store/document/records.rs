@@ -1,6 +1,8 @@
-//! The parsed records of a document. An update parses only the records that a write has touched (decision 64).
+//! The parsed records of a document. An update parses only the records that a write has touched
+//! (decision 64).
 //!
-//! An invalid record is skipped and reported, because one mistake must not make the other records unreadable.
+//! An invalid record is skipped and reported, because one mistake must not make the other records
+//! unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -42,13 +44,15 @@ impl MalformedRecordError {
 
 impl From<serde_json::Error> for MalformedRecordError {
     fn from(error: serde_json::Error) -> Self {
-        // serde_json distinguishes its errors about data only by their text. A test notices if that changes.
+        // serde_json distinguishes its errors about data only by their text. A test notices if that
+        // changes.
         let reason = error.to_string();
         Self { lacks_field: reason.starts_with("missing field"), reason }
     }
 }
 
-/// The typed sections of a document. A clone is cheap, and later updates of the original do not affect it.
+/// The typed sections of a document. A clone is cheap, and later updates of the original do not
+/// affect it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Records {
     /// All members, including evicted members.
@@ -67,7 +71,8 @@ pub struct Records {
     pub secrets: Arc<SecretRecords>,
     /// The records of TLS certificates, by host name.
     pub certificates: Arc<CertificateRecords>,
-    /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
+    /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their
+    /// data.
     pub apps: Arc<AppRecords>,
     /// Why each invalid record was skipped. Apps are never skipped: see [`AppRecord::read`].
     pub malformed: BTreeMap<FieldPath, MalformedRecordError>,
@@ -82,8 +87,9 @@ impl Records {
         records
     }
 
-    /// Parses the records that `changes` affects, and returns their number. Each revision of an app counts as a
-    /// record. `changes` must cover all writes since the last update: see [`Document::take_changes`].
+    /// Parses the records that `changes` affects, and returns their number. Each revision of an app
+    /// counts as a record. `changes` must cover all writes since the last update: see
+    /// [`Document::take_changes`].
     pub fn update(&mut self, document: &Document, changes: &ChangedPaths) -> u64 {
         let tree = &document.merged;
         self.stamps.update(tree, changes);
@@ -200,7 +206,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come from `previous`.
+    /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come
+    /// from `previous`.
     fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<AppRecord> {
         let app = self.tree.find(&[APPS_SECTION, name])?;
         if let Some(revisions) = self.read_revisions(name, previous)
@@ -214,8 +221,8 @@ impl Parser<'_> {
         Some(AppRecord::read(&json))
     }
 
-    /// Reads the revisions of `app`, reusing the unchanged ones from `previous`. Returns `None` if there are none,
-    /// or if one is not a string.
+    /// Reads the revisions of `app`, reusing the unchanged ones from `previous`. Returns `None` if
+    /// there are none, or if one is not a string.
     fn read_revisions(
         &mut self,
         app: &str,
@@ -246,8 +253,8 @@ enum KeyError<Key, ParseError> {
     NotCanonical(Key),
 }
 
-/// Parses the key of a record, accepting only its canonical spelling. If two spellings named one record, the order
-/// of the writes would decide between them, and members would disagree.
+/// Parses the key of a record, accepting only its canonical spelling. If two spellings named one
+/// record, the order of the writes would decide between them, and members would disagree.
 fn parse_key<Key: FromStr + Display>(text: &str) -> Result<Key, KeyError<Key, Key::Err>> {
     let key: Key = text.parse().map_err(KeyError::Malformed)?;
     if key.to_string() != text {

@@ -1,8 +1,8 @@
 //! Stores the document on disk. No other code writes to the document's directory.
 //!
-//! The directory has one file for each generation. `document-N` starts with all batches that were in effect at one
-//! moment, and later batches are appended to it. The previous generation is kept for repairing damage.
-//! `docs/internals/document.md` describes the formats.
+//! The directory has one file for each generation. `document-N` starts with all batches that were
+//! in effect at one moment, and later batches are appended to it. The previous generation is kept
+//! for repairing damage. `docs/internals/document.md` describes the formats.
 
 mod history;
 pub(crate) mod record;
@@ -23,15 +23,18 @@ use crate::document::{Document, Snapshot};
 
 pub use history::{HistoryLimits, HistoryWriter, find_entry, read_history};
 
-/// The length in bytes above which a file is compacted, provided that it has also doubled since it was written.
+/// The length in bytes above which a file is compacted, provided that it has also doubled since it
+/// was written.
 const COMPACTION_THRESHOLD: u64 = 1024 * 1024;
 
 const MAGIC: &[u8; 8] = b"raptDOC\n";
 const VERSION: u32 = 1;
-/// The length of a file's header: the magic bytes, the version, the cluster's id, and a CRC-32 of those.
+/// The length of a file's header: the magic bytes, the version, the cluster's id, and a CRC-32 of
+/// those.
 const HEADER_LENGTH: usize = 32;
 
-/// The document's directory, opened for writing. The caller must ensure that no other process has it open.
+/// The document's directory, opened for writing. The caller must ensure that no other process has
+/// it open.
 #[derive(Debug)]
 pub struct DocumentStore<F = File> {
     directory: PathBuf,
@@ -43,7 +46,8 @@ pub struct DocumentStore<F = File> {
     /// The length of the current file when it was created, before anything was appended. After a
     /// restart, this is estimated.
     initial_length: u64,
-    /// True if the current file must not be appended to, until [`DocumentStore::rewrite`] has replaced it.
+    /// True if the current file must not be appended to, until [`DocumentStore::rewrite`] has
+    /// replaced it.
     is_broken: bool,
 }
 
@@ -58,8 +62,8 @@ pub struct OpenedStore {
     pub notes: Vec<RepairNote>,
 }
 
-/// Why the document's files cannot be read or written. The store remains usable after a failed append, although it
-/// may need a rewrite first.
+/// Why the document's files cannot be read or written. The store remains usable after a failed
+/// append, although it may need a rewrite first.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentStoreError {
     /// A file operation has failed.
@@ -99,12 +103,13 @@ impl DocumentStore {
         !generations(directory).is_empty()
     }
 
-    /// Reads the document in `directory`, and repairs any damage. Creates an empty document if there is none.
+    /// Reads the document in `directory`, and repairs any damage. Creates an empty document if
+    /// there is none.
     ///
     /// # Errors
     ///
-    /// Fails if a file cannot be read or written, has an unsupported format, or belongs to another cluster. No
-    /// existing data is lost after an error.
+    /// Fails if a file cannot be read or written, has an unsupported format, or belongs to another
+    /// cluster. No existing data is lost after an error.
     pub fn open(
         directory: &Path,
         genesis: &Genesis,
@@ -139,13 +144,13 @@ impl DocumentStore {
         Ok(OpenedStore { store, document, notes: found.notes })
     }
 
-    /// Writes `snapshot` as a new generation, and removes all older generations except the previous one. This
-    /// compacts the store, and repairs it after a failed write.
+    /// Writes `snapshot` as a new generation, and removes all older generations except the previous
+    /// one. This compacts the store, and repairs it after a failed write.
     ///
     /// # Errors
     ///
-    /// Fails if the new file cannot be written. The store then continues with the old file, unless the new file is
-    /// already in place.
+    /// Fails if the new file cannot be written. The store then continues with the old file, unless
+    /// the new file is already in place.
     pub fn rewrite(&mut self, snapshot: &Snapshot) -> Result<(), DocumentStoreError> {
         let next = self.generation + 1;
         let path = path_of(&self.directory, next);
@@ -155,8 +160,8 @@ impl DocumentStore {
             record::put_batches(&mut content, std::slice::from_ref(batch));
         }
 
-        // A restart reads only the newest generation, so the old file must get no more writes once the new file
-        // exists.
+        // A restart reads only the newest generation, so the old file must get no more writes once
+        // the new file exists.
         let written = write_generation(&path, &content);
         self.is_broken |= path.exists();
 
@@ -176,7 +181,8 @@ impl DocumentStore {
     /// Reads the current file back, and returns whether it is intact. If it is not, the next
     /// [`DocumentStore::rewrite`] repairs it.
     ///
-    /// Call this once a day, so that damage is found while the document in memory is still complete.
+    /// Call this once a day, so that damage is found while the document in memory is still
+    /// complete.
     ///
     /// # Errors
     ///
@@ -192,8 +198,8 @@ impl DocumentStore {
         Ok(is_intact)
     }
 
-    /// Removes the saved copies of damaged files, which stops the damage from being reported. Call this once a sync
-    /// has shown that another member has the same document.
+    /// Removes the saved copies of damaged files, which stops the damage from being reported. Call
+    /// this once a sync has shown that another member has the same document.
     pub fn remove_damaged_copies(&self) {
         for path in damaged_copies(&self.directory) {
             let _ = fs::remove_file(path);
@@ -202,13 +208,13 @@ impl DocumentStore {
 }
 
 impl<F: DiskFile> DocumentStore<F> {
-    /// Appends `groups` of batches with a single flush. All of them are on disk when this returns. After a crash,
-    /// each group is either complete or missing.
+    /// Appends `groups` of batches with a single flush. All of them are on disk when this returns.
+    /// After a crash, each group is either complete or missing.
     ///
     /// # Errors
     ///
-    /// Fails if the write or the flush fails, or if the store needs a rewrite after an earlier failure. None of the
-    /// batches may then be applied or sent.
+    /// Fails if the write or the flush fails, or if the store needs a rewrite after an earlier
+    /// failure. None of the batches may then be applied or sent.
     pub fn append(&mut self, groups: &[Vec<Batch>]) -> Result<(), DocumentStoreError> {
         let path = path_of(&self.directory, self.generation);
         if self.is_broken {
@@ -228,11 +234,11 @@ impl<F: DiskFile> DocumentStore<F> {
             return Err(FileError::new("write", &path)(error).into());
         }
         if let Err(error) = self.file.flush_to_disk() {
-            // After a failed flush, the kernel may drop the data and report success the next time. Never flush this
-            // file again.
+            // After a failed flush, the kernel may drop the data and report success the next time.
+            // Never flush this file again.
             self.is_broken = true;
-            // Otherwise the agent would read the rejected batches after a restart. If the truncation fails too, the
-            // rewrite drops them.
+            // Otherwise the agent would read the rejected batches after a restart. If the
+            // truncation fails too, the rewrite drops them.
             let _ = self.file.truncate(self.length);
             return Err(FileError::new("write", &path)(error).into());
         }
@@ -240,8 +246,8 @@ impl<F: DiskFile> DocumentStore<F> {
         Ok(())
     }
 
-    /// Returns whether [`DocumentStore::rewrite`] should be called, because the file is broken, has grown a lot, or
-    /// has no second copy yet.
+    /// Returns whether [`DocumentStore::rewrite`] should be called, because the file is broken, has
+    /// grown a lot, or has no second copy yet.
     pub fn is_rewrite_due(&self) -> bool {
         // Writing a second generation early gives the first batches a second copy on disk.
         let is_alone = self.generation == 1 && self.length > HEADER_LENGTH as u64;
@@ -289,13 +295,15 @@ fn generations(directory: &Path) -> Vec<u64> {
     generations
 }
 
-/// The file operations that [`DocumentStore`] uses to append. Tests implement this trait to simulate disk failures.
+/// The file operations that [`DocumentStore`] uses to append. Tests implement this trait to
+/// simulate disk failures.
 pub trait DiskFile {
     /// Appends all of `bytes` to the file.
     ///
     /// # Errors
     ///
-    /// Fails if the write fails, for example on a full disk. Some of the bytes may then be in the file.
+    /// Fails if the write fails, for example on a full disk. Some of the bytes may then be in the
+    /// file.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// Waits until all appended bytes are on disk.
@@ -334,7 +342,8 @@ impl DiskFile for File {
 /// Damage that [`DocumentStore::open`] has found and repaired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairNote {
-    /// A write was interrupted when the machine stopped, and has been removed. It was never acknowledged.
+    /// A write was interrupted when the machine stopped, and has been removed. It was never
+    /// acknowledged.
     Interrupted {
         /// The file that ended with the incomplete write.
         path: PathBuf,
@@ -343,7 +352,8 @@ pub enum RepairNote {
     },
     /// A file was damaged. The lost batches must come from other members.
     Damaged {
-        /// The saved copy of the damaged file. The damage is reported for as long as this copy exists.
+        /// The saved copy of the damaged file. The damage is reported for as long as this copy
+        /// exists.
         copy: PathBuf,
     },
     /// Only one generation's file was found, so the newest file may have been lost.
@@ -392,8 +402,8 @@ struct RecoveredStore {
     notes: Vec<RepairNote>,
 }
 
-/// Reads the newest generation, and also the older ones if it is damaged. A damaged file is copied for later
-/// inspection.
+/// Reads the newest generation, and also the older ones if it is damaged. A damaged file is copied
+/// for later inspection.
 fn read_and_repair(
     directory: &Path,
     cluster: ClusterId,
@@ -443,8 +453,8 @@ fn read_and_repair(
     Ok(found)
 }
 
-/// Scans the `content` of one generation's file. A corrupt header counts as damage, but an intact header of another
-/// version or cluster is an error.
+/// Scans the `content` of one generation's file. A corrupt header counts as damage, but an intact
+/// header of another version or cluster is an error.
 fn read_file(
     content: &[u8],
     path: &Path,

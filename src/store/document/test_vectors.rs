@@ -1,4 +1,5 @@
-//! Checks the document against `tests/vectors/document.json`, which has test vectors for other implementations.
+//! Checks the document against `tests/vectors/document.json`, which has test vectors for other
+//! implementations.
 
 use raptor_model::identity::testing::key;
 use serde::Deserialize;

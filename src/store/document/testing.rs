@@ -66,8 +66,8 @@ pub fn sync(from: &Document, to: &mut Document) {
     to.commit(&received.batches);
 }
 
-/// Returns a signed batch at `time` with one arbitrary change. `previous` is the time of the author's previous
-/// batch.
+/// Returns a signed batch at `time` with one arbitrary change. `previous` is the time of the
+/// author's previous batch.
 pub fn draft(key: &SecretKey, previous: Hlc, time: Hlc) -> Batch {
     let value = Some(Json::from_checked("1"));
     let change = UnsignedChange { value, birth: time, saw: None };
@@ -84,7 +84,8 @@ pub struct Exchanged {
     pub overhead: usize,
 }
 
-/// Runs the sync protocol between two documents, and returns the transferred batches without applying them.
+/// Runs the sync protocol between two documents, and returns the transferred batches without
+/// applying them.
 pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchanged {
     let offer = client.build_sync_offer(now);
     let summary = server.build_sync_summary(&offer, now, 7).unwrap();
@@ -105,8 +106,8 @@ pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchang
     Exchanged { to_client: carry(&response.batches), to_server: carry(&wanted), overhead }
 }
 
-/// Syncs two documents, and commits what each side receives. Returns the number of bytes sent in addition to the
-/// batches.
+/// Syncs two documents, and commits what each side receives. Returns the number of bytes sent in
+/// addition to the batches.
 pub fn exchange(client: &mut Document, server: &mut Document, now: Timestamp) -> usize {
     let exchanged = transfer(client, server, now);
     for (to, batches) in [(server, exchanged.to_server), (client, exchanged.to_client)] {

@@ -153,7 +153,8 @@ fn nobody_else_gets_what_is_not_on_disk() {
     assert_eq!((a.digest(), a.has_unsaved_batches()), (b.digest(), false));
 }
 
-/// Sends the committed batches of `a` to `b`, and asserts that `b` then has the configuration `expected`.
+/// Sends the committed batches of `a` to `b`, and asserts that `b` then has the configuration
+/// `expected`.
 fn meet_staged(a: &Document, b: &mut Document, expected: &Value) {
     sync(a, b);
     assert_eq!((&b.config_layer(), b.digest()), (expected, a.digest()));

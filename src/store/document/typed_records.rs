@@ -13,7 +13,8 @@ use crate::document::Document;
 pub const MEMBERS_SECTION: &str = "members";
 /// The document's top-level key for the machines, by the id of their machine request.
 pub const MACHINES_SECTION: &str = "machines";
-/// The document's top-level key for the tombstones of destroyed machines, by the id of their machine request.
+/// The document's top-level key for the tombstones of destroyed machines, by the id of their
+/// machine request.
 pub const TOMBSTONES_SECTION: &str = "retired";
 /// The document's top-level key for the join tickets, by id.
 pub const TICKETS_SECTION: &str = "tickets";
@@ -22,7 +23,8 @@ pub const HOST_KEYS_SECTION: &str = "host_keys";
 /// The document's top-level key for the encrypted secrets, by name.
 pub const SECRETS_SECTION: &str = "secrets";
 
-/// The document's top-level key for the public SSH keys that new machines accept, by the key's owner.
+/// The document's top-level key for the public SSH keys that new machines accept, by the key's
+/// owner.
 pub const SSH_KEYS_SECTION: &str = "ssh_keys";
 /// The document's top-level key for the revoked public SSH keys, by digest.
 pub const REVOKED_SSH_KEYS_SECTION: &str = "revoked_ssh_keys";
@@ -30,46 +32,50 @@ pub const REVOKED_SSH_KEYS_SECTION: &str = "revoked_ssh_keys";
 /// The document's top-level key for the recovery keys, by public key.
 pub const RECOVERY_KEYS_SECTION: &str = "recovery";
 
-/// The document's top-level key for the flag that allows the recovery key to be deleted when the cluster is
-/// destroyed.
+/// The document's top-level key for the flag that allows the recovery key to be deleted when the
+/// cluster is destroyed.
 pub const THROWAWAY_FLAG_SECTION: &str = "throwaway";
 
-/// The document's top-level key for the result of the last backup, by the name of the backup target.
+/// The document's top-level key for the result of the last backup, by the name of the backup
+/// target.
 pub const BACKUPS_SECTION: &str = "backups";
 
-/// The document's top-level key for the clusters from whose backups this cluster was restored. It maps each
-/// cluster's id to the time of the restore.
+/// The document's top-level key for the clusters from whose backups this cluster was restored. It
+/// maps each cluster's id to the time of the restore.
 pub const ANCESTOR_CLUSTERS_SECTION: &str = "ancestors";
 
-/// The document's top-level key that exists until the `raptor restore` that created this cluster has finished.
+/// The document's top-level key that exists until the `raptor restore` that created this cluster
+/// has finished.
 pub const RESTORING_SECTION: &str = "restoring";
 
-/// The document's top-level key for the cluster-wide settings, which are the last layer of the configuration.
+/// The document's top-level key for the cluster-wide settings, which are the last layer of the
+/// configuration.
 pub const CONFIG_SECTION: &str = "config";
 
 /// The document's top-level key for the apps, by name.
 pub const APPS_SECTION: &str = "apps";
 
-/// The document's top-level key for the histories of volumes, by the name of their app. The histories outlive the
-/// app.
+/// The document's top-level key for the histories of volumes, by the name of their app. The
+/// histories outlive the app.
 pub const VOLUME_HISTORIES_SECTION: &str = "volumes";
 
-/// The document's top-level key for the drained members, whose tasks must move to other members. It maps each node
-/// id to when and by whom the member was drained.
+/// The document's top-level key for the drained members, whose tasks must move to other members. It
+/// maps each node id to when and by whom the member was drained.
 pub const DRAINED_MEMBERS_SECTION: &str = "drained";
 
 /// The document's top-level key for the records of TLS certificates, by host name.
 pub const CERTIFICATES_SECTION: &str = "certificates";
 
-/// The document's top-level key for the upgrades of raptor, by id. Only the latest upgrade is in effect.
+/// The document's top-level key for the upgrades of raptor, by id. Only the latest upgrade is in
+/// effect.
 pub const UPGRADES_SECTION: &str = "upgrades";
 
-/// Returns the number of keys that lead to the record which contains `path`, if that record is created once under a
-/// random id. Returns `None` for any other path.
+/// Returns the number of keys that lead to the record which contains `path`, if that record is
+/// created once under a random id. Returns `None` for any other path.
 ///
-/// Changes inside such a record are ordered by the record's birth first, so they cannot bring it back after its
-/// removal. This must never cover names that users choose, because two members can create the same name
-/// concurrently.
+/// Changes inside such a record are ordered by the record's birth first, so they cannot bring it
+/// back after its removal. This must never cover names that users choose, because two members can
+/// create the same name concurrently.
 pub(super) fn record_depth(path: &[String]) -> Option<usize> {
     let depth = match path.first()?.as_str() {
         MACHINES_SECTION | TOMBSTONES_SECTION | TICKETS_SECTION => 2,
@@ -80,8 +86,8 @@ pub(super) fn record_depth(path: &[String]) -> Option<usize> {
     if depth < path.len() { Some(depth) } else { None }
 }
 
-/// Parses the `key` and the JSON `record` of an entry in [`MEMBERS_SECTION`]. Returns the member's id if it is a full
-/// member that has not been evicted.
+/// Parses the `key` and the JSON `record` of an entry in [`MEMBERS_SECTION`]. Returns the member's
+/// id if it is a full member that has not been evicted.
 pub(super) fn parse_full_member_id(key: &str, record: &str) -> Option<NodeId> {
     let admission: MemberRecord = serde_json::from_str(record).ok()?;
     let may_write = admission.role == Role::Full && !admission.evicted;
@@ -104,13 +110,15 @@ pub struct MemberRecord {
     pub endpoints: Vec<SocketAddr>,
     /// When the member was admitted to the cluster.
     pub added_at: Timestamp,
-    /// The member's IPv4 address in the mesh. [`super::Ipv4Assignments`] decides whether the address is valid.
+    /// The member's IPv4 address in the mesh. [`super::Ipv4Assignments`] decides whether the
+    /// address is valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4: Option<Ipv4Addr>,
     /// The member's previous IPv4 addresses, which no other member may get.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_ipv4: BTreeSet<Ipv4Addr>,
-    /// Whether the member was evicted. Its record is kept, so that its writes can still be attributed.
+    /// Whether the member was evicted. Its record is kept, so that its writes can still be
+    /// attributed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evicted: bool,
     /// Whether the member's key has been stolen. Such a member is evicted permanently.
@@ -127,7 +135,8 @@ pub struct MemberRecord {
 /// The document's record of a ticket with which machines can join, at `tickets.<id>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketRecord {
-    /// The ticket's public key. A join request is only accepted from a machine that has the matching secret key.
+    /// The ticket's public key. A join request is only accepted from a machine that has the
+    /// matching secret key.
     pub key: NodeId,
     /// When the ticket stops being valid.
     pub expires_at: Timestamp,
@@ -154,8 +163,8 @@ impl Document {
         }
     }
 
-    /// Returns the cluster-wide settings, which are the last layer of the configuration. The result is an empty
-    /// object if nothing is set.
+    /// Returns the cluster-wide settings, which are the last layer of the configuration. The result
+    /// is an empty object if nothing is set.
     pub fn config_layer(&self) -> Value {
         match self.get(&FieldPath::root().join(CONFIG_SECTION)) {
             Some(layer @ Value::Object(_)) => layer,

@@ -1,5 +1,5 @@
-//! The signed encoding of a journal event, in which members store and send it. `docs/internals/journal.md` describes the
-//! format.
+//! The signed encoding of a journal event, in which members store and send it.
+//! `docs/internals/journal.md` describes the format.
 
 use raptor_model::identity::{Signature, SigningDomain};
 use raptor_model::{ClusterId, EVENT_SIZE_MAX, EventKind, NewEvent, NodeId, SecretKey, Timestamp};
@@ -9,7 +9,8 @@ use crate::document::Reader;
 
 const VERSION: u8 = 1;
 
-/// The maximum size of an encoded event, in bytes. It leaves space for fields that newer versions may add.
+/// The maximum size of an encoded event, in bytes. It leaves space for fields that newer versions
+/// may add.
 pub(super) const SIGNED_SIZE_MAX: usize = 5 * 1024;
 
 const ID_LENGTH_MAX: usize = 64;
@@ -38,7 +39,8 @@ const KINDS: [EventKind; 14] = [
 /// The maximum number of event kinds, including those that newer versions may add.
 pub(super) const KINDS_MAX: u8 = 16;
 
-/// The public key that an event names as its author. The bytes have not been checked to be a valid key.
+/// The public key that an event names as its author. The bytes have not been checked to be a valid
+/// key.
 pub type AuthorKey = [u8; 32];
 
 /// Why a journal event is rejected.
@@ -73,8 +75,8 @@ impl EventError {
     }
 }
 
-/// Identifies a series, which is the events of one kind by one author. Events only displace events of their own
-/// series.
+/// Identifies a series, which is the events of one kind by one author. Events only displace events
+/// of their own series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesId {
     /// The member that has written the events.
@@ -99,8 +101,8 @@ pub(super) fn kind_of(number: u8) -> EventKind {
     KINDS.get(usize::from(number)).copied().unwrap_or(EventKind::Unknown)
 }
 
-/// Identifies one signed event. It includes a hash, because a member with a restored disk may reuse a sequence
-/// number.
+/// Identifies one signed event. It includes a hash, because a member with a restored disk may reuse
+/// a sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventKey {
     pub(super) sequence: u64,
@@ -119,7 +121,8 @@ pub struct EventHeader {
     pub previous: u64,
     /// When the event was written, by its author's clock.
     pub time: Timestamp,
-    /// The machines that were admitted up to this time count as having been members when the event was written.
+    /// The machines that were admitted up to this time count as having been members when the event
+    /// was written.
     pub members_until: Timestamp,
 }
 
@@ -231,7 +234,8 @@ fn check(content: &NewEvent) -> Result<(), EventError> {
     }
 }
 
-/// Reads the fields that this version knows. Any further bytes belong to newer versions, and are ignored.
+/// Reads the fields that this version knows. Any further bytes belong to newer versions, and are
+/// ignored.
 fn read_fields(reader: &mut Reader<'_>) -> Option<(EventHeader, NewEvent)> {
     reader.byte().filter(|version| *version == VERSION)?;
     let header = EventHeader {
@@ -269,7 +273,8 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     out.extend(field.unwrap_or_default());
 }
 
-/// Encodes `events` as one message for another member, which [`crate::journal::Journal::verify_events`] reads.
+/// Encodes `events` as one message for another member, which
+/// [`crate::journal::Journal::verify_events`] reads.
 pub fn encode_events(events: &[SignedEvent]) -> Vec<u8> {
     let mut message = Vec::new();
     for event in events {

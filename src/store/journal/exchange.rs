@@ -1,5 +1,5 @@
-//! The sync protocol with which a member fetches the journal events that it lacks, and the verification of received
-//! events.
+//! The sync protocol with which a member fetches the journal events that it lacks, and the
+//! verification of received events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,15 @@ fn put_series(out: &mut Vec<u8>, series: SeriesId, number: u64) {
     out.extend(number.to_le_bytes());
 }
 
-/// Returns a reader for the content of `message`, or `None` if the message has another protocol version.
+/// Returns a reader for the content of `message`, or `None` if the message has another protocol
+/// version.
 fn open(message: &[u8]) -> Option<Reader<'_>> {
     message.strip_prefix(&[VERSION]).map(Reader::new)
 }
 
 impl Journal {
-    /// Builds the message that lists the digest of each series. Another member passes it to [`Self::build_sync_request`].
+    /// Builds the message that lists the digest of each series. Another member passes it to
+    /// [`Self::build_sync_request`].
     pub fn build_sync_summary(&self) -> Vec<u8> {
         let mut summary = vec![VERSION];
         for (id, series) in self.series() {
@@ -34,11 +36,11 @@ impl Journal {
         summary
     }
 
-    /// Builds a request for the series that differ from another member's `summary`, listing the events that this
-    /// journal already has of them. Returns `None` if the summary is malformed.
+    /// Builds a request for the series that differ from another member's `summary`, listing the
+    /// events that this journal already has of them. Returns `None` if the summary is malformed.
     ///
-    /// The request excludes events before `cutoff`, and authors for which `writer` returns `None`, because those
-    /// events would be rejected.
+    /// The request excludes events before `cutoff`, and authors for which `writer` returns `None`,
+    /// because those events would be rejected.
     pub fn build_sync_request(
         &self,
         summary: &[u8],
@@ -64,8 +66,8 @@ impl Journal {
         Some(request)
     }
 
-    /// Returns the keys of the events that the sender of `request` lacks, oldest first. Returns `None` if the
-    /// request is malformed.
+    /// Returns the keys of the events that the sender of `request` lacks, oldest first. Returns
+    /// `None` if the request is malformed.
     pub fn missing_events(&self, request: &[u8]) -> Option<Vec<EventKey>> {
         let mut reader = open(request)?;
         let cutoff = Timestamp::from_millis(reader.u64()?);
@@ -84,11 +86,11 @@ impl Journal {
         Some(keys)
     }
 
-    /// Verifies the events in a `message` from another member. Returns the valid new events, and an error for each
-    /// rejected event.
+    /// Verifies the events in a `message` from another member. Returns the valid new events, and an
+    /// error for each rejected event.
     ///
-    /// Events that are already known or older than `cutoff` are skipped. `writer` returns the node id for a key
-    /// that may write events, or that could before its eviction.
+    /// Events that are already known or older than `cutoff` are skipped. `writer` returns the node
+    /// id for a key that may write events, or that could before its eviction.
     pub fn verify_events(
         &self,
         message: &[u8],
@@ -112,8 +114,8 @@ impl Journal {
         (new, rejected)
     }
 
-    /// Returns whether one of `events` follows an event of its series that has not arrived, so that a full sync is
-    /// needed.
+    /// Returns whether one of `events` follows an event of its series that has not arrived, so that
+    /// a full sync is needed.
     pub fn lacks_earlier(&self, events: &[SignedEvent]) -> bool {
         let mut arrived = BTreeSet::new();
         events.iter().any(|event| {

@@ -1,6 +1,8 @@
-//! Stores the journal's events in an append-only file, which is compacted when many events have been dropped.
+//! Stores the journal's events in an append-only file, which is compacted when many events have
+//! been dropped.
 //!
-//! The file has the same record format as the document's files. Every call blocks until the disk has finished.
+//! The file has the same record format as the document's files. Every call blocks until the disk
+//! has finished.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,8 +23,8 @@ use crate::journal::{Entry, EventKey, Journal, SIZE_MAX, SignedEvent};
 /// The kind of a record that contains an event.
 const EVENT: u8 = 1;
 
-/// The minimum number of bytes that dropped events must take before the file is compacted. They must also take a
-/// quarter as much as the remaining events.
+/// The minimum number of bytes that dropped events must take before the file is compacted. They
+/// must also take a quarter as much as the remaining events.
 const WASTE_MIN: usize = 64 * 1024;
 
 /// The journal's file on disk, together with its index in memory.
@@ -30,8 +32,9 @@ const WASTE_MIN: usize = 64 * 1024;
 pub struct JournalStore {
     directory: PathBuf,
     path: PathBuf,
-    /// The file with the hashed ids of the user events whose hooks were started. It is separate from the events,
-    /// because lost events come back from other members, and their hooks must not run again.
+    /// The file with the hashed ids of the user events whose hooks were started. It is separate
+    /// from the events, because lost events come back from other members, and their hooks must not
+    /// run again.
     handled_path: PathBuf,
     journal: Journal,
     /// The offset of the end of the last complete record.
@@ -41,7 +44,8 @@ pub struct JournalStore {
 }
 
 impl JournalStore {
-    /// Opens the journal of `cluster` in `directory`, and builds its index. Damaged records are skipped.
+    /// Opens the journal of `cluster` in `directory`, and builds its index. Damaged records are
+    /// skipped.
     ///
     /// This writes nothing, so it works on a full disk.
     ///
@@ -67,7 +71,8 @@ impl JournalStore {
         let mut length = 0;
         let mut is_damaged = false;
         while position < bytes.len() {
-            // Skip runs of zeros, because looking for a record at each of their bytes would take very long.
+            // Skip runs of zeros, because looking for a record at each of their bytes would take
+            // very long.
             if bytes[position..].starts_with(&[0; 8]) {
                 position += 1;
                 continue;
@@ -111,8 +116,8 @@ impl JournalStore {
         std::mem::take(&mut self.has_found_damage)
     }
 
-    /// Appends `events` to the file and adds them to the index. Returns those that were not immediately dropped
-    /// because of the journal's size limits.
+    /// Appends `events` to the file and adds them to the index. Returns those that were not
+    /// immediately dropped because of the journal's size limits.
     ///
     /// # Errors
     ///
@@ -139,9 +144,11 @@ impl JournalStore {
         Ok(events)
     }
 
-    /// Reads the events with the given `keys` from disk, omitting those that have been dropped in the meantime.
+    /// Reads the events with the given `keys` from disk, omitting those that have been dropped in
+    /// the meantime.
     ///
-    /// A damaged event is omitted and dropped from the index, so that the next sync fetches it again.
+    /// A damaged event is omitted and dropped from the index, so that the next sync fetches it
+    /// again.
     ///
     /// # Errors
     ///
@@ -165,8 +172,8 @@ impl JournalStore {
         Ok(events)
     }
 
-    /// Records on disk that the hooks of the user event `id` were started, so that [`Journal::next_unhandled`] does
-    /// not return it again.
+    /// Records on disk that the hooks of the user event `id` were started, so that
+    /// [`Journal::next_unhandled`] does not return it again.
     ///
     /// # Errors
     ///
@@ -191,7 +198,8 @@ impl JournalStore {
         self.compact()
     }
 
-    /// Checks that the disk can store another event, by appending zeros of the maximum size of an event.
+    /// Checks that the disk can store another event, by appending zeros of the maximum size of an
+    /// event.
     ///
     /// # Errors
     ///
@@ -224,7 +232,8 @@ impl JournalStore {
     fn append(&mut self, records: &[u8]) -> Result<(), FileError> {
         let file = self.file()?;
         let end = self.length as u64;
-        // Any bytes after the last complete record were never acknowledged, so they can be discarded.
+        // Any bytes after the last complete record were never acknowledged, so they can be
+        // discarded.
         let written = file.set_len(end).and_then(|()| file.write_all_at(records, end));
         if let Err(error) = written.and_then(|()| flush(&file, FlushScope::Data)) {
             let _ = file.set_len(end);
@@ -234,7 +243,8 @@ impl JournalStore {
         Ok(())
     }
 
-    /// Rewrites the file without the dropped events, if they waste enough space or if a rewrite is pending.
+    /// Rewrites the file without the dropped events, if they waste enough space or if a rewrite is
+    /// pending.
     fn compact(&mut self) -> Result<(), FileError> {
         let needed = self.journal.size() + self.journal.count() * RECORD_HEADER_SIZE;
         if !self.must_rewrite && self.length <= needed + WASTE_MIN.max(needed / 4) {
@@ -255,7 +265,8 @@ impl JournalStore {
             }
         }
 
-        // The write may fail after it has replaced the file. The old offsets are then treated as damage.
+        // The write may fail after it has replaced the file. The old offsets are then treated as
+        // damage.
         self.must_rewrite = true;
         write_atomic(&self.path, &bytes)?;
 

@@ -106,8 +106,8 @@ impl Member {
         self.events().into_iter().map(|event| event.content.id).collect()
     }
 
-    /// Fetches missing events from `other` over a connection that breaks after `limit` events. Returns how many
-    /// events were sent.
+    /// Fetches missing events from `other` over a connection that breaks after `limit` events.
+    /// Returns how many events were sent.
     fn pull(&mut self, other: &mut Self, cutoff: Timestamp, limit: usize) -> usize {
         let summary = other.store.journal().build_sync_summary();
         let request = self.store.journal().build_sync_request(&summary, cutoff, writer).unwrap();
@@ -304,7 +304,8 @@ fn event_that_the_disk_refuses_is_not_in_the_journal() {
     assert_eq!(member.ids(), ["a"]);
 }
 
-/// Applies `change` to the signed part of `event`, signs the result with key 1, and returns it as a message.
+/// Applies `change` to the signed part of `event`, signs the result with key 1, and returns it as a
+/// message.
 fn changed(event: &SignedEvent, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = event.bytes()[..event.bytes().len() - 64].to_vec();
     change(&mut bytes);

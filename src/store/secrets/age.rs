@@ -1,11 +1,12 @@
 //! Encrypts and decrypts age files (version 1) with X25519 keys. The specification is at
 //! <https://age-encryption.org/v1>.
 //!
-//! The header does not name the recipients. It has one stanza for each, with a copy of the file's key that only
-//! this recipient can decrypt. Stanzas of other types are ignored, as the format requires.
+//! The header does not name the recipients. It has one stanza for each, with a copy of the file's
+//! key that only this recipient can decrypt. Stanzas of other types are ignored, as the format
+//! requires.
 //!
-//! The payload is encrypted in chunks of 64 KiB. The nonce of each chunk contains the chunk's number and whether it
-//! is the last chunk (the STREAM construction).
+//! The payload is encrypted in chunks of 64 KiB. The nonce of each chunk contains the chunk's
+//! number and whether it is the last chunk (the STREAM construction).
 
 use data_encoding::BASE64_NOPAD;
 use ring::{aead, hkdf, hmac};
@@ -24,7 +25,8 @@ const LINE_LENGTH: usize = 64;
 /// The maximum size of a header that is read, in bytes. It is enough for 10,000 recipients.
 const HEADER_SIZE_MAX: usize = 2 * 1024 * 1024;
 
-/// Encrypts `text` as an age file that each of `recipients` can decrypt. Use a new random `seed` for each call.
+/// Encrypts `text` as an age file that each of `recipients` can decrypt. Use a new random `seed`
+/// for each call.
 ///
 /// # Errors
 ///
@@ -71,8 +73,8 @@ pub fn seal(
 ///
 /// # Errors
 ///
-/// Fails if `file` is not an age file, was not encrypted for any of `identities`, or has been modified or
-/// truncated.
+/// Fails if `file` is not an age file, was not encrypted for any of `identities`, or has been
+/// modified or truncated.
 pub fn open(file: &[u8], identities: &[AgeIdentity]) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let header = Header::read(file).ok_or(SealError::NotSealed)?;
     let file_key = header.file_key(identities)?;
@@ -153,7 +155,8 @@ impl<'a> Header<'a> {
     }
 }
 
-/// A reader for the lines of an age header. It stops at [`HEADER_SIZE_MAX`], or at a line that is not ASCII.
+/// A reader for the lines of an age header. It stops at [`HEADER_SIZE_MAX`], or at a line that is
+/// not ASCII.
 struct HeaderLines<'a> {
     file: &'a [u8],
     position: usize,
@@ -218,7 +221,8 @@ impl Cipher {
 
     /// Encrypts `text` and appends the authentication tag. Use each nonce only once.
     pub(super) fn seal(&self, nonce: [u8; 12], text: &[u8]) -> Option<Vec<u8>> {
-        // Reserve space for the tag, because growing the vector would leave a copy of the plaintext in memory.
+        // Reserve space for the tag, because growing the vector would leave a copy of the plaintext
+        // in memory.
         let mut bytes = Vec::with_capacity(text.len() + TAG_SIZE);
         bytes.extend_from_slice(text);
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
@@ -226,7 +230,8 @@ impl Cipher {
         Some(bytes)
     }
 
-    /// Verifies and decrypts `sealed`. Returns `None` if the key or nonce is wrong, or if the data was modified.
+    /// Verifies and decrypts `sealed`. Returns `None` if the key or nonce is wrong, or if the data
+    /// was modified.
     pub(super) fn open(&self, nonce: [u8; 12], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let mut bytes = Zeroizing::new(sealed.to_vec());
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
@@ -236,7 +241,8 @@ impl Cipher {
     }
 }
 
-/// Returns the nonce of a payload chunk: its number in 11 big-endian bytes, and one byte that marks the last chunk.
+/// Returns the nonce of a payload chunk: its number in 11 big-endian bytes, and one byte that marks
+/// the last chunk.
 pub(super) fn nonce(number: u64, is_last: bool) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[3..11].copy_from_slice(&number.to_be_bytes());
@@ -275,8 +281,8 @@ pub(super) fn open_payload(
     if count == 0 { Err(SealError::Altered) } else { Ok(out) }
 }
 
-/// A deterministic generator of random bytes from one seed, using HKDF-SHA-256 with a counter as the info. Its
-/// output is unpredictable without the seed.
+/// A deterministic generator of random bytes from one seed, using HKDF-SHA-256 with a counter as
+/// the info. Its output is unpredictable without the seed.
 pub(super) struct SeededBytes {
     key: hkdf::Prk,
     counter: u64,
@@ -304,7 +310,8 @@ pub(super) fn hkdf<const N: usize>(
     expand(&hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret), purpose)
 }
 
-/// Runs the expand step of HKDF. `N` must be at most 255 * 32 (RFC 5869), and no caller needs more than 32.
+/// Runs the expand step of HKDF. `N` must be at most 255 * 32 (RFC 5869), and no caller needs more
+/// than 32.
 fn expand<const N: usize>(key: &hkdf::Prk, purpose: &[u8]) -> Zeroizing<[u8; N]> {
     struct Length(usize);
     impl hkdf::KeyType for Length {

@@ -1,7 +1,8 @@
-//! An app's key, which derives the ids of its encrypted values and encrypts the files of its project directory.
+//! An app's key, which derives the ids of its encrypted values and encrypts the files of its
+//! project directory.
 //!
-//! Equal content gives equal ids and equal encrypted files, so that an unchanged deploy changes nothing. Without
-//! the key, they reveal nothing about the content except its length.
+//! Equal content gives equal ids and equal encrypted files, so that an unchanged deploy changes
+//! nothing. Without the key, they reveal nothing about the content except its length.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,8 @@ pub struct AppKey(Zeroizing<[u8; 32]>);
 struct SealedManifest {
     /// The manifest's packs. They are not encrypted, so that members can fetch them without a key.
     packs: BTreeMap<String, u64>,
-    /// A keyed hash of the manifest. The encryption key is derived from it, so no two manifests share a key.
+    /// A keyed hash of the manifest. The encryption key is derived from it, so no two manifests
+    /// share a key.
     id: String,
     sealed: String,
 }
@@ -54,8 +56,8 @@ impl AppKey {
         HEXLOWER.encode(&*hkdf::<N>(content, &*self.0, b"raptor/1 id"))
     }
 
-    /// Encrypts the manifest of a project directory. Equal manifests give equal bytes. Returns `None` if
-    /// serialisation or encryption fails.
+    /// Encrypts the manifest of a project directory. Equal manifests give equal bytes. Returns
+    /// `None` if serialisation or encryption fails.
     pub fn seal_manifest(&self, manifest: &Manifest) -> Option<Vec<u8>> {
         let text = Zeroizing::new(serde_json::to_vec(manifest).ok()?);
         let id = self.keyed_hash::<32>(&text);
@@ -90,8 +92,8 @@ impl std::fmt::Debug for AppKey {
     }
 }
 
-/// Encrypts or decrypts one file as a stream, in the chunk format of age's payload. `W` is the callback that
-/// receives each output chunk.
+/// Encrypts or decrypts one file as a stream, in the chunk format of age's payload. `W` is the
+/// callback that receives each output chunk.
 pub struct FileCipher<W> {
     cipher: Option<Cipher>,
     decrypts: bool,
@@ -101,17 +103,18 @@ pub struct FileCipher<W> {
 }
 
 impl AppKey {
-    /// Returns a cipher that encrypts the file whose content has the hash `sha256`, and passes the result to
-    /// `output`.
+    /// Returns a cipher that encrypts the file whose content has the hash `sha256`, and passes the
+    /// result to `output`.
     ///
-    /// Never encrypt any other content with the same `sha256`, because that would reuse the key and the nonces.
+    /// Never encrypt any other content with the same `sha256`, because that would reuse the key and
+    /// the nonces.
     pub fn file_encryptor<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
         let cipher = self.cipher("file", sha256);
         FileCipher { cipher, decrypts: false, chunk_number: 0, pending: Vec::new(), output }
     }
 
-    /// Returns a cipher that decrypts the file whose plaintext has the hash `sha256`, and passes the result to
-    /// `output`.
+    /// Returns a cipher that decrypts the file whose plaintext has the hash `sha256`, and passes
+    /// the result to `output`.
     pub fn file_decryptor<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
         FileCipher { decrypts: true, ..self.file_encryptor(sha256, output) }
     }

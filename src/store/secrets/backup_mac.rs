@@ -1,8 +1,8 @@
 //! The MAC which proves that a trusted member wrote a backup.
 //!
-//! The MAC's key is derived from the secret recovery key, and members have it as a secret. Anybody who has the
-//! public recovery key can encrypt a backup, but cannot compute this MAC. The same key also encrypts the files that
-//! members must be able to read back from a backup target.
+//! The MAC's key is derived from the secret recovery key, and members have it as a secret. Anybody
+//! who has the public recovery key can encrypt a backup, but cannot compute this MAC. The same key
+//! also encrypts the files that members must be able to read back from a backup target.
 
 use data_encoding::BASE64;
 use ring::hmac;
@@ -16,7 +16,8 @@ pub use raptor_model::secret::BACKUP_MAC_KEY_SECRET;
 /// The size of a backup's MAC, in bytes.
 pub const MAC_SIZE: usize = 32;
 
-/// The key that authenticates backups, and encrypts files at a backup target. It is wiped from memory when dropped.
+/// The key that authenticates backups, and encrypts files at a backup target. It is wiped from
+/// memory when dropped.
 #[derive(Clone)]
 pub struct BackupMacKey(Zeroizing<[u8; 32]>);
 
@@ -55,8 +56,8 @@ impl BackupMacKey {
         hmac::verify(&self.key(), message, proof).is_ok()
     }
 
-    /// Encrypts `text` as a file that can only be decrypted under the same `name`. Use a new random `salt` for each
-    /// call.
+    /// Encrypts `text` as a file that can only be decrypted under the same `name`. Use a new random
+    /// `salt` for each call.
     ///
     /// # Errors
     ///

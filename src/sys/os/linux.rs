@@ -34,21 +34,23 @@ pub use rustix::fs::syncfs;
 pub use rustix::net::sockopt::set_tcp_user_timeout;
 pub use rustix::pipe::fcntl_setpipe_size;
 
-/// The clock that counts the time since boot, including the time during which the host was suspended.
+/// The clock that counts the time since boot, including the time during which the host was
+/// suspended.
 pub(crate) const CLOCK_BOOTTIME: ClockId = ClockId::Boottime;
 
-/// The flag that opens a file only to refer to it. Such an open has no side effects on a pipe or a device.
+/// The flag that opens a file only to refer to it. Such an open has no side effects on a pipe or a
+/// device.
 pub const O_PATH: OFlags = OFlags::PATH;
 /// The flag that makes file descriptors which are received over a socket close on `exec`.
 pub const MSG_CMSG_CLOEXEC: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 /// The flag that keeps a send on a closed socket from raising `SIGPIPE`.
 pub const MSG_NOSIGNAL: SendFlags = SendFlags::NOSIGNAL;
 
-/// Returns whether the file system updates a file's modification time when a process writes to a memory-mapped page
-/// that was flushed.
+/// Returns whether the file system updates a file's modification time when a process writes to a
+/// memory-mapped page that was flushed.
 ///
-/// That is true for ext2 to ext4, XFS, btrfs and F2FS. An overlay counts too, because it nearly always lies on one
-/// of them.
+/// That is true for ext2 to ext4, XFS, btrfs and F2FS. An overlay counts too, because it nearly
+/// always lies on one of them.
 pub fn mmap_writes_update_mtime(file: impl AsFd) -> bool {
     const MAGIC_NUMBERS: [i128; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x794C_7630];
     let kind = rustix::fs::fstatfs(file).map(|system| i128::from(system.f_type) & 0xFFFF_FFFF);
@@ -118,9 +120,11 @@ pub fn mkfifo(path: &Path) -> Result<()> {
     rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)
 }
 
-/// Returns whether `name` in `directory` is a mount point, even if the mount belongs to another mount namespace.
+/// Returns whether `name` in `directory` is a mount point, even if the mount belongs to another
+/// mount namespace.
 ///
-/// Before Linux 5.8 only the devices can be compared, which misses a bind mount within one file system.
+/// Before Linux 5.8 only the devices can be compared, which misses a bind mount within one file
+/// system.
 pub fn is_mount_point(directory: impl AsFd, name: &OsStr) -> bool {
     let mount_root = StatxAttributes::MOUNT_ROOT;
     match statx(&directory, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) {
@@ -147,7 +151,8 @@ pub(crate) fn mount_bind(source: &Path, target: &Path) -> Result<()> {
 
 /// Detaches the mount at `target` with all mounts below it.
 pub(crate) fn unmount_tree(target: &Path) -> Result<()> {
-    // Otherwise, unmounting the copy of a shared mount would unmount the original too (mount_namespaces(7)).
+    // Otherwise, unmounting the copy of a shared mount would unmount the original too
+    // (mount_namespaces(7)).
     mount_change(target, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     unmount(target, UnmountFlags::DETACH)
 }
@@ -161,7 +166,8 @@ pub fn pidfd_open(pid: Pid) -> Result<OwnedFd> {
     rustix::process::pidfd_open(pid, PidfdFlags::NONBLOCK)
 }
 
-/// Returns a timer that becomes readable whenever the wall clock is set, and after the host was suspended.
+/// Returns a timer that becomes readable whenever the wall clock is set, and after the host was
+/// suspended.
 pub(crate) fn clock_change_timer() -> Result<OwnedFd> {
     let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
     let timer = timerfd_create(TimerfdClockId::Realtime, flags)?;
@@ -172,7 +178,8 @@ pub(crate) fn clock_change_timer() -> Result<OwnedFd> {
     Ok(timer)
 }
 
-/// Moves the calling thread, and no other thread, into the network namespace that `namespace` refers to.
+/// Moves the calling thread, and no other thread, into the network namespace that `namespace`
+/// refers to.
 ///
 /// # Errors
 ///
@@ -183,8 +190,8 @@ pub fn enter_network_namespace(namespace: &File) -> Result<()> {
 
 /// Switches the calling thread, and the processes that it starts, to `user`.
 ///
-/// Root stays the saved user id, so that `user` cannot trace this process. Setuid bits and file capabilities give
-/// the child processes no privileges.
+/// Root stays the saved user id, so that `user` cannot trace this process. Setuid bits and file
+/// capabilities give the child processes no privileges.
 ///
 /// # Errors
 ///
@@ -195,13 +202,14 @@ pub fn set_thread_user(user: Uid, group: Gid, groups: &[Gid]) -> Result<()> {
     set_thread_groups(groups)?;
     set_thread_res_gid(group, group, Gid::ROOT)?;
     set_thread_res_uid(user, user, Uid::ROOT)?;
-    // Changing the user has cleared the dumpable flag, which hides the whole process from root in a container.
+    // Changing the user has cleared the dumpable flag, which hides the whole process from root in a
+    // container.
     let _ = set_dumpable_behavior(is_dumpable);
     Ok(())
 }
 
-/// Lets `user` pass through `directory` without listing it, by adding an entry to its POSIX ACL (acl(5)). The caller
-/// must keep others from changing the ACL at the same time.
+/// Lets `user` pass through `directory` without listing it, by adding an entry to its POSIX ACL
+/// (acl(5)). The caller must keep others from changing the ACL at the same time.
 ///
 /// # Errors
 ///
@@ -219,7 +227,8 @@ pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
     const MASK: u16 = 0x10;
     const OTHERS: u16 = 0x20;
 
-    // The permissions by tag and id. They start as the mode bits, because the directory may have no ACL yet.
+    // The permissions by tag and id. They start as the mode bits, because the directory may have no
+    // ACL yet.
     let mut entries: BTreeMap<(u16, u32), u16> = BTreeMap::new();
     let mode = directory.metadata()?.mode();
     for (tag, shift) in [(OWNER, 6u32), (GROUP, 3), (MASK, 3), (OTHERS, 0)] {
@@ -251,7 +260,8 @@ pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
     Ok(fsetxattr(directory, ATTRIBUTE, &new_acl, XattrFlags::empty())?)
 }
 
-/// Drops all capabilities of the calling thread, except those to write any file and to call `chroot`.
+/// Drops all capabilities of the calling thread, except those to write any file and to call
+/// `chroot`.
 ///
 /// # Errors
 ///
@@ -265,8 +275,8 @@ pub fn keep_only_file_capabilities() -> Result<()> {
     set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })
 }
 
-/// Permanently switches the calling thread to the user and group `id`. The thread keeps only the capabilities to
-/// bind low ports and to change the network, and its child processes get none.
+/// Permanently switches the calling thread to the user and group `id`. The thread keeps only the
+/// capabilities to bind low ports and to change the network, and its child processes get none.
 ///
 /// # Errors
 ///

@@ -1,6 +1,7 @@
 //! Replacements for the Linux system calls of [`crate::os`], for other systems such as macOS.
 //!
-//! The calls that the command line needs are implemented differently. The calls that only members need always fail.
+//! The calls that the command line needs are implemented differently. The calls that only members
+//! need always fail.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,7 +17,8 @@ use rustix::time::ClockId;
 
 pub use rustix::fs::fchown;
 
-/// A substitute for Linux's flag, which opens a file for reading without waiting for the writer of a pipe.
+/// A substitute for Linux's flag, which opens a file for reading without waiting for the writer of
+/// a pipe.
 pub const O_PATH: OFlags = OFlags::NONBLOCK;
 pub(crate) const CLOCK_BOOTTIME: ClockId = ClockId::Monotonic;
 /// A substitute for Linux's flag, without any effect.
@@ -33,8 +35,8 @@ pub fn anonymous_file() -> io::Result<File> {
     tempfile::tempfile()
 }
 
-/// Returns a short path that leads to `directory`, and the guard that keeps this path valid. The path is a link in
-/// `/tmp`, because the `$TMPDIR` of macOS would take up half of a socket address.
+/// Returns a short path that leads to `directory`, and the guard that keeps this path valid. The
+/// path is a link in `/tmp`, because the `$TMPDIR` of macOS would take up half of a socket address.
 pub(crate) fn short_path(directory: &Path) -> io::Result<(PathBuf, PathGuard)> {
     let target = directory.canonicalize()?;
     let link = |path: &Path| std::os::unix::fs::symlink(&target, path);
@@ -62,7 +64,8 @@ pub fn fcntl_setpipe_size(_pipe: impl AsFd, _bytes: usize) -> Result<usize> {
     Err(Errno::NOSYS)
 }
 
-/// Returns `false`, because it is unknown whether writes to a mapped file update its modification time.
+/// Returns `false`, because it is unknown whether writes to a mapped file update its modification
+/// time.
 pub fn mmap_writes_update_mtime(_file: impl AsFd) -> bool {
     false
 }

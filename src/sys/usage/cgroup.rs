@@ -1,4 +1,5 @@
-//! Finds the cgroup of a container and reads its counters, with cgroup v1, cgroup v2 or a mix of both.
+//! Finds the cgroup of a container and reads its counters, with cgroup v1, cgroup v2 or a mix of
+//! both.
 //!
 //! The kernel describes the files in `Documentation/admin-guide/cgroup-v1/` and `cgroup-v2.rst`.
 
@@ -8,22 +9,24 @@ use std::time::Duration;
 use crate::mount_table::CgroupMount;
 use crate::usage::{Counters, IoBytes, UsageReader, parse};
 
-/// The value from which a memory limit counts as unlimited. cgroup v1 shows a missing limit as the largest multiple
-/// of the page size below 2^63.
+/// The value from which a memory limit counts as unlimited. cgroup v1 shows a missing limit as the
+/// largest multiple of the page size below 2^63.
 const UNLIMITED_BYTES: u64 = 1 << 62;
 
 /// One cgroup, which has a directory in each hierarchy.
 pub(super) struct Cgroup<'a> {
     files: &'a UsageReader,
-    /// The cgroup's directory in each hierarchy. The file names of v1 and v2 differ, so a file is simply looked for
-    /// in every directory.
+    /// The cgroup's directory in each hierarchy. The file names of v1 and v2 differ, so a file is
+    /// simply looked for in every directory.
     directories: Vec<PathBuf>,
 }
 
 impl<'a> Cgroup<'a> {
-    /// Returns the cgroup of the container that this process runs in. On a host, that cgroup has no files.
+    /// Returns the cgroup of the container that this process runs in. On a host, that cgroup has no
+    /// files.
     pub(super) fn of_own_container(files: &'a UsageReader) -> Self {
-        // A container sees its own cgroup at the top of each mount, where a host sees the root cgroup.
+        // A container sees its own cgroup at the top of each mount, where a host sees the root
+        // cgroup.
         let is_container = |mount: &CgroupMount<'_>| {
             if mount.is_v2 {
                 files.exists(mount.mount_point.join("cgroup.type"))
@@ -36,7 +39,8 @@ impl<'a> Cgroup<'a> {
         Self { files, directories: mounts.map(|mount| mount.mount_point.to_owned()).collect() }
     }
 
-    /// Returns the cgroup of the container `id`, or `None` if the process `pid` does not belong to that container.
+    /// Returns the cgroup of the container `id`, or `None` if the process `pid` does not belong to
+    /// that container.
     pub(super) fn of_container(files: &'a UsageReader, id: &str, pid: u32) -> Option<Self> {
         let text = files.read(format!("/proc/{pid}/cgroup"))?;
 

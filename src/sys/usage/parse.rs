@@ -1,10 +1,12 @@
-//! Parses the text of the kernel's files, as proc(5) and cgroups(7) describe it. These functions do no I/O.
+//! Parses the text of the kernel's files, as proc(5) and cgroups(7) describe it. These functions do
+//! no I/O.
 
 use std::path::Path;
 
 use crate::usage::IoBytes;
 
-/// The unit of `/proc/diskstats`, which is the same for every disk whatever the size of its sectors.
+/// The unit of `/proc/diskstats`, which is the same for every disk whatever the size of its
+/// sectors.
 const SECTOR_BYTES: u64 = 512;
 
 #[derive(Debug, Clone, Copy)]
@@ -50,14 +52,16 @@ pub(super) fn host_cpu(text: &str) -> Option<HostCpu> {
     })
 }
 
-/// Parses `/proc/meminfo`. Used memory is the memory that is not available, as in `free` since procps 4.
+/// Parses `/proc/meminfo`. Used memory is the memory that is not available, as in `free` since
+/// procps 4.
 pub(super) fn host_memory(text: &str) -> Option<HostMemory> {
     let total_bytes = number_after_key(text, "MemTotal:")? * 1024;
     let available_bytes = number_after_key(text, "MemAvailable:")? * 1024;
     Some(HostMemory { used_bytes: total_bytes.saturating_sub(available_bytes), total_bytes })
 }
 
-/// Sums the disks of `/proc/diskstats` whose names `is_included` accepts. Returns `None` if there is no such disk.
+/// Sums the disks of `/proc/diskstats` whose names `is_included` accepts. Returns `None` if there
+/// is no such disk.
 pub(super) fn total_disk_io(text: &str, is_included: impl Fn(&str) -> bool) -> Option<IoBytes> {
     IoBytes::total(text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -75,8 +79,8 @@ pub(super) fn total_disk_io(text: &str, is_included: impl Fn(&str) -> bool) -> O
     }))
 }
 
-/// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if there is no such
-/// interface.
+/// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if
+/// there is no such interface.
 pub(super) fn total_network_io(text: &str, is_included: impl Fn(&str) -> bool) -> Option<IoBytes> {
     IoBytes::total(text.lines().filter_map(|line| {
         let (name, columns) = line.split_once(':')?;
@@ -107,7 +111,8 @@ pub(super) fn cgroup_memberships(text: &str) -> impl Iterator<Item = CgroupMembe
     })
 }
 
-/// Converts a quota and its period to cores. Returns `None` for the quotas `max` and `-1`, which mean no limit.
+/// Converts a quota and its period to cores. Returns `None` for the quotas `max` and `-1`, which
+/// mean no limit.
 pub(super) fn cpu_limit_cores(quota: &str, period: &str) -> Option<f64> {
     let quota: u32 = quota.trim().parse().ok()?;
     let period: u32 = period.trim().parse().ok().filter(|period| *period > 0)?;
@@ -123,8 +128,8 @@ pub(super) fn io_stat(text: &str) -> IoBytes {
     IoBytes { in_bytes: sum("rbytes="), out_bytes: sum("wbytes=") }
 }
 
-/// Parses `blkio.throttle.io_service_bytes_recursive` of cgroup v1. Returns `None` if the file lists no disk, because
-/// recent kernels count nothing there until a disk has a throttling rule.
+/// Parses `blkio.throttle.io_service_bytes_recursive` of cgroup v1. Returns `None` if the file
+/// lists no disk, because recent kernels count nothing there until a disk has a throttling rule.
 pub(super) fn io_service_bytes(text: &str) -> Option<IoBytes> {
     IoBytes::total(text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();

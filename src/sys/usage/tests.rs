@@ -1,5 +1,6 @@
-//! The samples were recorded from real kernels, while Docker ran a container with `--memory 64m --cpus 0.5`. Each file
-//! in a sample follows a line `==> PATH <==`. The v2 sample also has the host's files, without the line `intr`.
+//! The samples were recorded from real kernels, while Docker ran a container with
+//! `--memory 64m --cpus 0.5`. Each file in a sample follows a line `==> PATH <==`. The v2 sample
+//! also has the host's files, without the line `intr`.
 
 use tempfile::TempDir;
 
@@ -37,7 +38,8 @@ impl Recording {
     }
 }
 
-/// `docker stats` showed 25.32 MiB, 1.09 kB received, and no disk traffic although the container had written 4 MiB.
+/// `docker stats` showed 25.32 MiB, 1.09 kB received, and no disk traffic although the container
+/// had written 4 MiB.
 fn v1_container() -> Counters {
     Counters {
         cpu_time: Some(Duration::from_nanos(46_551_456)),

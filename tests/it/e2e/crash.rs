@@ -179,7 +179,8 @@ fn second_agent_in_the_same_state_directory_is_refused() {
     ));
     assert!(agent.is_running());
 
-    // SIGTERM to the supervisor stops both processes. The log is complete and the socket is removed.
+    // SIGTERM to the supervisor stops both processes. The log is complete and the socket is
+    // removed.
     sandbox.agent("local-1", "supervise").unwrap().signal(Signal::TERM);
     sandbox.wait_for_silence();
     assert!(!directory.join("agent.sock").exists());

@@ -206,7 +206,8 @@ fn killed_removal_is_named_by_status_and_completed_by_the_same_command() {
     let shop = Shop::new(1);
     let sandbox = &shop.sandbox;
 
-    // The task cannot stop before the test creates this file, so the command is killed while it waits.
+    // The task cannot stop before the test creates this file, so the command is killed while it
+    // waits.
     let gate = sandbox.path().join("may-stop");
     let pre_stop = format!(
         "    user: '${{RAPTOR_TEST_UID}}'

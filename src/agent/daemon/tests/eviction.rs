@@ -6,8 +6,8 @@ use raptor_model::{RequestId, Timestamp};
 
 use super::*;
 
-/// Crashes and evicts `away`. Restarting `evictor` cuts short the grace period, during which `away` could still
-/// learn of its eviction from the document.
+/// Crashes and evicts `away`. Restarting `evictor` cuts short the grace period, during which `away`
+/// could still learn of its eviction from the document.
 async fn evict_while_away(evictor: &mut Machine, away: &mut Machine) {
     away.set("config.is_synced", true).await.unwrap();
     away.crash().await;
@@ -105,8 +105,8 @@ async fn guests_refuse_data_before_a_rule_evicts_their_host() {
     }
 
     let request = Evict { node: host.node.to_string(), force: false, destroys_machine: true };
-    // Whether the eviction succeeds depends on the volumes in this host's Docker, but the guest's rejection does
-    // not.
+    // Whether the eviction succeeds depends on the volumes in this host's Docker, but the guest's
+    // rejection does not.
     drop(clients[0].send_eviction(request).await);
 
     assert!(clients[2].call(&GetDataRejection).await.unwrap());

@@ -31,7 +31,8 @@ impl Machine {
         until(&format!("it has {expected:?}"), async || has().await == expected).await;
     }
 
-    /// Returns the counts of oversized, invalid, forged and unauthorised events, concatenated as in `"0001"`.
+    /// Returns the counts of oversized, invalid, forged and unauthorised events, concatenated as in
+    /// `"0001"`.
     fn refused(&self) -> String {
         let [.., refused] = self.journal().metrics();
         refused.samples.iter().map(|sample| sample.value.to_string()).collect()

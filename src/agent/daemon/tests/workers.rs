@@ -1,5 +1,5 @@
-//! Tests the requests that members reject from a worker, or from everybody because of their `accept` settings.
-//! The tests send the requests that a modified binary could send.
+//! Tests the requests that members reject from a worker, or from everybody because of their
+//! `accept` settings. The tests send the requests that a modified binary could send.
 
 use raptor_api::bans::PushBans;
 use raptor_api::request::{
@@ -27,7 +27,8 @@ pub(super) async fn with_worker() -> (Machine, Machine) {
     (full, worker)
 }
 
-/// Asserts that every way to run a command on `target`, or to reach its ports, is rejected with `reason`.
+/// Asserts that every way to run a command on `target`, or to reach its ports, is rejected with
+/// `reason`.
 async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason: &str) {
     let peers = caller.context.as_ref().unwrap().peers();
     let node = target.node;

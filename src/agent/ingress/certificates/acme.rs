@@ -1,7 +1,7 @@
 //! Orders certificates from an ACME server (RFC 8555) with the HTTP-01 challenge.
 //!
-//! The response to a challenge is its token plus the thumbprint of the account key, so every gateway can respond
-//! without knowing about the order.
+//! The response to a challenge is its token plus the thumbprint of the account key, so every
+//! gateway can respond without knowing about the order.
 
 use std::fmt;
 use std::pin::Pin;
@@ -47,7 +47,8 @@ pub(super) enum AcmeError {
     Client(#[from] reqwest::Error),
 }
 
-/// The public identity of the ACME account, which every member may read. It is stored as `THUMBPRINT DIRECTORY`.
+/// The public identity of the ACME account, which every member may read. It is stored as
+/// `THUMBPRINT DIRECTORY`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AccountId {
     /// The thumbprint of the account key (RFC 7638).
@@ -82,7 +83,8 @@ pub(crate) struct RegisteredAccount {
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
     let account = AccountId::stored_in(secrets)?;
 
-    // Gateways respond to every token, so they would also pass the challenges of the thief's orders.
+    // Gateways respond to every token, so they would also pass the challenges of the thief's
+    // orders.
     if is_account_stolen(secrets, &account.directory) {
         return None;
     }
@@ -108,7 +110,8 @@ pub(super) async fn deactivate_account(
             tracing::info!("the stolen ACME account is closed");
             Ok(())
         }
-        // The account is already deactivated, or the thief has changed its key. Retrying would not help.
+        // The account is already deactivated, or the thief has changed its key. Retrying would not
+        // help.
         Err(Error::Api(problem)) if matches!(problem.status, Some(400 | 401 | 403)) => {
             tracing::warn!(%problem, "the ACME server refuses to close the stolen account");
             Ok(())

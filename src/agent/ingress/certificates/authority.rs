@@ -1,4 +1,5 @@
-//! The cluster's own certificate authority. Its key is a cluster secret, so any full member can issue certificates.
+//! The cluster's own certificate authority. Its key is a cluster secret, so any full member can
+//! issue certificates.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +21,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// The prefix of the lines after the key in the authority's secret. Each line names one permitted domain or address.
+/// The prefix of the lines after the key in the authority's secret. Each line names one permitted
+/// domain or address.
 const PERMITTED_PREFIX: &str = "permitted: ";
 
 /// Returns the name constraints that a root certificate needs to cover `hosts`.
@@ -45,11 +47,11 @@ pub(super) fn may_issue_for(authority: &str, host: &str) -> bool {
     permitted(authority).next().is_none() || permitted(authority).any(|name| is_within(host, name))
 }
 
-/// Creates a root certificate that is constrained to `hosts` and private domains (RFC 5280, section 4.2.1.10), so
-/// that its key cannot be used to impersonate other sites.
+/// Creates a root certificate that is constrained to `hosts` and private domains (RFC 5280, section
+/// 4.2.1.10), so that its key cannot be used to impersonate other sites.
 ///
-/// `earlier` is the secret of the previous root. Its key and names are kept, so clients that trust the previous root
-/// need the new root only for the new hosts.
+/// `earlier` is the secret of the previous root. Its key and names are kept, so clients that trust
+/// the previous root need the new root only for the new hosts.
 pub(super) fn create<'h>(
     cluster: &Name,
     earlier: Option<&'h str>,
@@ -66,7 +68,8 @@ pub(super) fn create<'h>(
         Err(_) => GeneralSubtree::DnsName(name.to_owned()),
     };
 
-    // Always permit one IP address, because a type of name without any subtree would be unconstrained.
+    // Always permit one IP address, because a type of name without any subtree would be
+    // unconstrained.
     let permitted_subtrees = names.iter().copied().chain(["127.0.0.1"]).map(subtree).collect();
     let mut root = root(cluster);
     root.name_constraints =
@@ -105,8 +108,8 @@ fn set_validity(certificate: &mut CertificateParams, now: Timestamp, lifetime: D
     certificate.not_after = epoch + now + lifetime;
 }
 
-/// Returns the parameters of the root certificate. Issuing uses them too, because the issuer of each certificate must
-/// match the root.
+/// Returns the parameters of the root certificate. Issuing uses them too, because the issuer of
+/// each certificate must match the root.
 fn root(cluster: &Name) -> CertificateParams {
     let mut root = CertificateParams::default();
     root.distinguished_name = DistinguishedName::new();

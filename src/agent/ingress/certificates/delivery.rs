@@ -1,5 +1,5 @@
-//! Passes certificates to this host's gateway. Starts the gateway if it is not running, because an ACME server may
-//! send its challenge to any gateway.
+//! Passes certificates to this host's gateway. Starts the gateway if it is not running, because an
+//! ACME server may send its challenge to any gateway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ pub(crate) struct CertificateDelivery {
     owner: String,
     sources: CertificateSources,
     problems: watch::Sender<Vec<Fault>>,
-    /// The process ID of the gateway that was last updated, and the TLS configuration that it received.
+    /// The process ID of the gateway that was last updated, and the TLS configuration that it
+    /// received.
     delivered: Option<(u32, GatewayTls)>,
 }
 

@@ -1,5 +1,5 @@
-//! Orders the certificates that are due. All members choose the same member for this, so that no certificate is
-//! ordered twice.
+//! Orders the certificates that are due. All members choose the same member for this, so that no
+//! certificate is ordered twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,8 @@ enum OrderError {
     Cluster(#[from] AgentError),
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// The ACME server would not reach the cluster. `finding` is the planner's explanation for the user.
+    /// The ACME server would not reach the cluster. `finding` is the planner's explanation for the
+    /// user.
     #[error("{finding}")]
     Unreachable { finding: String },
     #[error(
@@ -64,10 +65,12 @@ enum OrderError {
 /// The key that is hashed to choose the member that orders certificates.
 const ASSIGNMENT_KEY: &str = "certificates";
 
-/// How often to check whether this member has been chosen to order, and whether a DNS record has been corrected.
+/// How often to check whether this member has been chosen to order, and whether a DNS record has
+/// been corrected.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often to check whether this member orders certificates, until it has synchronised with the cluster.
+/// How often to check whether this member orders certificates, until it has synchronised with the
+/// cluster.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -80,7 +83,8 @@ const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The limit keeps certificates from expiring if the command is never finished.
 const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The controller that orders and renews certificates, and replaces stolen keys. It acts only on the chosen member.
+/// The controller that orders and renews certificates, and replaces stolen keys. It acts only on
+/// the chosen member.
 pub(crate) struct CertificateOrderController {
     cluster: Cluster,
     sources: CertificateSources,
@@ -177,7 +181,8 @@ impl CertificateOrderController {
     }
 
     /// Returns `true` while orders must wait for `evict --stolen` to replace the recovery key.
-    /// Until then, a new key would be encrypted for the old recovery key, and would have to be replaced again.
+    /// Until then, a new key would be encrypted for the old recovery key, and would have to be
+    /// replaced again.
     fn awaits_recovery_key(&mut self, secrets: &SecretRecords) -> bool {
         if !is_stolen(secrets, BACKUP_MAC_KEY_SECRET) {
             self.theft_since = None;
@@ -186,7 +191,8 @@ impl CertificateOrderController {
         self.theft_since.get_or_insert_with(Instant::now).elapsed() < LOCKOUT_TIMEOUT
     }
 
-    /// Deletes the secret with a stolen key. The next order creates a new ACME account or certificate authority.
+    /// Deletes the secret with a stolen key. The next order creates a new ACME account or
+    /// certificate authority.
     async fn delete_stolen_key(
         &self,
         name: &str,
@@ -200,7 +206,8 @@ impl CertificateOrderController {
         self.write(name, vec![fields::secret(name).unset()]).await
     }
 
-    /// Returns whether this member orders the certificates, or `None` until it has synchronised with the cluster.
+    /// Returns whether this member orders the certificates, or `None` until it has synchronised
+    /// with the cluster.
     async fn is_chosen(&self) -> Option<bool> {
         let fleet = self.cluster.observe_fleet().await.ok()?;
         if fleet.not_synced_reason.is_some() {
@@ -216,8 +223,9 @@ impl CertificateOrderController {
         )
     }
 
-    /// Returns the issuer for `host`: the ACME directory URL, or the cluster's own authority.
-    /// The name of the cluster's authority includes its version, so a new authority counts as a different issuer.
+    /// Returns the issuer for `host`: the ACME directory URL, or the cluster's own authority. The
+    /// name of the cluster's authority includes its version, so a new authority counts as a
+    /// different issuer.
     fn issuer(&self, host: &str, settings: &CertificatesConfig) -> String {
         if settings.issuer == CertificateIssuer::Acme && !is_private_host(host) {
             return settings.directory.clone();
@@ -229,7 +237,8 @@ impl CertificateOrderController {
         )
     }
 
-    /// Obtains a certificate for `host` and stores it. If that fails, stores the error in the host's record.
+    /// Obtains a certificate for `host` and stores it. If that fails, stores the error in the
+    /// host's record.
     async fn obtain(
         &self,
         host: &str,
@@ -259,7 +268,8 @@ impl CertificateOrderController {
         // Somebody may have stored a secret during the order.
         self.check_secret_name(host)?;
 
-        // If this order has created a new authority, the issuer differs from the one that the caller passed.
+        // If this order has created a new authority, the issuer differs from the one that the
+        // caller passed.
         let issuer = self.issuer(host, settings);
         tracing::info!(%host, %issuer, "a new certificate");
         let now = wall_clock();
@@ -293,15 +303,16 @@ impl CertificateOrderController {
         Ok(())
     }
 
-    /// Orders a certificate from the ACME server, after checking that the server could reach the cluster at `host`.
-    /// On failure, returns the record to store for the host.
+    /// Orders a certificate from the ACME server, after checking that the server could reach the
+    /// cluster at `host`. On failure, returns the record to store for the host.
     async fn order(
         &self,
         host: &str,
         settings: &CertificatesConfig,
         before: &CertificateRecord,
     ) -> Result<IssuedCertificate, Box<CertificateRecord>> {
-        // A failure before the server is contacted does not count as an attempt, so it is retried soon.
+        // A failure before the server is contacted does not count as an attempt, so it is retried
+        // soon.
         let not_asked =
             |error: String| Box::new(CertificateRecord { error: Some(error), ..before.clone() });
         let earlier = if before.asked == settings.directory { before.failures } else { 0 };
@@ -357,8 +368,9 @@ impl CertificateOrderController {
         self.write(ACME_ACCOUNT_SECRET, changes).await
     }
 
-    /// Checks that a gateway responds to a challenge for `host`, as the ACME server would.
-    /// Retries for up to [`PROPAGATION_TIMEOUT`], because the gateways may not have learnt about a new account yet.
+    /// Checks that a gateway responds to a challenge for `host`, as the ACME server would. Retries
+    /// for up to [`PROPAGATION_TIMEOUT`], because the gateways may not have learnt about a new
+    /// account yet.
     async fn check_reachability(&self, host: &str) -> Result<(), OrderError> {
         let thumbprint = acme::thumbprint(&self.sources.secrets()).unwrap_or_default();
         let members = self.cluster.members().await?;
@@ -366,8 +378,8 @@ impl CertificateOrderController {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
         loop {
             let responses = send_test_challenge(host, &thumbprint).await?;
-            // An unexpected response at this member's address may come from the router, or from a gateway that does
-            // not have the account yet.
+            // An unexpected response at this member's address may come from the router, or from a
+            // gateway that does not have the account yet.
             let is_unclear = responses.iter().any(|(address, response)| {
                 *response == HttpProbeResult::OtherServer && addresses.own.contains(address)
             });
@@ -396,7 +408,8 @@ impl CertificateOrderController {
         addresses
     }
 
-    /// Issues a certificate with the cluster's own authority. Creates or extends the authority first if necessary.
+    /// Issues a certificate with the cluster's own authority. Creates or extends the authority
+    /// first if necessary.
     async fn issue(
         &self,
         host: &str,
@@ -430,7 +443,8 @@ impl CertificateOrderController {
         opened.map_err(|error| OrderError::OpenSecret { name: secret.to_owned(), error })
     }
 
-    /// Returns the changes that store the private `key` in the secret `name`, with `public` as its unencrypted part.
+    /// Returns the changes that store the private `key` in the secret `name`, with `public` as its
+    /// unencrypted part.
     async fn key_changes(
         &self,
         name: &str,

@@ -1,4 +1,5 @@
-//! Checks a host name as an ACME server would: resolves it, and sends a test challenge to each of its addresses.
+//! Checks a host name as an ACME server would: resolves it, and sends a test challenge to each of
+//! its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -67,8 +68,8 @@ async fn addresses_of(host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
         Ok(Err(error)) => error,
         Err(_) => return Err(LookupError::TimedOut { host: host.to_owned() }),
     };
-    // The standard library gives a missing record and a failing server the same kind of error. The server's
-    // response code distinguishes them.
+    // The standard library gives a missing record and a failing server the same kind of error. The
+    // server's response code distinguishes them.
     if has_no_record(&Upstreams::new(system_resolver::name_servers()), host).await {
         return Ok(BTreeSet::new());
     }

@@ -1,5 +1,5 @@
-//! The cluster's DNS zone, and the response to a DNS query for it (RFC 1035, RFC 2308). The event loop writes the
-//! zone, and the server reads it. This module performs no I/O.
+//! The cluster's DNS zone, and the response to a DNS query for it (RFC 1035, RFC 2308). The event
+//! loop writes the zone, and the server reads it. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,10 +17,12 @@ pub const DOMAIN: &str = "raptor";
 /// The reverse domain of the mesh addresses, `fc00::/8` (RFC 3596, section 2.5).
 pub(super) const REVERSE_DOMAIN: &str = "c.f.ip6.arpa";
 
-/// The number of labels in the reverse name of a full IPv6 address, including the two labels of `ip6.arpa`.
+/// The number of labels in the reverse name of a full IPv6 address, including the two labels of
+/// `ip6.arpa`.
 const REVERSE_LABELS: usize = 34;
 
-/// How long clients may cache a response, in seconds. The time is short, because members come and go.
+/// How long clients may cache a response, in seconds. The time is short, because members come and
+/// go.
 const TTL_SECONDS: u32 = 5;
 
 /// The maximum size of a UDP response without EDNS, in bytes (RFC 1035, section 4.2.1).
@@ -39,7 +41,8 @@ pub(crate) struct DnsZone {
     pub(crate) serial: u32,
     /// The addresses of each member, keyed by the member's name.
     pub(crate) members: BTreeMap<String, Vec<IpAddr>>,
-    /// The member that owns each address, for reverse lookups. This includes addresses outside the mesh.
+    /// The member that owns each address, for reverse lookups. This includes addresses outside the
+    /// mesh.
     pub(crate) addresses: BTreeMap<IpAddr, Name>,
     /// The service names of each app, in lower case.
     pub(crate) services: BTreeMap<String, BTreeSet<String>>,
@@ -58,8 +61,8 @@ impl DnsZone {
 
     /// Adds a member whose name resolves to `addresses`.
     ///
-    /// In reverse lookups, `mesh_address` always belongs to this member, because it is derived from the member's key.
-    /// If two members claim any other address, the first member keeps it.
+    /// In reverse lookups, `mesh_address` always belongs to this member, because it is derived from
+    /// the member's key. If two members claim any other address, the first member keeps it.
     pub fn add(&mut self, name: &Name, mesh_address: Ipv6Addr, addresses: Vec<IpAddr>) {
         for address in &addresses {
             self.addresses.entry(*address).or_insert_with(|| name.clone());
@@ -81,7 +84,8 @@ pub(crate) enum Transport {
 pub(crate) enum DnsAction {
     /// Send this encoded response.
     Answer(Vec<u8>),
-    /// The name is outside the zone. Forward the query, or send this `REFUSED` response if forwarding fails.
+    /// The name is outside the zone. Forward the query, or send this `REFUSED` response if
+    /// forwarding fails.
     Forward(Vec<u8>),
     /// Ignore the message, because it is not a query.
     Drop,
@@ -90,7 +94,8 @@ pub(crate) enum DnsAction {
 enum Lookup {
     /// The name exists and has these records, which may be none.
     Records(Vec<RData>),
-    /// The PTR record for a member's address outside the mesh. Other record types for that name are forwarded.
+    /// The PTR record for a member's address outside the mesh. Other record types for that name are
+    /// forwarded.
     Pointer(RData),
     /// The name does not exist.
     NoSuchName,
@@ -133,7 +138,8 @@ const SERVICES_LABEL: &str = "svc";
 
 struct NotInZone;
 
-/// Adds the records and the response code for `query` to `response`. Returns `Some` if the query must be forwarded.
+/// Adds the records and the response code for `query` to `response`. Returns `Some` if the query
+/// must be forwarded.
 fn fill_response(zone: &DnsZone, query: &Query, response: &mut Message) -> Option<NotInZone> {
     let class = query.query_class();
     let found = if class == DNSClass::IN || class == DNSClass::ANY {
@@ -261,7 +267,8 @@ fn reverse(zone: &DnsZone, labels: &[&str]) -> Lookup {
     }
 }
 
-/// Returns the SOA record for the authority section, which tells clients how long to cache a negative response.
+/// Returns the SOA record for the authority section, which tells clients how long to cache a
+/// negative response.
 fn authority(zone: &DnsZone, name: &DomainName) -> Option<Record> {
     let last = name.iter().next_back().map(<[u8]>::to_ascii_lowercase);
     let domain = if last.as_deref() == Some(b"arpa") { REVERSE_DOMAIN } else { DOMAIN };
@@ -270,7 +277,8 @@ fn authority(zone: &DnsZone, name: &DomainName) -> Option<Record> {
 }
 
 fn soa(zone: &DnsZone, domain: &str) -> Option<RData> {
-    /// The refresh, retry and expiry times in seconds. They have no effect, because there are no secondary servers.
+    /// The refresh, retry and expiry times in seconds. They have no effect, because there are no
+    /// secondary servers.
     const REFRESH: i32 = 3_600;
     let server = DomainName::from_str(&format!("{domain}.")).ok()?;
     let mailbox = DomainName::from_str(&format!("nobody.{DOMAIN}.")).ok()?;
@@ -295,7 +303,8 @@ fn encode(response: &Message, request: &Message, transport: Transport) -> Vec<u8
     response.truncate().to_vec().unwrap_or_default()
 }
 
-/// Returns a `FORMERR` response to a query that cannot be parsed, or drops the message if it has no valid header.
+/// Returns a `FORMERR` response to a query that cannot be parsed, or drops the message if it has no
+/// valid header.
 fn malformed(bytes: &[u8]) -> DnsAction {
     let Some(&[high, low, flags]) = bytes.first_chunk::<3>() else { return DnsAction::Drop };
     let is_response = flags & 0x80 != 0;

@@ -1,4 +1,5 @@
-//! The DNS server's sockets. Queries for other domains are forwarded to the servers that the system used before.
+//! The DNS server's sockets. Queries for other domains are forwarded to the servers that the system
+//! used before.
 
 use std::io;
 use std::net::SocketAddr;
@@ -67,8 +68,9 @@ impl DnsServer {
 
 /// Binds the same port for TCP and UDP.
 ///
-/// For port 0, the kernel picks a port that is free for only one protocol, so several ports may be tried. TCP is
-/// bound first, because it has fewer free ports: each connection of the last minute still occupies one.
+/// For port 0, the kernel picks a port that is free for only one protocol, so several ports may be
+/// tried. TCP is bound first, because it has fewer free ports: each connection of the last minute
+/// still occupies one.
 async fn bind(listen: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
     let mut ports_left = if listen.port() == 0 { PORTS_TRIED_MAX } else { 1 };
     loop {

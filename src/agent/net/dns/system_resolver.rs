@@ -1,12 +1,14 @@
-//! Configures the system's resolver to use the agent, restores it, and queries the name servers that it used before.
+//! Configures the system's resolver to use the agent, restores it, and queries the name servers
+//! that it used before.
 //!
-//! With systemd-resolved, the agent becomes the server for the members' domain on the mesh interface. The setting
-//! disappears with the interface.
+//! With systemd-resolved, the agent becomes the server for the members' domain on the mesh
+//! interface. The setting disappears with the interface.
 //!
-//! On other systems, the agent becomes the first name server in `resolv.conf`, and the original file is restored when
-//! the agent stops. The original servers stay in the file because of Docker, which either copies the file into
-//! containers without its loopback addresses, or remembers it for as long as they run. With only the agent listed,
-//! containers would get public servers, or no server at all once the agent stops.
+//! On other systems, the agent becomes the first name server in `resolv.conf`, and the original
+//! file is restored when the agent stops. The original servers stay in the file because of Docker,
+//! which either copies the file into containers without its loopback addresses, or remembers it for
+//! as long as they run. With only the agent listed, containers would get public servers, or no
+//! server at all once the agent stops.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -26,7 +28,8 @@ use crate::net::dns::answer::{DOMAIN, REVERSE_DOMAIN};
 use crate::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
 use crate::process::program::is_systemd_unit;
 
-/// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service stops.
+/// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service
+/// stops.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +37,8 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The way in which the system's resolver has been configured to use the agent.
 #[derive(Debug)]
 pub enum ResolverConfig {
-    /// systemd-resolved sends queries for the members' domain to the agent, as a setting of `interface`.
+    /// systemd-resolved sends queries for the members' domain to the agent, as a setting of
+    /// `interface`.
     Resolved { interface: String },
     /// The agent is the first name server in `resolv.conf`.
     ResolvConf(Box<ResolvConf>),
@@ -64,8 +68,8 @@ pub(super) fn is_resolved_running() -> bool {
     UnixStream::connect(RESOLVED_SOCKET).is_ok()
 }
 
-/// Configures the system's resolver to use `local`. `interface` is the mesh interface, if there is one.
-/// `may_write` allows changing `resolv.conf`.
+/// Configures the system's resolver to use `local`. `interface` is the mesh interface, if there is
+/// one. `may_write` allows changing `resolv.conf`.
 pub(super) fn configure_resolver(
     local: SocketAddr,
     interface: Option<&str>,
@@ -116,8 +120,8 @@ pub(super) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
 
 /// Returns whether `resolv.conf` is used only by processes in this agent's network namespace.
 ///
-/// That is the case if process 1 is in the same namespace or has a different file. A sandboxed systemd unit cannot
-/// inspect process 1, but always shares its network namespace.
+/// That is the case if process 1 is in the same namespace or has a different file. A sandboxed
+/// systemd unit cannot inspect process 1, but always shares its network namespace.
 fn is_only_used_in_this_namespace() -> bool {
     if is_systemd_unit() {
         return true;
@@ -181,7 +185,8 @@ impl Upstreams {
         }
     }
 
-    /// Sends a query to each server in turn over UDP. Returns the first response, or `None` if no server responds.
+    /// Sends a query to each server in turn over UDP. Returns the first response, or `None` if no
+    /// server responds.
     pub(crate) async fn query_udp(&self, query: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
             if let Ok(Ok(response)) = timeout(UPSTREAM_TIMEOUT, exchange_udp(server, query)).await {
@@ -192,7 +197,8 @@ impl Upstreams {
         None
     }
 
-    /// Sends a query to each server in turn over TCP. Returns the first response, or `None` if no server responds.
+    /// Sends a query to each server in turn over TCP. Returns the first response, or `None` if no
+    /// server responds.
     pub(crate) async fn query_tcp(&self, query: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
             let exchange = async {
@@ -209,7 +215,8 @@ impl Upstreams {
 }
 
 async fn exchange_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    // Each query uses a new port. The socket is connected, so that it receives only this server's responses.
+    // Each query uses a new port. The socket is connected, so that it receives only this server's
+    // responses.
     let from: SocketAddr = if server.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -233,17 +240,20 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The only port that `resolv.conf` supports.
 pub(super) const DNS_PORT: u16 = 53;
 
-/// The text at the start of a `resolv.conf` that raptor has written. The path of the backup follows it.
+/// The text at the start of a `resolv.conf` that raptor has written. The path of the backup follows
+/// it.
 const MARK: &str = "# by raptor: the original is restored when the agent stops; a copy is in ";
 
 /// The prefix with which raptor comments out lines of the original `resolv.conf`.
 const DISABLED_PREFIX: &str = "#raptor: ";
 
-/// The number of lines that raptor adds at the top of `resolv.conf`: the marker, the process ID and the server.
+/// The number of lines that raptor adds at the top of `resolv.conf`: the marker, the process ID and
+/// the server.
 const OWN_LINES: usize = 3;
 
-/// A shell script that restores `resolv.conf` if the agent was killed and no other agent has replaced it.
-/// `$1` is the agent's process ID, `$2` is the file, and `$3` is the prefix of commented-out lines.
+/// A shell script that restores `resolv.conf` if the agent was killed and no other agent has
+/// replaced it. `$1` is the agent's process ID, `$2` is the file, and `$3` is the prefix of
+/// commented-out lines.
 const GUARD_SCRIPT: &str = "
 while kill -0 \"$1\" 2>/dev/null; do sleep 2; done
 sleep 3
@@ -300,8 +310,8 @@ fn servers(text: &str) -> Vec<IpAddr> {
 impl ResolvConf {
     /// Makes `server` the first name server, after saving the original file in `agent_directory`.
     ///
-    /// Set `is_guarded` to start a process that restores the file if the agent is killed. Fails if another process
-    /// manages the file.
+    /// Set `is_guarded` to start a process that restores the file if the agent is killed. Fails if
+    /// another process manages the file.
     pub fn install_name_server(
         server: IpAddr,
         agent_directory: &Path,
@@ -335,20 +345,22 @@ impl ResolvConf {
         )
     }
 
-    /// Returns the content of `resolv.conf` if another process has replaced the file, and `None` otherwise.
+    /// Returns the content of `resolv.conf` if another process has replaced the file, and `None`
+    /// otherwise.
     pub(crate) fn replaced_content(&self) -> Option<String> {
         let found = fs::read_to_string(RESOLV_CONF).ok()?;
         if found.starts_with(&mark(&self.backup)) { None } else { Some(found) }
     }
 
-    /// Makes the agent the first name server again. Returns the servers in `text`, which another process has written.
+    /// Makes the agent the first name server again. Returns the servers in `text`, which another
+    /// process has written.
     pub(crate) fn reapply(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
         self.write()?;
         Ok(upstreams_in(text, self.server))
     }
 
-    /// Restores the original `resolv.conf`, unless another process has replaced the file. If restoring fails, the
-    /// next start of the agent tries again.
+    /// Restores the original `resolv.conf`, unless another process has replaced the file. If
+    /// restoring fails, the next start of the agent tries again.
     pub fn restore_original(self) -> io::Result<()> {
         restore(&self.backup)
     }
@@ -374,8 +386,8 @@ fn with_server(original: &str, server: IpAddr, backup: &Path, process: u32) -> S
 
 /// Returns the content that `resolv.conf` had before raptor changed it to `text`.
 ///
-/// Returns `None` if the backup of another agent `exists`, because that agent will restore the file. If the backup
-/// was deleted, the content is reconstructed from `text`.
+/// Returns `None` if the backup of another agent `exists`, because that agent will restore the
+/// file. If the backup was deleted, the content is reconstructed from `text`.
 fn original(text: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
     let Some(marked) = text.strip_prefix(MARK) else { return Some(text.to_owned()) };
     if exists(marked.lines().next().unwrap_or_default()) {

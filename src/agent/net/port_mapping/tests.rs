@@ -30,7 +30,8 @@ struct Router {
 }
 
 impl Router {
-    /// Starts a router that has the external address `outer` and grants lifetimes of at most `seconds`.
+    /// Starts a router that has the external address `outer` and grants lifetimes of at most
+    /// `seconds`.
     fn new(outer: Ipv4Addr, seconds: u32) -> Self {
         static COUNT: AtomicU8 = AtomicU8::new(1);
         let [high, low] =
@@ -169,7 +170,8 @@ fn value(request: &str, name: &str) -> String {
     rest.split_once('<').unwrap().0.to_owned()
 }
 
-/// Returns the HTTP status and body from a router that grants only permanent mappings and whose port 7000 is taken.
+/// Returns the HTTP status and body from a router that grants only permanent mappings and whose
+/// port 7000 is taken.
 fn response(request: &str) -> (u16, String) {
     if request.contains("GetExternalIPAddress") {
         let address = "<NewExternalIPAddress>203.0.113.7</NewExternalIPAddress>";

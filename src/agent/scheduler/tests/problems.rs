@@ -194,7 +194,8 @@ async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
     pass(5).await;
     assert!(!cluster.is_deployed("shop"));
 
-    // The wall clock does not follow the paused clock, so the job's last minute is moved into the past instead.
+    // The wall clock does not follow the paused clock, so the job's last minute is moved into the
+    // past instead.
     cluster.edit(|apps| {
         apps["shop"]["job_triggers"]["job"]["at"] = json!("2020-01-01T00:00:00Z");
         apps["shop"]["recorded_runs"] = json!({});

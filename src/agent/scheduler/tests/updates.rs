@@ -1,4 +1,5 @@
-//! Tests of what happens before an old task stops: the fetch for its successor, and the drain of its requests.
+//! Tests of what happens before an old task stops: the fetch for its successor, and the drain of
+//! its requests.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

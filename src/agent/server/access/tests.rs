@@ -1,4 +1,5 @@
-//! Compares the access rules with explicit tables, for every route, kind of stream and kind of caller.
+//! Compares the access rules with explicit tables, for every route, kind of stream and kind of
+//! caller.
 
 use std::collections::BTreeSet;
 
@@ -102,7 +103,8 @@ fn every_route_is_open_to_exactly_the_expected_callers() {
     }
 }
 
-/// The expected access to each kind of stream. Local users open no streams, so the table lacks their column.
+/// The expected access to each kind of stream. Local users open no streams, so the table lacks
+/// their column.
 const STREAMS: &str = r#"
     yes yes yes yes  {"request":"exchange"}
     yes yes yes yes  {"request":"sync"}

@@ -1,4 +1,5 @@
-//! Handles `raptor service run`. The coordinator chooses a member, and that member's progress is relayed to the caller.
+//! Handles `raptor service run`. The coordinator chooses a member, and that member's progress is
+//! relayed to the caller.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tokio::time::timeout;
 use crate::server::apps::{RESPONSE_TIMEOUT, other_coordinator, retry_while_unavailable};
 use crate::server::context::AgentContext;
 
-/// How often the progress is repeated. A disconnected caller may only be noticed when something is sent to it.
+/// How often the progress is repeated. A disconnected caller may only be noticed when something is
+/// sent to it.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(

@@ -30,8 +30,8 @@ pub(crate) struct MountClaim {
 pub(crate) struct PathDependency {
     /// The source of the mount, as it is written in the Compose file.
     pub(crate) source: String,
-    /// The real paths of the directories through which the source is resolved. For a pinned mount, these are only
-    /// the directories above the links that it follows.
+    /// The real paths of the directories through which the source is resolved. For a pinned mount,
+    /// these are only the directories above the links that it follows.
     pub(crate) traversed: BTreeSet<PathBuf>,
     pub(crate) obstacle: Option<PinObstacle>,
 }
@@ -62,7 +62,8 @@ struct ExposedMount {
     is_despite_read_only: bool,
 }
 
-/// The mounts that another task could redirect, because of which a claim was rejected. `Display` names the remedy.
+/// The mounts that another task could redirect, because of which a claim was rejected. `Display`
+/// names the remedy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MountConflict {
     /// The endangered mounts. This list is never empty.
@@ -106,12 +107,14 @@ impl MountClaim {
 }
 
 impl MountConflict {
-    /// Returns whether restarting the endangered tasks resolves the conflict, because all their mounts can be pinned.
+    /// Returns whether restarting the endangered tasks resolves the conflict, because all their
+    /// mounts can be pinned.
     pub(crate) fn is_resolved_by_restart(&self) -> bool {
         self.exposed.iter().all(|exposed| exposed.mount.obstacle.is_none())
     }
 
-    /// Returns whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
+    /// Returns whether `task` conflicts only with other tasks of its own app, which the same deploy
+    /// may replace.
     pub(crate) fn may_be_resolved_by_deploy(&self, task: &TaskId) -> bool {
         self.exposed.iter().all(|ExposedMount { reader, writer, .. }| {
             reader != writer && reader.app() == task.app() && writer.app() == task.app()
@@ -185,8 +188,8 @@ impl fmt::Display for MountConflict {
     }
 }
 
-/// The mount claims of one member's tasks. They are files, because tasks outlive their agent, and because `local`
-/// members share a host.
+/// The mount claims of one member's tasks. They are files, because tasks outlive their agent, and
+/// because `local` members share a host.
 pub(crate) struct MountClaims {
     pub(crate) directory: PathBuf,
 }
@@ -222,8 +225,8 @@ impl MountClaims {
         write_atomic(&self.file(&claim.task), &serde_json::to_vec(claim)?).map_err(io::Error::other)
     }
 
-    /// Removes the claim of `task`. A failure is only logged, because a stale claim is safe and the next agent
-    /// removes it.
+    /// Removes the claim of `task`. A failure is only logged, because a stale claim is safe and the
+    /// next agent removes it.
     pub(crate) fn remove(&self, task: &TaskId) {
         if let Err(error) = fs::remove_file(self.file(task))
             && error.kind() != ErrorKind::NotFound

@@ -35,12 +35,14 @@ pub(crate) struct ClaimRequest {
     task: TaskId,
     is_container: bool,
     pub(crate) is_root: bool,
-    /// Whether mounts may be pinned. This is `false` if the container already exists, so that its mounts cannot change.
+    /// Whether mounts may be pinned. This is `false` if the container already exists, so that its
+    /// mounts cannot change.
     pub(crate) may_pin: bool,
-    /// Whether read-only mounts include their submounts; see [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
+    /// Whether read-only mounts include their submounts; see
+    /// [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
     pub(crate) is_read_only_recursive: bool,
-    /// The mounts that another task could redirect. This is empty for a process without a runtime plug-in, which
-    /// follows links with its own privileges.
+    /// The mounts that another task could redirect. This is empty for a process without a runtime
+    /// plug-in, which follows links with its own privileges.
     mounts: Vec<SharedMount>,
     /// The paths that the task may write.
     written: Vec<String>,
@@ -55,14 +57,16 @@ struct SharedMount {
 }
 
 impl ClaimRequest {
-    /// Collects the paths that `task` mounts or writes. Returns `None` if the task shares no path with other tasks.
+    /// Collects the paths that `task` mounts or writes. Returns `None` if the task shares no path
+    /// with other tasks.
     pub(crate) fn new(home: &Home, task: &TaskId, app: &AppSpec) -> Option<Self> {
         let service = app.services.get(task.service())?;
         let is_container = service.runtime != Runtime::Process;
 
         let mut mounts = Vec::new();
         for mount in &service.mounts {
-            // The volume of a process is a directory in the member's home, whatever its `device` says.
+            // The volume of a process is a directory in the member's home, whatever its `device`
+            // says.
             let is_mounted_by_plugin = service.plugin.is_some() && mount.volume().is_none();
             if !is_container && !is_mounted_by_plugin {
                 continue;
@@ -96,7 +100,8 @@ impl ClaimRequest {
         self.clone().run_with_rights(leaves_home).await
     }
 
-    /// Resolves the paths and stores the task's claim, or returns the conflict that prevents it. This method blocks.
+    /// Resolves the paths and stores the task's claim, or returns the conflict that prevents it.
+    /// This method blocks.
     pub(crate) fn submit_blocking(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
         // A network file system can hang, so paths are not resolved under the lock.
         let known = TaskDirectories::load(&self.home)?;
@@ -141,8 +146,8 @@ impl ClaimRequest {
         MountClaims::of(&Home::new(&self.home)).insert(&claim)?;
         drop(lock);
 
-        // No task can redirect these mounts from now on, but an earlier task may have left a link. The merge of
-        // the project directory makes the same check for relative paths.
+        // No task can redirect these mounts from now on, but an earlier task may have left a link.
+        // The merge of the project directory makes the same check for relative paths.
         let known = TaskDirectories::load(&self.home)?;
         for mount in self.mounts.iter().filter(|mount| is_host_path(&mount.source)) {
             known.reject_planted_link(Path::new(&mount.source))?;
@@ -203,7 +208,8 @@ impl ClaimRequest {
     /// Returns whether `mount` is read-only, but the file systems below its source are writable.
     fn leaves_submounts_writable(&self, mount: &Mount) -> bool {
         let mode = mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive="));
-        // `docs/guides/runtime-plugins.md` requires the read-only mounts of a plug-in to be recursive.
+        // `docs/guides/runtime-plugins.md` requires the read-only mounts of a plug-in to be
+        // recursive.
         self.is_container
             && mount.read_only
             && mode.map_or(!self.is_read_only_recursive, |mode| mode == "writable")
@@ -242,7 +248,8 @@ impl ClaimRequest {
         Ok(self.project_directory()?.join(path_in_app_directory(source)))
     }
 
-    /// Returns the real path of the directory that holds the app's relative paths. The directory may not exist yet.
+    /// Returns the real path of the directory that holds the app's relative paths. The directory
+    /// may not exist yet.
     fn project_directory(&self) -> io::Result<PathBuf> {
         let path =
             Home::new(&self.home).volumes_directory().join(project_volume_name(self.task.app()));
@@ -250,7 +257,8 @@ impl ClaimRequest {
     }
 }
 
-/// Reads the claims of the member in the home `outermost`, and of all `local` members inside that home.
+/// Reads the claims of the member in the home `outermost`, and of all `local` members inside that
+/// home.
 fn claims_on_host(outermost: &Home) -> io::Result<Vec<MountClaim>> {
     let mut claims = Vec::new();
     for home in outermost.with_local_machines()? {
@@ -259,8 +267,8 @@ fn claims_on_host(outermost: &Home) -> io::Result<Vec<MountClaim>> {
     Ok(claims)
 }
 
-/// Fails if the absolute path `source` leads through a volume. The writers of volumes have no claims, so a link that
-/// they plant would go unnoticed.
+/// Fails if the absolute path `source` leads through a volume. The writers of volumes have no
+/// claims, so a link that they plant would go unnoticed.
 fn reject_path_into_volume(source: &str, path: &ResolvedPath) -> io::Result<()> {
     if is_host_path(source)
         && let Some(volume) = path.traversed.iter().find(|directory| is_made_for_tasks(directory))
@@ -273,7 +281,8 @@ fn reject_path_into_volume(source: &str, path: &ResolvedPath) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns the host directories that an `overlay` volume combines. The list is empty for any other mount.
+/// Returns the host directories that an `overlay` volume combines. The list is empty for any other
+/// mount.
 fn overlay_layers<'a>(app: &'a AppSpec, mount: &Mount) -> Vec<&'a str> {
     let volume = mount.volume().and_then(|key| app.volumes.get(key));
     let Some(options) = volume.and_then(|volume| volume.driver_options.get("o")) else {

@@ -33,7 +33,8 @@ impl Host {
         Home::new(self.root.path().join("home/machines/lab").join(self.member))
     }
 
-    /// Builds a mount from `PATH` or `PATH:ro`. The names `bound` and `layered` are volumes that lead to `data/sub`.
+    /// Builds a mount from `PATH` or `PATH:ro`. The names `bound` and `layered` are volumes that
+    /// lead to `data/sub`.
     fn mount(&self, text: &str) -> Value {
         let path = text.trim_end_matches(":ro");
         let source = match path {
@@ -46,8 +47,8 @@ impl Host {
         json!({"target": path, "source": source, "read_only": path != text})
     }
 
-    /// Claims `mounts` for a task of `APP.SERVICE`. Returns the paths to pin, or why the task must not start.
-    /// A service with the name `sandbox` uses a runtime plug-in.
+    /// Claims `mounts` for a task of `APP.SERVICE`. Returns the paths to pin, or why the task must
+    /// not start. A service with the name `sandbox` uses a runtime plug-in.
     fn start(&self, service: &str, mounts: &[&str]) -> Result<Vec<String>, String> {
         let task = task_of(service);
         let mounts: Vec<Value> = mounts.iter().map(|text| self.mount(text)).collect();

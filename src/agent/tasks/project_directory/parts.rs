@@ -1,6 +1,8 @@
-//! Restores selected written paths from an unpacked snapshot of a project directory. All functions block.
+//! Restores selected written paths from an unpacked snapshot of a project directory. All functions
+//! block.
 //!
-//! The snapshot is untrusted, and tasks have written the current directory, so no link is followed in either.
+//! The snapshot is untrusted, and tasks have written the current directory, so no link is followed
+//! in either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -19,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::data_directories::{refuse_mounts_in, swap_with_renames};
 use crate::tasks::project_directory::{MergeBase, STATE_FILE};
 
-/// Selects which written paths, such as `./data`, are restored from a snapshot. If paths are nested, the innermost
-/// path decides about a file.
+/// Selects which written paths, such as `./data`, are restored from a snapshot. If paths are
+/// nested, the innermost path decides about a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PathSelection {
     /// The paths that come from the snapshot.
@@ -34,13 +36,14 @@ pub(crate) struct PathSelection {
 pub(crate) struct SelectionMismatch {
     /// The taken paths that the snapshot lacks.
     pub(crate) missing: BTreeSet<String>,
-    /// The other paths that services have written, according to the snapshot. These names are untrusted.
+    /// The other paths that services have written, according to the snapshot. These names are
+    /// untrusted.
     pub(crate) dropped: BTreeSet<String>,
 }
 
 impl PathSelection {
-    /// Deletes everything but the taken paths from the unpacked snapshot `root`. A path that a later deploy
-    /// adds would otherwise start with files that the snapshot's author has planted.
+    /// Deletes everything but the taken paths from the unpacked snapshot `root`. A path that a
+    /// later deploy adds would otherwise start with files that the snapshot's author has planted.
     pub(crate) fn prune(&self, root: &Path) -> io::Result<SelectionMismatch> {
         let unpacked = MergeBase::read(root)?;
         let mut dropped = unpacked.written.clone();
@@ -77,8 +80,8 @@ impl PathSelection {
         Ok(())
     }
 
-    /// Exchanges the taken paths of the project directory `old` with those of the snapshot `new`. The kept
-    /// paths never move, so a crash cannot lose them.
+    /// Exchanges the taken paths of the project directory `old` with those of the snapshot `new`.
+    /// The kept paths never move, so a crash cannot lose them.
     pub(crate) fn exchange(&self, old: &Path, new: &Path) -> io::Result<()> {
         refuse_mounts_in(old).map_err(io::Error::other)?;
         let mut applied = MergeBase::read(old)?;
@@ -124,7 +127,8 @@ impl PathSelection {
         Ok(entries)
     }
 
-    /// Returns whether `entry`, which is relative to the project directory, is restored from the snapshot.
+    /// Returns whether `entry`, which is relative to the project directory, is restored from the
+    /// snapshot.
     fn takes(&self, entry: impl AsRef<Path>) -> bool {
         let innermost = |paths: &BTreeSet<String>| {
             let places = paths.iter().map(|path| path_in_app_directory(path));
@@ -133,8 +137,8 @@ impl PathSelection {
         innermost(&self.taken) > innermost(&self.kept)
     }
 
-    /// For the restored paths, copies the record of which files came from a deploy. The next deploy needs that record
-    /// to tell those files from the files that a service has changed.
+    /// For the restored paths, copies the record of which files came from a deploy. The next deploy
+    /// needs that record to tell those files from the files that a service has changed.
     fn transfer_state(&self, from: MergeBase, to: &mut MergeBase) {
         self.transfer(from.entries, &mut to.entries);
         self.transfer(from.digests, &mut to.digests);
@@ -150,7 +154,8 @@ impl PathSelection {
     }
 }
 
-/// Creates `path` in `root`, and opens it. The handle stays valid even if a task replaces the directory with a link.
+/// Creates `path` in `root`, and opens it. The handle stays valid even if a task replaces the
+/// directory with a link.
 fn create_directories(root: &Path, path: &Path) -> io::Result<File> {
     let mut directory = File::open(root)?;
     for name in path {
@@ -214,7 +219,8 @@ mod tests {
 
     use super::*;
 
-    /// Creates a project directory in which each of `paths` has a file with `text`, which is also the path's digest.
+    /// Creates a project directory in which each of `paths` has a file with `text`, which is also
+    /// the path's digest.
     fn project(paths: &[&str], text: &str) -> TempDir {
         let root = tempfile::tempdir().unwrap();
         let mut applied = MergeBase::default();

@@ -24,7 +24,8 @@ impl Member {
         Self { home, projects, record: AppRecord::default() }
     }
 
-    /// Builds a manifest from pairs of path and content. The content `/` means a directory, and `@TARGET` a link.
+    /// Builds a manifest from pairs of path and content. The content `/` means a directory, and
+    /// `@TARGET` a link.
     fn manifest(&self, top: &str, files: &[(&str, &str)]) -> Manifest {
         let mut manifest = Manifest::default();
         let own = self.home.path().metadata().unwrap();

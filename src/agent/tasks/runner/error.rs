@@ -12,7 +12,8 @@ use crate::tasks::runtime_watch::format_runtime_error;
 use crate::tasks::takeover::TakeoverError;
 use crate::tasks::task_spec::SecretsError;
 
-/// The reason why a task could not be started. The task's report shows this error with all its sources.
+/// The reason why a task could not be started. The task's report shows this error with all its
+/// sources.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error("{}", format_runtime_error(.0))]

@@ -1,4 +1,5 @@
-//! Keeps a claim on the paths of a task for as long as the task can run; see [`crate::tasks::nested_mounts`].
+//! Keeps a claim on the paths of a task for as long as the task can run; see
+//! [`crate::tasks::nested_mounts`].
 
 use std::future::pending;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ impl TaskRunner {
         };
 
         let deadline = Instant::now() + CONFLICT_TIMEOUT;
-        // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
+        // A stop waits for each attempt, which would otherwise write its claim after the task is
+        // gone.
         while let Some(conflict) = request.submit().await? {
             if !conflict.may_be_resolved_by_deploy(&self.id) || Instant::now() >= deadline {
                 return Err(StartError::MountConflict(conflict).into());
@@ -48,7 +50,8 @@ impl TaskRunner {
         Ok(())
     }
 
-    /// Builds the request to claim the task's mounts. Returns `None` if the task shares no path with other tasks.
+    /// Builds the request to claim the task's mounts. Returns `None` if the task shares no path
+    /// with other tasks.
     async fn claim_request(
         &self,
         revision: &Arc<AppSpec>,
@@ -82,15 +85,15 @@ impl TaskRunner {
         Ok(Some(request))
     }
 
-    /// Releases the task's mount claim once the task has finished. The container of a finished job is kept for its
-    /// logs, and must not prevent other tasks from starting.
+    /// Releases the task's mount claim once the task has finished. The container of a finished job
+    /// is kept for its logs, and must not prevent other tasks from starting.
     pub(crate) async fn release_mounts_when_finished(&self) {
         self.wait_for(|task| task.is_finished().then_some(())).await;
         MountClaims::of(&self.context.preparer.home).remove(&self.id);
     }
 
-    /// Gives an adopted task a claim if it has none. If that fails, the task is stopped, so that the coordinator
-    /// replaces it. Never returns.
+    /// Gives an adopted task a claim if it has none. If that fails, the task is stopped, so that
+    /// the coordinator replaces it. Never returns.
     pub(crate) async fn restore_claim(&self) {
         let revision = self.wait_for(KnownTask::shared_app).await;
         if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)

@@ -1,5 +1,6 @@
-//! Runs a one-off task. The runner creates the task, but the client starts it, so that none of its input or output
-//! is lost. The task is removed when the client disconnects, by which time the client has the exit status.
+//! Runs a one-off task. The runner creates the task, but the client starts it, so that none of its
+//! input or output is lost. The task is removed when the client disconnects, by which time the
+//! client has the exit status.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ impl TaskRunner {
         self.context.preparer.remove_task_files(&self.id).await;
     }
 
-    /// Creates the task, and sends the client the command that starts it. Returns when the task must be removed.
+    /// Creates the task, and sends the client the command that starts it. Returns when the task
+    /// must be removed.
     async fn create_for_client(
         &self,
         spec: &TaskSpec,

@@ -1,7 +1,8 @@
-//! The fence, which is the process `raptor agent task fence`, kills the tasks of a lease when the lease expires. It
-//! works even if the agent or Docker has hung or died.
+//! The fence, which is the process `raptor agent task fence`, kills the tasks of a lease when the
+//! lease expires. It works even if the agent or Docker has hung or died.
 //!
-//! The fence removes the lease file first. Without that file, neither Docker nor a supervisor can restart the tasks.
+//! The fence removes the lease file first. Without that file, neither Docker nor a supervisor can
+//! restart the tasks.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -31,16 +32,17 @@ use crate::volumes::guard::signal_processes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a new fence tries to lock the lease file. A process that checks whether a fence is running holds that
-/// lock for a moment.
+/// How often a new fence tries to lock the lease file. A process that checks whether a fence is
+/// running holds that lock for a moment.
 const LOCK_TRIES: usize = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the fence keeps killing tasks after the expiry. A container whose start began before the expiry may
-/// appear this much later.
+/// How long the fence keeps killing tasks after the expiry. A container whose start began before
+/// the expiry may appear this much later.
 const LINGER: Duration = Duration::from_secs(120);
 
-/// Starts a fence process for the lease file at `lease`. `tasks` is the directory of the process runtime.
+/// Starts a fence process for the lease file at `lease`. `tasks` is the directory of the process
+/// runtime.
 pub(crate) fn start_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
         let unit = format!("raptor-fence-{}.service", random_id().map_err(io::Error::other)?);
@@ -79,15 +81,16 @@ impl SigtermListener {
     }
 }
 
-/// Runs the fence: waits until the lease in the file `lease` expires, and then kills the tasks that depend on it.
-/// `tasks` is the directory of the process runtime.
+/// Runs the fence: waits until the lease in the file `lease` expires, and then kills the tasks that
+/// depend on it. `tasks` is the directory of the process runtime.
 ///
-/// Returns without killing anything if another process removes the lease file, or if another fence has locked it.
-/// After `SIGTERM`, returns as soon as the tasks have exited.
+/// Returns without killing anything if another process removes the lease file, or if another fence
+/// has locked it. After `SIGTERM`, returns as soon as the tasks have exited.
 ///
 /// # Errors
 ///
-/// Fails if the handler for `SIGTERM` cannot be installed, or if the metadata of the lease file cannot be read.
+/// Fails if the handler for `SIGTERM` cannot be installed, or if the metadata of the lease file
+/// cannot be read.
 pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     // The fence must survive a signal to the agent's process group.
     let _ = rustix::process::setsid();
@@ -122,8 +125,8 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the PIDs that a lease covers: those of containers that mount the lease file, and those of process tasks
-/// that name it.
+/// Returns the PIDs that a lease covers: those of containers that mount the lease file, and those
+/// of process tasks that name it.
 fn fenced_processes(lease: &Path, tasks: &Path) -> BTreeSet<i32> {
     let is_contained = |pid: &i32| {
         let mounts = fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
@@ -136,8 +139,9 @@ fn fenced_processes(lease: &Path, tasks: &Path) -> BTreeSet<i32> {
         .collect()
 }
 
-/// Returns whether `mountinfo` shows a lease file called `name` mounted at [`LEASE_MARKER`]. The fourth and fifth
-/// fields of a line are the mounted file and its mount point (`proc_pid_mountinfo(5)`).
+/// Returns whether `mountinfo` shows a lease file called `name` mounted at [`LEASE_MARKER`]. The
+/// fourth and fifth fields of a line are the mounted file and its mount point
+/// (`proc_pid_mountinfo(5)`).
 fn has_marker(mountinfo: &str, name: &OsStr) -> bool {
     mountinfo.lines().any(|line| {
         let mut fields = line.split(' ').skip(3);

@@ -1,4 +1,5 @@
-//! Renews the leases of owners as their standby or witness, and performs the failover of an unreachable owner.
+//! Renews the leases of owners as their standby or witness, and performs the failover of an
+//! unreachable owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,8 +37,8 @@ use crate::volumes::{VolumeContext, write_json};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the time of the last renewal is saved as the modification time of the lease's file. Each save is a write
-/// to the disk.
+/// How often the time of the last renewal is saved as the modification time of the lease's file.
+/// Each save is a write to the disk.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The delay after the first failed attempt at a failover. It grows up to [`RETRY_INTERVAL_MAX`].
@@ -93,8 +94,9 @@ impl GrantedLeases {
         write_json(self.directory.join(id.to_string()), record).await
     }
 
-    /// Replaces the record of the lease `id` with the result of `change`, and saves it. `change` gets the record and
-    /// the time since the last renewal. Returns `false` if there is no record, or if `change` returns `None`.
+    /// Replaces the record of the lease `id` with the result of `change`, and saves it. `change`
+    /// gets the record and the time since the last renewal. Returns `false` if there is no record,
+    /// or if `change` returns `None`.
     async fn change(
         &self,
         id: &RepositoryId,
@@ -116,7 +118,8 @@ impl GrantedLeases {
         Ok(true)
     }
 
-    /// Handles an owner's request to renew or release its lease, and returns the resulting state of the lease.
+    /// Handles an owner's request to renew or release its lease, and returns the resulting state of
+    /// the lease.
     pub(crate) async fn handle_request(
         &self,
         agent: &VolumeContext,
@@ -159,7 +162,8 @@ impl GrantedLeases {
             );
             match written {
                 Ok(()) => known.record = Some(record),
-                // A full disk must not stop the app. A lease that is not stored leads to no failover.
+                // A full disk must not stop the app. A lease that is not stored leads to no
+                // failover.
                 Err(_) => record.state = LeaseState::Granted,
             }
             self.changed.notify_one();
@@ -179,11 +183,13 @@ impl GrantedLeases {
         Ok(record.state)
     }
 
-    /// Revokes an owner's lease at the witness's request, by which this standby agrees to a failover.
+    /// Revokes an owner's lease at the witness's request, by which this standby agrees to a
+    /// failover.
     ///
     /// # Errors
     ///
-    /// Fails if this member has not granted that lease, has renewed it recently, or lacks a fresh copy of a volume.
+    /// Fails if this member has not granted that lease, has renewed it recently, or lacks a fresh
+    /// copy of a volume.
     pub(crate) async fn revoke(
         &self,
         agent: &VolumeContext,
@@ -212,7 +218,8 @@ impl GrantedLeases {
         reject("its standby has renewed the lease recently, or has a different lease")
     }
 
-    /// Releases the lease without a request from its owner, so that this member agrees to no failover.
+    /// Releases the lease without a request from its owner, so that this member agrees to no
+    /// failover.
     ///
     /// # Errors
     ///
@@ -253,7 +260,8 @@ fn set_failover_error(agent: &VolumeContext, id: &RepositoryId, error: Option<St
     });
 }
 
-/// Runs a watcher for each owner whose witness this member is. The witness decides about a failover.
+/// Runs a watcher for each owner whose witness this member is. The witness decides about a
+/// failover.
 pub(crate) struct OwnerWatchers {
     agent: VolumeContext,
     /// The owners that have a task in `watchers`.
@@ -312,8 +320,8 @@ impl Controller for OwnerWatchers {
     }
 }
 
-/// Returns whether the witness `me` has revoked the lease, but no failover has followed. Such a revocation must be
-/// taken back, even if the document no longer asks for failover.
+/// Returns whether the witness `me` has revoked the lease, but no failover has followed. Such a
+/// revocation must be taken back, even if the document no longer asks for failover.
 fn is_revocation_unfinished(
     id: &RepositoryId,
     app: &AppRecord,
@@ -326,7 +334,8 @@ fn is_revocation_unfinished(
         && terms.tenure == tenure(app, id.owner)
 }
 
-/// Returns whether `me` is the witness of the owner in `id`, or still has a revocation to take back.
+/// Returns whether `me` is the witness of the owner in `id`, or still has a revocation to take
+/// back.
 fn decides_failover(
     id: &RepositoryId,
     app: &AppRecord,
@@ -337,8 +346,8 @@ fn decides_failover(
         || record.is_some_and(|record| is_revocation_unfinished(id, app, record, me))
 }
 
-/// Watches the owner in `id`, and fails its data over if it stays unreachable. Returns `id` once this member no longer
-/// decides about that failover.
+/// Watches the owner in `id`, and fails its data over if it stays unreachable. Returns `id` once
+/// this member no longer decides about that failover.
 async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
     let granted = &agent.copies.granted;
     let me = agent.cluster.me();
@@ -369,7 +378,8 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
         if !is_unreachable
             && record.is_some_and(|record| is_revocation_unfinished(&id, app, record, me))
         {
-            // After a failure the next iteration tries again. Meanwhile the owner reports that it has no lease.
+            // After a failure the next iteration tries again. Meanwhile the owner reports that it
+            // has no lease.
             let _ = granted.change(&id, GrantorRecord::reinstated).await;
         }
 
@@ -419,7 +429,8 @@ fn is_unreachable(seen: &FleetObservation, node: NodeId) -> bool {
         .is_some_and(|member| !matches!(member.status, Status::Alive | Status::Suspect))
 }
 
-/// Revokes `lease` on the standby and on this witness, and then recovers the owner's volumes on the standby.
+/// Revokes `lease` on the standby and on this witness, and then recovers the owner's volumes on the
+/// standby.
 async fn fail_over(
     agent: &VolumeContext,
     id: &RepositoryId,
@@ -443,7 +454,8 @@ async fn fail_over(
         return Err(reject("its owner has renewed the lease"));
     }
 
-    // The request names the project directory only as a last resort, because several members may own a part of it.
+    // The request names the project directory only as a last resort, because several members may
+    // own a part of it.
     let group = apps.get(&id.app).and_then(|app| volume_group(&id.app, app, id.owner));
     let volumes = group.into_iter().flat_map(|group| group.volumes);
     let volume = volumes
@@ -465,7 +477,8 @@ async fn fail_over(
         return Err(reject("another unreachable member has a volume of the same name"));
     }
 
-    // The failover is abandoned if the owner returns, because the owner's own data is better than any copy.
+    // The failover is abandoned if the owner returns, because the owner's own data is better than
+    // any copy.
     let restored = tokio::select! {
         restored = unpack_on_new_owner(agent, &prepared.plan, None) => restored?,
         () = wait_for_return(agent, id.owner) => return Err(reject("its owner is back")),

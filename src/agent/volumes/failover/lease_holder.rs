@@ -1,4 +1,5 @@
-//! Holds a lease for each app whose data on this member can fail over, and passes the lease's expiry to the fence.
+//! Holds a lease for each app whose data on this member can fail over, and passes the lease's
+//! expiry to the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -44,11 +45,12 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a suspension waits for a grantor to release the lease. This is short, because the services that are being
-/// moved are down meanwhile.
+/// How long a suspension waits for a grantor to release the lease. This is short, because the
+/// services that are being moved are down meanwhile.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long `service rm` has to store the removal. If the command is killed, failover resumes afterwards.
+/// How long `service rm` has to store the removal. If the command is killed, failover resumes
+/// afterwards.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lease state of each app, keyed by app name.
@@ -72,7 +74,8 @@ impl SharedLeaseHolder {
     }
 }
 
-/// A guard that suspends failover. While it exists, the app's lease is released and no new lease begins.
+/// A guard that suspends failover. While it exists, the app's lease is released and no new lease
+/// begins.
 #[must_use]
 pub(crate) struct FailoverSuspension(Arc<SharedLeaseHolder>);
 
@@ -101,7 +104,8 @@ fn read_record(agent: &VolumeContext, app: &str) -> LeaseHolderRecord {
     match read {
         Ok(record) => record,
         Err(error) if error.kind() == io::ErrorKind::NotFound => LeaseHolderRecord::default(),
-        // This member may have had a lease. No grantor renews the substitute record, so an operator must decide.
+        // This member may have had a lease. No grantor renews the substitute record, so an operator
+        // must decide.
         Err(_) => {
             let apps = agent.cluster.apps();
             let terms =
@@ -135,8 +139,9 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedLeaseHolder> {
     Arc::clone(all.entry(app.to_owned()).or_insert_with(load))
 }
 
-/// Releases the app's lease, so that none of its data fails over from this member until the result is dropped.
-/// Otherwise grantors that have not heard of a move could give the data to a third member.
+/// Releases the app's lease, so that none of its data fails over from this member until the result
+/// is dropped. Otherwise grantors that have not heard of a move could give the data to a third
+/// member.
 ///
 /// # Errors
 ///
@@ -161,7 +166,8 @@ async fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     retry_until(limit, POLL_INTERVAL, || ready(condition().then_some(()))).await.is_some()
 }
 
-/// Suspends failover like [`suspend_failover`], but until the app is removed or [`REMOVAL_TIMEOUT`] has passed.
+/// Suspends failover like [`suspend_failover`], but until the app is removed or [`REMOVAL_TIMEOUT`]
+/// has passed.
 ///
 /// # Errors
 ///
@@ -180,7 +186,8 @@ pub(crate) async fn suspend_failover_for_app_removal(
     Ok(())
 }
 
-/// Runs a [`LeaseKeeper`] for each app that can fail over, or for which an earlier agent has left a lease.
+/// Runs a [`LeaseKeeper`] for each app that can fail over, or for which an earlier agent has left a
+/// lease.
 pub(crate) struct LeaseKeepers {
     agent: VolumeContext,
     has_started: bool,
@@ -249,7 +256,8 @@ struct GrantorResponse {
     lease: Lease,
     /// The system's uptime when the request was sent.
     requested_at: Moment,
-    /// The state of the lease according to the grantor, or `None` if the request failed or timed out.
+    /// The state of the lease according to the grantor, or `None` if the request failed or timed
+    /// out.
     state: Option<LeaseState>,
 }
 
@@ -289,8 +297,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Keeps the lease. Returns the app's name once the app can no longer fail over, and has neither a lease nor tasks
-    /// that need a lease.
+    /// Keeps the lease. Returns the app's name once the app can no longer fail over, and has
+    /// neither a lease nor tasks that need a lease.
     async fn run(mut self) -> String {
         let agent = self.agent.clone();
         let shared = Arc::clone(&self.shared);
@@ -328,8 +336,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Begins, renews or releases the lease as the app's record requires, and updates the fence. Returns the state of
-    /// the lease, or `None` if this member needs no lease for the app.
+    /// Begins, renews or releases the lease as the app's record requires, and updates the fence.
+    /// Returns the state of the lease, or `None` if this member needs no lease for the app.
     async fn reconcile(
         &mut self,
         holder: &mut LeaseHolder,
@@ -342,7 +350,8 @@ impl LeaseKeeper {
         self.stored.get_or_insert(holder.record());
 
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
-        // The grantors may not know of a removal, so the fence stays armed until the tasks have stopped.
+        // The grantors may not know of a removal, so the fence stays armed until the tasks have
+        // stopped.
         let is_stopping = record.is_removed() && self.is_needed(record);
         let is_over = |terms: LeaseTerms| {
             (terms.tenure != tenure(record, me) && !is_stopping)
@@ -361,7 +370,8 @@ impl LeaseKeeper {
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
         let wanted = if self.shared.is_suspended() || obstacle.is_some() { None } else { wanted };
 
-        // A lease begins only when a request is due, so that a grantor that revokes every new lease causes no flood.
+        // A lease begins only when a request is due, so that a grantor that revokes every new lease
+        // causes no flood.
         let is_due = self.next_request_at <= Instant::now();
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
         let stored = self.save_record(holder, next).await;
@@ -393,8 +403,8 @@ impl LeaseKeeper {
         Some(LeaseReport { is_expired, obstacle, error, ..self.report(holder.lease()) })
     }
 
-    /// Returns a message for the operator if failover would be unsafe, because the fence would leave a writer of the
-    /// app's volumes running.
+    /// Returns a message for the operator if failover would be unsafe, because the fence would
+    /// leave a writer of the app's volumes running.
     fn obstacle(&self, apps: &AppRecords) -> Option<String> {
         let shared = shared_volume_obstacle(apps, &self.app, self.agent.cluster.me());
         if shared.is_some() {
@@ -431,8 +441,8 @@ impl LeaseKeeper {
 
     /// Returns whether this member has, or may have, tasks or volumes of the app that need a lease.
     ///
-    /// The tasks count because a new task knows of an unnamed volume before the document does. An existing lease file
-    /// counts while an agent that has just started does not know its tasks yet.
+    /// The tasks count because a new task knows of an unnamed volume before the document does. An
+    /// existing lease file counts while an agent that has just started does not know its tasks yet.
     fn is_needed(&self, record: &AppRecord) -> bool {
         let own = self.agent.tasks.own.borrow();
         own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
@@ -457,7 +467,8 @@ impl LeaseKeeper {
         !lost.is_empty() && (are_unknown || !tasks_using_volumes(&self.agent, &lost).is_empty())
     }
 
-    /// Writes `expiry` to the lease file unless it has passed, and starts a fence if the file has none.
+    /// Writes `expiry` to the lease file unless it has passed, and starts a fence if the file has
+    /// none.
     async fn update_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
             with_memory_directory(&self.agent.home.services_directory(), || {
@@ -478,8 +489,9 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    /// Sends `request`, if there is one, to all grantors in the background, and schedules the next request. Earlier
-    /// responses are not awaited, because a request that hangs says nothing about the next request.
+    /// Sends `request`, if there is one, to all grantors in the background, and schedules the next
+    /// request. Earlier responses are not awaited, because a request that hangs says nothing about
+    /// the next request.
     fn send_request(&mut self, request: Option<(Lease, LeaseAction)>) {
         let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
         self.last_request = request;
@@ -520,7 +532,8 @@ impl LeaseKeeper {
     }
 }
 
-/// Returns why a fence could not kill `task`, or `None` if it could, or if the task writes to no volume.
+/// Returns why a fence could not kill `task`, or `None` if it could, or if the task writes to no
+/// volume.
 fn fencing_obstacle(task: &KnownTask) -> Option<String> {
     let (app, service) = task.app().zip(task.service())?;
     if !service.has_recoverable_data() || matches!(task.phase(), Some(TaskPhase::Exited { .. })) {

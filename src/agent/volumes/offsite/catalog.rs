@@ -1,5 +1,5 @@
-//! The catalog of a cluster's volume backups at a backup target: what the target has, what it needs, and what may be
-//! deleted. This module does no I/O.
+//! The catalog of a cluster's volume backups at a backup target: what the target has, what it
+//! needs, and what may be deleted. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,20 +11,22 @@ use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
 use serde::{Deserialize, Serialize};
 
-/// How long a backup target keeps data that no app needs any more. An older cluster backup may still need that data.
+/// How long a backup target keeps data that no app needs any more. An older cluster backup may
+/// still need that data.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The list of everything that a backup target holds for a cluster's volumes. It is encrypted at the target, and does
-/// not implement `Debug`, so that no password reaches a log.
+/// The list of everything that a backup target holds for a cluster's volumes. It is encrypted at
+/// the target, and does not implement `Debug`, so that no password reaches a log.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Catalog {
-    /// A counter that grows with each change, so that a member notices when another member writes to the target too.
+    /// A counter that grows with each change, so that a member notices when another member writes
+    /// to the target too.
     pub(crate) serial: u64,
     /// The copies of repositories, keyed by the name of their directory at the target.
     pub(crate) repositories: BTreeMap<String, Mirror>,
-    /// The size in bytes of each file of a project directory or an image, and when it was last needed. The key is the
-    /// file's SHA-256.
+    /// The size in bytes of each file of a project directory or an image, and when it was last
+    /// needed. The key is the file's SHA-256.
     pub(crate) files: BTreeMap<String, (u64, Timestamp)>,
     /// The layers of each image, keyed by image reference.
     pub(crate) images: BTreeMap<String, ImageContent>,
@@ -40,7 +42,8 @@ pub(crate) struct Mirror {
     pub(crate) password: String,
     /// The size in bytes of each file, keyed by its kind and id.
     pub(crate) files: BTreeMap<FileKind, BTreeMap<String, u32>>,
-    /// The SHA-256 of the repository's `config` file, which is the only file that is not named after its hash.
+    /// The SHA-256 of the repository's `config` file, which is the only file that is not named
+    /// after its hash.
     pub(crate) config: String,
     /// When a backup last found the repository on the member that keeps it.
     pub(crate) seen_at: Timestamp,
@@ -113,8 +116,8 @@ pub(super) fn file_name(directory: &str, kind: FileKind, id: &str) -> Option<Str
     Some(format!("{directory}/{}", kind.path(id).ok()?))
 }
 
-/// Returns the name of the file with a repository's password, encrypted for the recovery key. Only a restore with
-/// restic itself needs that file.
+/// Returns the name of the file with a repository's password, encrypted for the recovery key. Only
+/// a restore with restic itself needs that file.
 pub(super) fn password_file_name(directory: &str) -> String {
     format!("{directory}/password.age")
 }
@@ -130,10 +133,12 @@ impl Catalog {
             .any(|report| report.id == repository.id && report.holder == repository.holder)
     }
 
-    /// Chooses the repository from which the target gets `volume`, or returns `None` if no repository has it.
+    /// Chooses the repository from which the target gets `volume`, or returns `None` if no
+    /// repository has it.
     ///
-    /// That is usually the repository with the newest copy. Among several standbys, the one that the target already
-    /// copies is preferred while it keeps up, because a switch would upload all data again.
+    /// That is usually the repository with the newest copy. Among several standbys, the one that
+    /// the target already copies is preferred while it keeps up, because a switch would upload all
+    /// data again.
     pub(crate) fn choose_source_repository<'a>(
         &self,
         group: &VolumeGroup,
@@ -164,7 +169,8 @@ impl Catalog {
         Some(known.map_or(newest, |(repository, _)| repository))
     }
 
-    /// Returns the latest snapshot of each volume with its repository, keyed by volume name. A snapshot may be damaged.
+    /// Returns the latest snapshot of each volume with its repository, keyed by volume name. A
+    /// snapshot may be damaged.
     fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&RepositoryReport, &Snapshot)> {
         let mut copies = BTreeMap::new();
         for (app, record) in apps {
@@ -177,8 +183,8 @@ impl Catalog {
         copies
     }
 
-    /// Returns the repository with each volume's latest snapshot and the time of its data, keyed by volume name. A
-    /// volume whose latest snapshot is damaged is left out.
+    /// Returns the repository with each volume's latest snapshot and the time of its data, keyed by
+    /// volume name. A volume whose latest snapshot is damaged is left out.
     pub(crate) fn latest_by_volume(
         &self,
         apps: &AppRecords,
@@ -192,8 +198,8 @@ impl Catalog {
         latest
     }
 
-    /// Drops the repositories and files that have not been needed for a week. The latest copy of a volume and named
-    /// snapshots are never dropped, because their member may have lost them.
+    /// Drops the repositories and files that have not been needed for a week. The latest copy of a
+    /// volume and named snapshots are never dropped, because their member may have lost them.
     ///
     /// Returns the SHA-256 and size of each dropped file of a project directory or an image.
     pub(crate) fn expire(&mut self, apps: &AppRecords, now: Timestamp) -> Vec<(String, u64)> {

@@ -15,11 +15,12 @@ use crate::volumes::{VolumeContext, unavailable};
 
 const CATALOG: &str = "catalog";
 
-/// The size in bytes of the pieces in which images and project directories are stored, so that no whole file has to
-/// fit into memory.
+/// The size in bytes of the pieces in which images and project directories are stored, so that no
+/// whole file has to fit into memory.
 pub(super) const PIECE_SIZE: u64 = 4 << 20;
 
-/// The directory with one cluster's volume backups at a backup target, and the key that encrypts its files.
+/// The directory with one cluster's volume backups at a backup target, and the key that encrypts
+/// its files.
 pub(crate) struct BackupDirectory {
     target: BackupLocation,
     key: BackupMacKey,
@@ -27,8 +28,8 @@ pub(crate) struct BackupDirectory {
 }
 
 impl BackupDirectory {
-    /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets`. The directory's name depends
-    /// on the recovery key, so a new recovery key starts a new directory.
+    /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets`. The
+    /// directory's name depends on the recovery key, so a new recovery key starts a new directory.
     pub(crate) fn open(
         agent: &VolumeContext,
         target: &str,
@@ -55,17 +56,20 @@ impl BackupDirectory {
         Ok(directory)
     }
 
-    /// Returns whether a repository with this password was created under the same recovery key as this directory.
+    /// Returns whether a repository with this password was created under the same recovery key as
+    /// this directory.
     pub(crate) fn accepts_password(&self, password: &str) -> bool {
         password.starts_with(&password_prefix(&self.key))
     }
 
-    /// Derives a file name from `subject` with a keyed hash, so that the name reveals nothing about the subject.
+    /// Derives a file name from `subject` with a keyed hash, so that the name reveals nothing about
+    /// the subject.
     pub(crate) fn name_for(&self, subject: &str) -> String {
         HEXLOWER.encode(&self.key.compute_mac(format!("name of {subject}").as_bytes())[..12])
     }
 
-    /// Returns the names of the pieces in which a file with this SHA-256 and size in bytes is stored.
+    /// Returns the names of the pieces in which a file with this SHA-256 and size in bytes is
+    /// stored.
     pub(crate) fn piece_names(&self, digest: &str, size: u64) -> Vec<String> {
         let name = self.name_for(digest);
         (0..size.div_ceil(PIECE_SIZE)).map(|number| format!("files/{name}.{number}")).collect()
@@ -101,7 +105,8 @@ impl BackupDirectory {
     ///
     /// # Errors
     ///
-    /// Fails with [`AgentError::NotFound`] if the file is missing, and with [`AgentError::Refused`] if it was changed.
+    /// Fails with [`AgentError::NotFound`] if the file is missing, and with [`AgentError::Refused`]
+    /// if it was changed.
     pub(crate) async fn get_sealed(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, AgentError> {
         let title = &self.target.title;
         let full_path = self.full_path(name);
@@ -120,8 +125,8 @@ impl BackupDirectory {
         }
     }
 
-    /// Reads the catalog, or returns `None` if the cluster has never written to this target. The catalog has two
-    /// copies, because not every target replaces a file atomically.
+    /// Reads the catalog, or returns `None` if the cluster has never written to this target. The
+    /// catalog has two copies, because not every target replaces a file atomically.
     pub(crate) async fn read_catalog(&self) -> Result<Option<Catalog>, AgentError> {
         let mut read = self.get_sealed(CATALOG).await;
         if let Err(first @ (AgentError::NotFound(_) | AgentError::Refused(_))) = &read {

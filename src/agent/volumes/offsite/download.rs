@@ -22,8 +22,8 @@ struct Backup {
     catalog: Catalog,
 }
 
-/// Opens the volume backups at `target` of this cluster, and of the clusters from which it was restored. Fails if
-/// there are none.
+/// Opens the volume backups at `target` of this cluster, and of the clusters from which it was
+/// restored. Fails if there are none.
 async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, AgentError> {
     let own = agent.cluster.id();
     let earlier = ancestor_clusters(&agent.cluster.export_document().await?);
@@ -101,7 +101,8 @@ impl CopierHandler for BackedUpRepository {
             }
             CopierRequest::Read(kind, id) => {
                 let name = file_name(&self.name, kind, &id).unwrap_or_default();
-                // The encryption proves that a file belongs to the repository, but not that it has the right name.
+                // The encryption proves that a file belongs to the repository, but not that it has
+                // the right name.
                 match self
                     .directory
                     .get(&name)
@@ -119,8 +120,9 @@ impl CopierHandler for BackedUpRepository {
     }
 }
 
-/// Downloads the apps' project files, and the locally built images that no member has, from the backup target. Other
-/// members then get them from this member. Returns a warning for each item that could not be restored.
+/// Downloads the apps' project files, and the locally built images that no member has, from the
+/// backup target. Other members then get them from this member. Returns a warning for each item
+/// that could not be restored.
 pub(crate) async fn fetch_app_files(
     agent: &VolumeContext,
     target: &str,

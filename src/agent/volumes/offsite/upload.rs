@@ -1,7 +1,7 @@
 //! Brings the volume backups at a backup target up to date.
 //!
-//! A file is written before the catalog lists it, and is deleted only after the catalog has stopped listing it. So the
-//! target stays consistent even if an upload is interrupted.
+//! A file is written before the catalog lists it, and is deleted only after the catalog has stopped
+//! listing it. So the target stays consistent even if an upload is interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +34,8 @@ use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable};
 
-/// How often the catalog is saved during an upload. An interrupted upload continues from the last saved catalog.
+/// How often the catalog is saved during an upload. An interrupted upload continues from the last
+/// saved catalog.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a standby may take to start encrypting a repository for a new recovery key.
@@ -44,8 +45,8 @@ const REKEY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a backup waits for the upkeep of a worker's repository, which the worker can prolong.
 const WORKER_UPKEEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The kinds of files in a repository. A file refers only to files of later kinds, so files are listed in this order
-/// and uploaded in the reverse order.
+/// The kinds of files in a repository. A file refers only to files of later kinds, so files are
+/// listed in this order and uploaded in the reverse order.
 const KINDS: [FileKind; 5] =
     [FileKind::Snapshot, FileKind::Index, FileKind::Pack, FileKind::Key, FileKind::Config];
 
@@ -62,8 +63,9 @@ struct Upload<'a> {
     result: VolumeBackupResult,
 }
 
-/// Uploads the snapshots, project files and images of all apps to `target`, and deletes what has expired there. A
-/// failure for one app is listed in the result, and does not stop the backup of the other apps.
+/// Uploads the snapshots, project files and images of all apps to `target`, and deletes what has
+/// expired there. A failure for one app is listed in the result, and does not stop the backup of
+/// the other apps.
 pub(super) async fn upload_all_apps(
     agent: &VolumeContext,
     target: &str,
@@ -148,7 +150,8 @@ fn sample<T>(all: &[T]) -> Option<&T> {
     all.get((u32::from_le_bytes(random_bytes().ok()?) as usize).checked_rem(all.len())?)
 }
 
-/// Returns whether the target has the file with the right content. `config` is the SHA-256 of the repository's config.
+/// Returns whether the target has the file with the right content. `config` is the SHA-256 of the
+/// repository's config.
 async fn is_intact(
     directory: &BackupDirectory,
     config: &str,
@@ -165,7 +168,8 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Saves the catalog. Fails if another member writes the backups now, or has changed the catalog at the target.
+    /// Saves the catalog. Fails if another member writes the backups now, or has changed the
+    /// catalog at the target.
     async fn save(&mut self) -> Result<(), AgentError> {
         check_responsible(self.agent).await?;
         if self.directory.read_catalog().await?.unwrap_or_default().serial != self.catalog.serial {
@@ -197,7 +201,8 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
 
-        // In reverse order of their names, snapshots are deleted before the index, and the index before the data.
+        // In reverse order of their names, snapshots are deleted before the index, and the index
+        // before the data.
         while let Some(name) = self.catalog.obsolete.pop_last() {
             self.directory.delete(&name).await?;
         }
@@ -308,8 +313,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Returns the name of the directory for a repository's copy. A repository that has lost data continues in a new
-    /// directory, and the old directory stays until it expires.
+    /// Returns the name of the directory for a repository's copy. A repository that has lost data
+    /// continues in a new directory, and the old directory stays until it expires.
     fn directory_for(&self, repository: &RepositoryReport, password: &str) -> String {
         let subject = format!("{} {} {password}", repository.id, repository.holder);
         let first = format!("{}-{}", repository.id.app, self.directory.name_for(&subject));
@@ -337,7 +342,8 @@ impl<'a> Upload<'a> {
         Some(self.catalog.repositories.get_mut(directory)?.files.entry(kind).or_default())
     }
 
-    /// Copies one file from the session's repository into `directory` at the target, unless the catalog lists it there.
+    /// Copies one file from the session's repository into `directory` at the target, unless the
+    /// catalog lists it there.
     async fn copy(
         &mut self,
         session: &Session<'_>,
@@ -371,11 +377,11 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Spot-checks the copy in `directory` by reading its config, one pack and one other file. Returns `true` if these
-    /// are intact.
+    /// Spot-checks the copy in `directory` by reading its config, one pack and one other file.
+    /// Returns `true` if these are intact.
     ///
-    /// Otherwise all files are read, and the lost files are removed from the catalog so that they are uploaded again.
-    /// Until then, every snapshot of the copy counts as damaged.
+    /// Otherwise all files are read, and the lost files are removed from the catalog so that they
+    /// are uploaded again. Until then, every snapshot of the copy counts as damaged.
     async fn forget_lost_files(&mut self, directory: &str) -> Result<bool, AgentError> {
         let Some(mirror) = self.catalog.repositories.get_mut(directory) else { return Ok(true) };
         let all = mirror.list_files(directory);
@@ -413,8 +419,8 @@ impl<'a> Upload<'a> {
         Ok(false)
     }
 
-    /// Spot-checks the copies that have the latest snapshot of a volume, but that this backup has not updated, for
-    /// example because their member is unreachable.
+    /// Spot-checks the copies that have the latest snapshot of a volume, but that this backup has
+    /// not updated, for example because their member is unreachable.
     async fn check_other_repositories(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
         let latest = self.catalog.latest_by_volume(apps);
         let repositories = self.catalog.repositories.iter().filter(|(_, mirror)| {
@@ -429,8 +435,9 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Spot-checks one piece of the project directories and images. If that piece is lost, checks all pieces, and
-    /// removes the incomplete files from the catalog so that they are uploaded again.
+    /// Spot-checks one piece of the project directories and images. If that piece is lost, checks
+    /// all pieces, and removes the incomplete files from the catalog so that they are uploaded
+    /// again.
     async fn check_files(&mut self) -> Result<(), AgentError> {
         let mut pieces = Vec::new();
         for (digest, (size, _)) in &self.catalog.files {
@@ -481,8 +488,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Uploads the file with the SHA-256 `digest` in encrypted pieces. If the target has the file already, only records
-    /// that it is still needed.
+    /// Uploads the file with the SHA-256 `digest` in encrypted pieces. If the target has the file
+    /// already, only records that it is still needed.
     async fn send_file(
         &mut self,
         artefacts: &ArtefactDirectory,

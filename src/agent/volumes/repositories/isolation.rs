@@ -21,11 +21,13 @@ use crate::volumes::repositories::Repositories;
 /// How long the other repositories wait for a repository that is busy.
 pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a job on a worker's repository may take, on top of the time to read it at [`BYTES_PER_SECOND_MIN`].
+/// How long a job on a worker's repository may take, on top of the time to read it at
+/// [`BYTES_PER_SECOND_MIN`].
 const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
 
-/// Returns the role of the member that has written `repository`. An unknown or stolen member counts as a worker.
+/// Returns the role of the member that has written `repository`. An unknown or stolen member counts
+/// as a worker.
 pub(super) fn author_role(agent: &VolumeContext, repository: &RepositoryId) -> Role {
     if repository.owner == agent.cluster.me()
         || agent.peers.table().is_trusted_author(repository.owner)
@@ -41,7 +43,8 @@ pub(super) fn author_role(agent: &VolumeContext, repository: &RepositoryId) -> R
 pub(crate) struct WorkerUpkeep(BTreeMap<NodeId, JoinHandle<()>>);
 
 impl WorkerUpkeep {
-    /// Starts `work` and waits briefly for it. Does nothing while earlier work for `worker` still runs.
+    /// Starts `work` and waits briefly for it. Does nothing while earlier work for `worker` still
+    /// runs.
     pub(crate) async fn start_unless_busy(
         &mut self,
         worker: NodeId,
@@ -84,7 +87,8 @@ impl Repositories {
     }
 }
 
-/// Limits the duration of a job on a worker's repository, and marks the errors that may quote its files as untrusted.
+/// Limits the duration of a job on a worker's repository, and marks the errors that may quote its
+/// files as untrusted.
 async fn confine<T>(
     repository_bytes: u64,
     job: impl Future<Output = Result<T, SnapshotError>>,

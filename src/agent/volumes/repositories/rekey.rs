@@ -1,7 +1,7 @@
 //! Re-encrypts every repository when the recovery key changes (decision 47).
 //!
-//! A backup target gets the files of a repository unchanged, and every full member can read a repository's password.
-//! Without a new key, a stolen member could read all later backups.
+//! A backup target gets the files of a repository unchanged, and every full member can read a
+//! repository's password. Without a new key, a stolen member could read all later backups.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,13 +40,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 const FAILURE_NOTICE: &str = "the repository cannot get a new key, so it is left out of backups";
 
-/// Returns the prefix of all repository passwords that are created under the recovery key from which `key` is derived.
+/// Returns the prefix of all repository passwords that are created under the recovery key from
+/// which `key` is derived.
 pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
     HEXLOWER.encode(&key.compute_mac(b"prefix of store passwords")[..8])
 }
 
-/// Returns the password prefix for the current recovery key, or `None` if the cluster has no recovery key, or this
-/// member has not received the secret yet.
+/// Returns the password prefix for the current recovery key, or `None` if the cluster has no
+/// recovery key, or this member has not received the secret yet.
 fn current_prefix(agent: &VolumeContext) -> Option<String> {
     let secret = agent.vault.decrypt(BACKUP_MAC_KEY_SECRET).ok()?;
     Some(password_prefix(&BackupMacKey::from_text(&secret)?))
@@ -83,7 +84,8 @@ impl Controller for KeyRotation {
         let mut pause = UPKEEP_INTERVAL;
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
-        // The repositories of workers go last, because a forged repository can use up its whole timeout.
+        // The repositories of workers go last, because a forged repository can use up its whole
+        // timeout.
         let mut ids =
             Vec::from_iter(repositories.ids().context("cannot list the snapshot repositories")?);
         ids.sort_by_cached_key(|repository| author_role(agent, repository).is_worker());
@@ -130,7 +132,8 @@ impl Repositories {
         self.password(repository).await.is_ok_and(|password| !password.starts_with(&prefix))
     }
 
-    /// Replaces a repository with a copy under a new key. The caller must have exclusive use of the repository.
+    /// Replaces a repository with a copy under a new key. The caller must have exclusive use of the
+    /// repository.
     async fn rekey(
         &self,
         agent: &VolumeContext,
@@ -186,7 +189,8 @@ impl Repositories {
         let _ = self.change(repository, note).await;
     }
 
-    /// Deletes an unfinished re-encrypted copy, and the old repositories whose successors are in place.
+    /// Deletes an unfinished re-encrypted copy, and the old repositories whose successors are in
+    /// place.
     async fn remove_leftovers(&self) {
         let mut leftovers = vec![self.directory.join(STAGING)];
         leftovers.extend(
@@ -203,7 +207,8 @@ impl Repositories {
     }
 }
 
-/// Puts back each old repository whose successor never took its place. Call this before any repository is opened.
+/// Puts back each old repository whose successor never took its place. Call this before any
+/// repository is opened.
 pub(super) fn undo_interrupted_swaps(repositories: &Path) {
     for entry in fs::read_dir(repositories).into_iter().flatten().flatten() {
         let name = entry.file_name();

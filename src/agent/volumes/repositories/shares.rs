@@ -1,8 +1,9 @@
 //! Limits how much of this member's disk each repository may use (decision 46).
 //!
-//! A repository may grow only while the free space beyond the disk's reserve exceeds a fraction of its size. So the
-//! largest repository stops first, and leaves space for the others. This is the rule of Choudhury and Hahne,
-//! "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches" (1998).
+//! A repository may grow only while the free space beyond the disk's reserve exceeds a fraction of
+//! its size. So the largest repository stops first, and leaves space for the others. This is the
+//! rule of Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches"
+//! (1998).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +20,8 @@ use crate::volumes::run_blocking_io;
 /// A full member's repository may be this many times as large as the space that it leaves free.
 const FULL_MEMBER_RATIO: u64 = 16;
 
-/// A smaller file counts as this many bytes, so that tiny files cannot use up the inodes. By default, ext4 has
-/// one inode per 16 KiB.
+/// A smaller file counts as this many bytes, so that tiny files cannot use up the inodes. By
+/// default, ext4 has one inode per 16 KiB.
 const FILE_BYTES_MIN: u64 = 16 * 1024;
 
 #[derive(Default)]
@@ -30,15 +31,18 @@ struct Usage {
     has_overflowed: bool,
 }
 
-/// The disk usage of each repository. A repository is measured when it is first used, and again after each upkeep job.
+/// The disk usage of each repository. A repository is measured when it is first used, and again
+/// after each upkeep job.
 #[derive(Default)]
 pub(crate) struct RepositoryDiskUsage(BTreeMap<RepositoryId, Usage>);
 
 impl RepositoryDiskUsage {
-    /// Returns how many of the disk's `free_bytes` may be added to `repository`. `role` is that of its owner.
+    /// Returns how many of the disk's `free_bytes` may be added to `repository`. `role` is that of
+    /// its owner.
     fn allowance(&self, repository: &RepositoryId, role: Role, free_bytes: u64) -> u64 {
         if role.is_worker() {
-            // All repositories of a worker count together, and must leave as much space as they use.
+            // All repositories of a worker count together, and must leave as much space as they
+            // use.
             let owned = self.0.iter().filter(|(other, _)| other.owner == repository.owner);
             let used: u64 = owned.map(|(_, usage)| usage.bytes).sum();
             return free_bytes.saturating_sub(used) / 2;
@@ -72,14 +76,16 @@ impl RepositoryDiskUsage {
         self.0.get(repository).is_some_and(|usage| usage.has_overflowed)
     }
 
-    /// Forgets the size of `repository`, so that it is measured again. Call this after deleting some of its files.
+    /// Forgets the size of `repository`, so that it is measured again. Call this after deleting
+    /// some of its files.
     pub(crate) fn invalidate(&mut self, repository: &RepositoryId) {
         self.0.remove(repository);
     }
 }
 
 impl Repositories {
-    /// Returns what an upload may add to `repository`, or `None` if the disk does not report its size.
+    /// Returns what an upload may add to `repository`, or `None` if the disk does not report its
+    /// size.
     pub(crate) async fn upload_allowance(
         &self,
         repository: &RepositoryId,
@@ -125,7 +131,8 @@ impl Repositories {
         Ok(bytes)
     }
 
-    /// Measures the repositories on which the allowance of `repository` depends, unless their sizes are known.
+    /// Measures the repositories on which the allowance of `repository` depends, unless their sizes
+    /// are known.
     async fn measure(&self, repository: &RepositoryId, role: Role) -> Result<(), AgentError> {
         if !role.is_worker() {
             return self.size_of(repository).await.map(drop);

@@ -15,7 +15,8 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::print_stderr_line;
 
-/// Opens the writable configuration layer in an editor. If the result is invalid, offers to edit it again.
+/// Opens the writable configuration layer in an editor. If the result is invalid, offers to edit it
+/// again.
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
@@ -27,7 +28,8 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
 
     let (source, edited) = loop {
         open_editor(&file)?;
-        // Read the configuration again, because others may have changed it while the editor was open.
+        // Read the configuration again, because others may have changed it while the editor was
+        // open.
         let source = ConfigSource::open(globals).await?;
         match draft.read_and_validate(globals, &source, &file) {
             Ok(edited) => break (source, edited),
@@ -55,7 +57,8 @@ fn open_editor(file: &Path) -> Result<(), CommandError> {
     let editor =
         variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".to_owned());
 
-    // The variable may contain options, so a shell splits it. The file is passed as a separate argument.
+    // The variable may contain options, so a shell splits it. The file is passed as a separate
+    // argument.
     let status = Command::new("sh")
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(file)

@@ -1,4 +1,5 @@
-//! `raptor service exec` and `raptor service run`, which run a command in a task and attach the terminal to it.
+//! `raptor service exec` and `raptor service run`, which run a command in a task and attach the
+//! terminal to it.
 
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ pub struct SessionArguments {
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
 
-    /// Set an environment variable, or give only `NAME` to pass on its current value (can be repeated)
+    /// Set an environment variable, or give only `NAME` to pass on its current value (can be
+    /// repeated)
     #[arg(short, long = "env", value_name = "NAME=VALUE")]
     environment: Vec<String>,
 
@@ -56,7 +58,8 @@ pub struct SessionArguments {
     #[arg(short = 'T', long, alias = "no-TTY")]
     no_tty: bool,
 
-    // Docker users type these options out of habit. They are accepted and ignored, because they are the default.
+    // Docker users type these options out of habit. They are accepted and ignored, because they are
+    // the default.
     #[arg(short, long, hide = true)]
     interactive: bool,
     #[arg(short, long, hide = true, conflicts_with = "no_tty")]
@@ -140,7 +143,8 @@ pub(super) async fn run_one_off(
     let client = agent::open(globals).await?.client;
     let (mut request, _files) = compose.to_read_request(globals, &[])?;
 
-    // A service of the local project may not be deployed yet. Its dependencies are then deployed first.
+    // A service of the local project may not be deployed yet. Its dependencies are then deployed
+    // first.
     let app = find_app_name(&request, &LocalProjectFiles);
     let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = in_project.clone() {
@@ -180,8 +184,8 @@ pub(super) async fn run_one_off(
 
 /// Deploys the dependencies of the service `name`, and the service itself with zero replicas.
 ///
-/// Returns `None` on success, without printing a result, because standard output belongs to the one-off command.
-/// Returns the outcome to report if the deploy failed or was a dry run.
+/// Returns `None` on success, without printing a result, because standard output belongs to the
+/// one-off command. Returns the outcome to report if the deploy failed or was a dry run.
 async fn deploy_dependencies(
     globals: &GlobalOptions,
     mut reading: ParsedProject,
@@ -231,7 +235,8 @@ async fn attach(
     }
 }
 
-/// Prints progress until the one-off task exists. Returns its member's ID and the command that attaches to it.
+/// Prints progress until the one-off task exists. Returns its member's ID and the command that
+/// attaches to it.
 async fn wait_until_created(
     globals: &GlobalOptions,
     updates: &mut JsonLines<RunUpdate>,

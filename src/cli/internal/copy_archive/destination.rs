@@ -1,5 +1,5 @@
-//! Creates and replaces files through the handle of their directory. A task that replaces a directory with a
-//! link during a copy therefore cannot redirect a write.
+//! Creates and replaces files through the handle of their directory. A task that replaces a
+//! directory with a link during a copy therefore cannot redirect a write.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -86,8 +86,8 @@ impl Destination {
         })
     }
 
-    /// Flushes the destination's file system, so that the copy survives a power cut. One `syncfs` is much faster than a
-    /// sync of each file.
+    /// Flushes the destination's file system, so that the copy survives a power cut. One `syncfs`
+    /// is much faster than a sync of each file.
     pub(super) fn sync_file_system(&self) -> io::Result<()> {
         let parent = Self { directory: self.directory.try_clone()?, name: ".".into() };
         match self.open_directory().or_else(|_| parent.open_directory()) {
@@ -118,8 +118,8 @@ impl Destination {
 
     /// Returns whether the destination is a mounted file, which must be overwritten in place.
     ///
-    /// A rename would fail on a mounted file. From outside its container, a rename would even detach the mount, and the
-    /// old content would be back at the next start.
+    /// A rename would fail on a mounted file. From outside its container, a rename would even
+    /// detach the mount, and the old content would be back at the next start.
     fn is_mount_point(&self) -> bool {
         os::is_mount_point(&self.directory, &self.name)
     }

@@ -20,8 +20,8 @@ fn packed(source: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Builds an archive from unvalidated `(name, type, link target)` entries. Every file contains `evil`, and every
-/// entry has the setuid bit.
+/// Builds an archive from unvalidated `(name, type, link target)` entries. Every file contains
+/// `evil`, and every entry has the setuid bit.
 fn forged(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for (name, kind, link) in entries {

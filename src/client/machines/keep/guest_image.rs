@@ -69,8 +69,9 @@ impl GuestImage {
         Ok(Self { name, base, may_copy_host })
     }
 
-    /// Makes the image available in the cluster, preferably by copying the system of `new_host`. Only a machine
-    /// that this command has just created is copied, because an older one may contain its users' files.
+    /// Makes the image available in the cluster, preferably by copying the system of `new_host`.
+    /// Only a machine that this command has just created is copied, because an older one may
+    /// contain its users' files.
     pub async fn make_available(
         &self,
         session: &Session,

@@ -42,8 +42,8 @@ pub struct NewHosts {
     pub host_key: Option<String>,
 }
 
-/// Parses a public host key from `argument`, or from the file that it names. Also accepts a line of `ssh-keyscan`,
-/// which starts with the host's name.
+/// Parses a public host key from `argument`, or from the file that it names. Also accepts a line of
+/// `ssh-keyscan`, which starts with the host's name.
 fn parse_host_key(argument: &str) -> Result<String, CommandError> {
     let text = std::fs::read_to_string(argument).unwrap_or_else(|_| argument.to_owned());
     let without_host = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
@@ -69,7 +69,8 @@ struct Candidate {
 ///
 /// # Errors
 ///
-/// Fails if the options contradict each other or the list of hosts, or if the pool would be too large.
+/// Fails if the options contradict each other or the list of hosts, or if the pool would be too
+/// large.
 pub async fn plan<'g>(
     session: &'g Session,
     mut pool: Pool<'g>,
@@ -288,8 +289,8 @@ fn explain(error: &PoolError) -> CommandError {
     CommandError::remote(format_error_chain(&failure.cause)).with_hint(hint)
 }
 
-/// Has the members log in to the added hosts, and notes any obstacle in `results`. A host that this command reaches
-/// may still be unreachable for the members.
+/// Has the members log in to the added hosts, and notes any obstacle in `results`. A host that this
+/// command reaches may still be unreachable for the members.
 async fn check_from_members(
     session: &Session,
     pool: &Pool<'_>,

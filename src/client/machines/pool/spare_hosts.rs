@@ -100,7 +100,8 @@ pub fn rotate_key(mut pool: Pool<'_>) -> PlannedChange<'_, TextPlan, Rotated> {
     })
 }
 
-/// Plans to take the pool's key away from `hosts`, and to forget them. `force` also forgets an unreachable host.
+/// Plans to take the pool's key away from `hosts`, and to forget them. `force` also forgets an
+/// unreachable host.
 ///
 /// # Errors
 ///
@@ -164,7 +165,8 @@ pub async fn remove<'g>(
     }))
 }
 
-/// Returns the name under which the pool lists `destination`, which may be an alias in this user's `ssh_config`.
+/// Returns the name under which the pool lists `destination`, which may be an alias in this user's
+/// `ssh_config`.
 async fn listed_name(
     session: &Session,
     pool: &Pool<'_>,

@@ -1,5 +1,5 @@
-//! Implements `raptor spawn --compute-type pool`: asks members to set up spare hosts, and waits until those have
-//! joined.
+//! Implements `raptor spawn --compute-type pool`: asks members to set up spare hosts, and waits
+//! until those have joined.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,8 +82,8 @@ pub async fn plan<'g>(
     }))
 }
 
-/// Chooses `count` free hosts, and binds a new machine request to each. Returns, for each request, a member that
-/// can reach its host.
+/// Chooses `count` free hosts, and binds a new machine request to each. Returns, for each request,
+/// a member that can reach its host.
 async fn assign_hosts(
     pool: &Pool<'_>,
     count: usize,
@@ -111,8 +111,8 @@ async fn assign_hosts(
         .collect())
 }
 
-/// Writes the machine requests of `plan`, each with a claim for its member in `creators`. Returns the machines'
-/// names.
+/// Writes the machine requests of `plan`, each with a claim for its member in `creators`. Returns
+/// the machines' names.
 async fn write_requests(
     client: &ApiClient,
     plan: &Plan,
@@ -171,7 +171,8 @@ async fn wait_for(
     Ok(results)
 }
 
-/// Waits until a requested machine has joined. Returns `None` if it has, and otherwise the reason why it failed.
+/// Waits until a requested machine has joined. Returns `None` if it has, and otherwise the reason
+/// why it failed.
 async fn wait_for_join(
     client: &ApiClient,
     request_id: RequestId,

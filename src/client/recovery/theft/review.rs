@@ -1,5 +1,5 @@
-//! Sorts the writes of stolen members into those that raptor removes and those that the operator must check.
-//! No earlier value is restored (decision 47). This module performs no I/O.
+//! Sorts the writes of stolen members into those that raptor removes and those that the operator
+//! must check. No earlier value is restored (decision 47). This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ use serde_json::Value;
 /// The fields of a machine's record that make the members destroy it.
 const DESTRUCTIVE_FIELDS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
 
-/// The highest plausible epoch of a volume, since no volume changes its owner this often. With a forged epoch
-/// near `u64::MAX`, no later move or recovery could win.
+/// The highest plausible epoch of a volume, since no volume changes its owner this often. With a
+/// forged epoch near `u64::MAX`, no later move or recovery could win.
 const MAX_EPOCH: u64 = 1 << 32;
 
 /// The writes of stolen members to one record of the document.
@@ -63,14 +63,15 @@ pub(crate) struct Review<'r> {
     pub stolen: &'r BTreeSet<NodeId>,
     /// The time of the theft. Earlier writes count as those of the rightful owner.
     pub since: Timestamp,
-    /// The ids of the writes that an operator has already reviewed, as [`reviewed_write_ids`] returns them.
+    /// The ids of the writes that an operator has already reviewed, as [`reviewed_write_ids`]
+    /// returns them.
     pub reviewed: BTreeSet<String>,
 }
 
 /// Returns the ids of the writes of `stolen` that an operator has already reviewed.
 ///
-/// The thief and the members that it admitted could forge this list. So the list only counts if another
-/// member wrote it, or `connected`, the member that the operator has chosen to use.
+/// The thief and the members that it admitted could forge this list. So the list only counts if
+/// another member wrote it, or `connected`, the member that the operator has chosen to use.
 pub(crate) fn reviewed_write_ids(
     document: &Value,
     authorship: &Authorship,
@@ -127,8 +128,8 @@ impl Review<'_> {
         })
     }
 
-    /// Returns one finding for each record that the stolen members have written. Tickets and keys are left out,
-    /// because they are revoked or replaced in any case.
+    /// Returns one finding for each record that the stolen members have written. Tickets and keys
+    /// are left out, because they are revoked or replaced in any case.
     pub fn findings(&self) -> Vec<Finding> {
         let mut by_record: BTreeMap<Vec<&str>, Vec<&AuthoredChange>> = BTreeMap::new();
         for change in self.unreviewed_writes() {
@@ -139,7 +140,8 @@ impl Review<'_> {
         by_record.iter().filter_map(|(record, changes)| self.finding(record, changes)).collect()
     }
 
-    /// Returns the path of the record under which `change` is reported, or `None` if it needs no review.
+    /// Returns the path of the record under which `change` is reported, or `None` if it needs no
+    /// review.
     fn record_of<'a>(&'a self, change: &'a AuthoredChange) -> Option<Vec<&'a str>> {
         let mut path: Vec<&str> = change.path.iter().map(String::as_str).collect();
         let depth = match path[..] {
@@ -157,7 +159,8 @@ impl Review<'_> {
                 {
                     return None;
                 }
-                // The result borrows the app's name from the document, so it cannot come from `parsed`.
+                // The result borrows the app's name from the document, so it cannot come from
+                // `parsed`.
                 if let Some(app) = owner["app"].as_str() {
                     return Some(vec![APPS_SECTION, app]);
                 }
@@ -249,7 +252,8 @@ impl Review<'_> {
 
     /// Chooses the remedy for a record that exists.
     fn remedy(&self, record: &[&str], changes: &[&AuthoredChange]) -> Remedy {
-        // If the stolen member only removed the whole record, another member has written it again since.
+        // If the stolen member only removed the whole record, another member has written it again
+        // since.
         if changes.iter().all(|change| change.is_removal && change.path == record) {
             return Remedy::Check;
         }

@@ -1,5 +1,6 @@
-//! The interface that each cloud provider implements, and helpers for reading responses and for the SSH keys that
-//! some providers require to be registered in advance. The provider-independent logic is in `cloud.rs`.
+//! The interface that each cloud provider implements, and helpers for reading responses and for the
+//! SSH keys that some providers require to be registered in advance. The provider-independent logic
+//! is in `cloud.rs`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,16 +18,19 @@ use crate::compute::Catalog;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{IdentityTags, TagFilter};
 
-/// The operations of one cloud provider's API. Implementations do not wait for machines to start or disappear.
+/// The operations of one cloud provider's API. Implementations do not wait for machines to start or
+/// disappear.
 #[async_trait]
 pub(super) trait CloudApi: Send + Sync {
-    /// Checks that the provider accepts the token, and returns a short description of the account for users.
+    /// Checks that the provider accepts the token, and returns a short description of the account
+    /// for users.
     async fn account(&self) -> Result<String, CloudCause>;
 
     /// Sends one request to create a machine, and returns the provider's id for the machine.
     async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause>;
 
-    /// Returns the server with this id, or `None` if the provider does not know it or raptor did not create it.
+    /// Returns the server with this id, or `None` if the provider does not know it or raptor did
+    /// not create it.
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause>;
 
     /// Returns the servers whose tags match `filter`, in any order.
@@ -86,7 +90,8 @@ impl Server {
     }
 }
 
-/// Converts a JSON string or number to a string, because providers use both for ids. Other values become empty.
+/// Converts a JSON string or number to a string, because providers use both for ids. Other values
+/// become empty.
 pub(super) fn json_to_string(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -105,7 +110,8 @@ pub(super) fn json_array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Parses IP addresses, ignoring any prefix length. Invalid and unspecified addresses (`0.0.0.0`) are skipped.
+/// Parses IP addresses, ignoring any prefix length. Invalid and unspecified addresses (`0.0.0.0`)
+/// are skipped.
 pub(super) fn parse_ip_addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpAddr> {
     let parsed =
         texts.into_iter().filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
@@ -123,7 +129,8 @@ pub(super) fn round_to_u64(number: f64) -> u64 {
     number.round().clamp(0.0, 1e15) as u64
 }
 
-/// The operations of a provider that requires SSH keys to be registered before a machine can use them.
+/// The operations of a provider that requires SSH keys to be registered before a machine can use
+/// them.
 #[async_trait]
 pub(super) trait SshKeyApi: Send + Sync {
     /// Registers the public `key` under `name`, and returns the provider's id for it.
@@ -143,7 +150,8 @@ pub(super) struct SshKeyCache {
 impl SshKeyCache {
     /// Returns the provider's ids for `keys`, and registers the keys that are not in the cache.
     ///
-    /// If a registration fails because the key exists, or its outcome is unknown, the id is looked up instead.
+    /// If a registration fails because the key exists, or its outcome is unknown, the id is looked
+    /// up instead.
     pub(super) async fn get_or_register_ids(
         &self,
         keys: &[String],
@@ -184,7 +192,8 @@ fn without_comment(key: &str) -> Vec<&str> {
     key.split_ascii_whitespace().take(2).collect()
 }
 
-/// Returns the name under which `key` is registered. It depends only on the key, so all members use the same name.
+/// Returns the name under which `key` is registered. It depends only on the key, so all members use
+/// the same name.
 fn registration_name(key: &str) -> String {
     let hash = digest::digest(&digest::SHA256, without_comment(key).join(" ").as_bytes());
     format!("raptor-{}", &HEXLOWER.encode(hash.as_ref())[..16])

@@ -1,5 +1,6 @@
-//! The HTTP client of all cloud drivers. It authenticates requests, retries them where that is safe, and turns
-//! error responses into a [`CloudCause`]. The API token is read when it is first needed, and is never logged.
+//! The HTTP client of all cloud drivers. It authenticates requests, retries them where that is
+//! safe, and turns error responses into a [`CloudCause`]. The API token is read when it is first
+//! needed, and is never logged.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -19,12 +20,14 @@ use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::error::{self, CloudCause, ErrorKind};
 use crate::compute::{SecretLookup, private_file};
 
-/// The maximum size of a response body, in bytes. A page of the longest lists has a few hundred KiB.
+/// The maximum size of a response body, in bytes. A page of the longest lists has a few hundred
+/// KiB.
 const RESPONSE_SIZE_MAX: usize = 16 * 1024 * 1024;
 
 const PAGES_MAX: u32 = 500;
 
-/// The maximum size of a token file, in bytes. AWS session tokens are the longest tokens, with about 1.5 KiB.
+/// The maximum size of a token file, in bytes. AWS session tokens are the longest tokens, with
+/// about 1.5 KiB.
 const TOKEN_LENGTH_MAX: u64 = 8 * 1024;
 
 /// A request to a provider's JSON API.
@@ -60,7 +63,8 @@ impl Request {
         Self::new(Method::DELETE, path, true)
     }
 
-    /// Creates a `POST` request. It is not retried if its outcome is unknown, because that could create a duplicate.
+    /// Creates a `POST` request. It is not retried if its outcome is unknown, because that could
+    /// create a duplicate.
     pub(super) fn post(path: impl Into<String>, body: Value) -> Self {
         Self { body: Some(body), ..Self::new(Method::POST, path, false) }
     }
@@ -87,9 +91,11 @@ pub(super) struct Paging {
     pub(super) items: &'static str,
     /// The query parameter that selects a page, by number or by cursor.
     pub(super) page: &'static str,
-    /// The query parameter for the page size and its highest value, or `None` if the size cannot be chosen.
+    /// The query parameter for the page size and its highest value, or `None` if the size cannot be
+    /// chosen.
     pub(super) size: Option<(&'static str, &'static str)>,
-    /// Returns the value of `page` for the next page, given a response and its page number, or `None` at the end.
+    /// Returns the value of `page` for the next page, given a response and its page number, or
+    /// `None` at the end.
     pub(super) next: fn(&Value, u32) -> Option<String>,
 }
 
@@ -114,7 +120,8 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Creates a client for the URL `settings.api`, or else `api`. It does not read the token or connect yet.
+    /// Creates a client for the URL `settings.api`, or else `api`. It does not read the token or
+    /// connect yet.
     pub(super) fn new(
         api: &str,
         source: TokenVariables,
@@ -147,7 +154,8 @@ impl ApiClient {
         Ok(self.token.get_or_init(|| read))
     }
 
-    /// Sends `request` with the API token, and parses the response as JSON. An empty body becomes `null`.
+    /// Sends `request` with the API token, and parses the response as JSON. An empty body becomes
+    /// `null`.
     pub(super) async fn send_json(&self, request: Request) -> Result<Value, CloudCause> {
         let token = self.token()?;
         let response = self
@@ -177,7 +185,8 @@ impl ApiClient {
         format!("{}{path}", self.base)
     }
 
-    /// Sends `request` like [`Self::send_json`], but returns `None` if the provider reports that the object does not exist.
+    /// Sends `request` like [`Self::send_json`], but returns `None` if the provider reports that
+    /// the object does not exist.
     pub(super) async fn send_json_if_exists(
         &self,
         request: Request,
@@ -221,8 +230,8 @@ impl ApiClient {
         Ok(items)
     }
 
-    /// Sends the request that `build` creates, retries it according to the policy, and returns the response body.
-    /// `title` names the request in messages.
+    /// Sends the request that `build` creates, retries it according to the policy, and returns the
+    /// response body. `title` names the request in messages.
     pub(super) async fn send(
         &self,
         is_repeatable: bool,
@@ -231,7 +240,8 @@ impl ApiClient {
     ) -> Result<Vec<u8>, CloudCause> {
         let http = self.http()?;
         let mut attempts = 0;
-        // The delay depends on the response, so the backoff iterator is empty and `adjust` supplies each delay.
+        // The delay depends on the response, so the backoff iterator is empty and `adjust` supplies
+        // each delay.
         (|| self.attempt(build(http), title))
             .retry(std::iter::empty::<Duration>())
             .adjust(|failure, _| {
@@ -270,8 +280,8 @@ impl ApiClient {
         Err(classify_error_response(status, &body.unwrap_or_default(), wait, title))
     }
 
-    /// Classifies a request that got no response. Only a failure to build the request or to connect proves that the
-    /// provider has not received it.
+    /// Classifies a request that got no response. Only a failure to build the request or to connect
+    /// proves that the provider has not received it.
     fn classify_send_error(&self, title: &str, error: &reqwest::Error) -> FailedAttempt {
         let why = describe_error(error);
         if error.is_connect() || error.is_builder() {
@@ -362,7 +372,8 @@ async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyEr
     Ok(body)
 }
 
-/// Describes `error` in one line by its innermost cause. The URL is left out, because its query may contain secrets.
+/// Describes `error` in one line by its innermost cause. The URL is left out, because its query may
+/// contain secrets.
 fn describe_error(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         "it timed out".to_owned()
@@ -404,14 +415,16 @@ fn random_jitter() -> f64 {
 
 type VariableLookup = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// Provides access to the environment variables and the cluster secrets that may contain an API token.
+/// Provides access to the environment variables and the cluster secrets that may contain an API
+/// token.
 pub(super) struct TokenSources {
     variables: VariableLookup,
     secrets: SecretLookup,
 }
 
 impl TokenSources {
-    /// Creates the sources from a function that reads an environment variable, and a lookup of cluster secrets.
+    /// Creates the sources from a function that reads an environment variable, and a lookup of
+    /// cluster secrets.
     pub(super) fn new(
         variables: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
         secrets: SecretLookup,
@@ -424,8 +437,8 @@ impl TokenSources {
     }
 }
 
-/// Returns the token in the first of the environment `variables` that is set, or else in the secret or file that
-/// `settings` name. `named` describes the variables in the error message.
+/// Returns the token in the first of the environment `variables` that is set, or else in the secret
+/// or file that `settings` name. `named` describes the variables in the error message.
 pub(super) fn read_token(
     variables: &[&str],
     named: &'static str,
@@ -440,7 +453,8 @@ pub(super) fn read_token(
     token_from_secret_or_file(named, settings, environment, 1)
 }
 
-/// Returns the token in the environment variable `name`, or `None` if the variable is blank or not set.
+/// Returns the token in the environment variable `name`, or `None` if the variable is blank or not
+/// set.
 pub(super) fn token_from_environment(
     name: &str,
     environment: &TokenSources,
@@ -453,8 +467,8 @@ pub(super) fn token_from_environment(
         .map_err(reject)
 }
 
-/// Reads the token from the cluster secret that `settings` name, or else from the file. The token may consist of
-/// up to `words` words.
+/// Reads the token from the cluster secret that `settings` name, or else from the file. The token
+/// may consist of up to `words` words.
 pub(super) fn token_from_secret_or_file(
     named: &'static str,
     settings: &CloudSettings,
@@ -490,7 +504,8 @@ pub(super) struct RetryPolicy {
     pub(super) attempts: u32,
     /// The delay before the second attempt, which doubles for each further attempt.
     pub(super) backoff: Duration,
-    /// The longest delay before a retry. If the provider asks for a longer delay, the request fails.
+    /// The longest delay before a retry. If the provider asks for a longer delay, the request
+    /// fails.
     pub(super) wait_max: Duration,
     /// The timeout for a single HTTP request.
     pub(super) response_timeout: Duration,
@@ -503,7 +518,8 @@ pub(super) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns the policy for real providers, in which a machine may take `ready` to start or to be destroyed.
+    /// Returns the policy for real providers, in which a machine may take `ready` to start or to be
+    /// destroyed.
     pub(super) fn with_boot_time(ready: Duration) -> Self {
         Self {
             attempts: 6,
@@ -520,7 +536,8 @@ impl RetryPolicy {
 /// The kind of a failed attempt, which decides whether the request may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryReason {
-    /// The request had no effect, because the provider did not receive it or rejected it temporarily.
+    /// The request had no effect, because the provider did not receive it or rejected it
+    /// temporarily.
     NoEffect {
         /// The delay that the provider asks for before a retry, if it names one.
         wait: Option<Duration>,
@@ -533,11 +550,11 @@ pub(super) enum RetryReason {
 
 /// Returns the delay before the next attempt, or `None` if the request must not be retried.
 ///
-/// `attempt` is the number of the failed attempt, starting at 1, and `jitter` is a random number from 0 to 1. A
-/// request that may have succeeded is only retried if it `is_repeatable`.
+/// `attempt` is the number of the failed attempt, starting at 1, and `jitter` is a random number
+/// from 0 to 1. A request that may have succeeded is only retried if it `is_repeatable`.
 ///
-/// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS Architecture
-/// Blog 2015), so that clients that failed together do not retry together.
+/// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS
+/// Architecture Blog 2015), so that clients that failed together do not retry together.
 pub(super) fn retry_delay(
     policy: &RetryPolicy,
     reason: RetryReason,
@@ -562,8 +579,9 @@ pub(super) fn retry_delay(
     }
 }
 
-/// Returns the delay that a response's headers ask for: `Retry-After` in seconds, or the time until the rate limit
-/// resets. DigitalOcean, Hetzner and Linode give that reset as seconds since 1970, and `unix_seconds` is the time now.
+/// Returns the delay that a response's headers ask for: `Retry-After` in seconds, or the time until
+/// the rate limit resets. DigitalOcean, Hetzner and Linode give that reset as seconds since 1970,
+/// and `unix_seconds` is the time now.
 pub(super) fn retry_after<'h>(
     header: impl Fn(&str) -> Option<&'h str>,
     unix_seconds: u64,
@@ -573,7 +591,8 @@ pub(super) fn retry_after<'h>(
         return Some(Duration::from_secs(seconds));
     }
     let reset = number("ratelimit-reset").or_else(|| number("x-ratelimit-reset"))?;
-    // Some proxies and the draft standard send a duration instead of a time, which is a much smaller number.
+    // Some proxies and the draft standard send a duration instead of a time, which is a much
+    // smaller number.
     let span = if reset < 1_000_000 { reset } else { reset.saturating_sub(unix_seconds) };
     Some(Duration::from_secs(span))
 }

@@ -1,4 +1,5 @@
-//! The `digitalocean` driver, which creates droplets. <https://docs.digitalocean.com/reference/api/>
+//! The `digitalocean` driver, which creates droplets.
+//! <https://docs.digitalocean.com/reference/api/>
 //!
 //! The API cannot prevent two droplets for one request, so duplicates are detected by their tags.
 
@@ -48,8 +49,8 @@ impl DigitalOcean {
         self.client.fetch_all_pages(Request::get(path), &paging(items)).await
     }
 
-    /// Returns DigitalOcean's ids for the SSH `keys`. A droplet without registered keys would get a password that
-    /// must be changed at the first login.
+    /// Returns DigitalOcean's ids for the SSH `keys`. A droplet without registered keys would get a
+    /// password that must be changed at the first login.
     async fn key_ids(&self, keys: &[String]) -> Result<Vec<Value>, CloudCause> {
         let ids = self.keys.get_or_register_ids(keys, self).await?;
         // Numbers are ids, and strings are fingerprints.
@@ -90,7 +91,8 @@ fn is_valid_tag(tag: &str) -> bool {
     tag.len() <= TAG_LENGTH_MAX && tag.bytes().all(is_valid)
 }
 
-/// Converts DigitalOcean's description of a droplet. Returns `None` if raptor did not create the droplet.
+/// Converts DigitalOcean's description of a droplet. Returns `None` if raptor did not create the
+/// droplet.
 pub(super) fn parse_server(droplet: &Value) -> Option<Server> {
     let tags = json_array_items(&droplet["tags"]).filter_map(Value::as_str);
     let networks = &droplet["networks"];
@@ -167,7 +169,8 @@ impl CloudApi for DigitalOcean {
         Ok(self.client.send_json_if_exists(request).await?.is_some())
     }
 
-    /// Deletes the tags that only this droplet can have, because DigitalOcean keeps tags after their droplet is gone.
+    /// Deletes the tags that only this droplet can have, because DigitalOcean keeps tags after
+    /// their droplet is gone.
     async fn forget(&self, server: &Server) -> Result<(), CloudCause> {
         let own = |tag: &String| {
             ["raptor-request_id:", "raptor-key:", "raptor-key-2:"]

@@ -1,4 +1,5 @@
-//! The `ec2` driver, which creates Amazon EC2 instances. <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>
+//! The `ec2` driver, which creates Amazon EC2 instances.
+//! <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>
 //!
 //! A client token, which is EC2's idempotency key, prevents two instances for one request.
 
@@ -28,20 +29,22 @@ const VERSION: &str = "2016-11-15";
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 const CREDENTIAL_VARIABLES: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY";
 
-/// The id of Debian's AWS account, whose images are searched by name. <https://wiki.debian.org/Cloud/AmazonEC2Image>
+/// The id of Debian's AWS account, whose images are searched by name.
+/// <https://wiki.debian.org/Cloud/AmazonEC2Image>
 const DEBIAN: &str = "136693071363";
 
 const PAGES_MAX: u32 = 200;
 
-/// The maximum number of client tokens for one machine request. Each used token stands for an instance that was
-/// created and destroyed.
+/// The maximum number of client tokens for one machine request. Each used token stands for an
+/// instance that was created and destroyed.
 const TOKENS_MAX: u32 = 50;
 
 pub(super) struct Ec2 {
     client: ApiClient,
     settings: CloudSettings,
     environment: Arc<TokenSources>,
-    /// The number of the next client token for each request. A destroyed instance's token cannot create another one.
+    /// The number of the next client token for each request. A destroyed instance's token cannot
+    /// create another one.
     tokens: Mutex<BTreeMap<RequestId, u32>>,
 }
 
@@ -60,8 +63,9 @@ impl Ec2 {
         Self { client, settings, environment, tokens: Mutex::default() }
     }
 
-    /// Reads the AWS credentials from the environment, or else from a secret or file. The secret or file contains the
-    /// access key id, the secret key and an optional session token, separated by whitespace.
+    /// Reads the AWS credentials from the environment, or else from a secret or file. The secret or
+    /// file contains the access key id, the secret key and an optional session token, separated by
+    /// whitespace.
     fn credentials(&self) -> Result<Credentials, CloudCause> {
         let set = |name: &str| client::token_from_environment(name, &self.environment);
         if let (Some(id), Some(secret)) = (set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
@@ -91,7 +95,8 @@ impl Ec2 {
         })
     }
 
-    /// Sends a signed request for the API `action`, such as `RunInstances`, and returns the XML response.
+    /// Sends a signed request for the API `action`, such as `RunInstances`, and returns the XML
+    /// response.
     async fn send_action(
         &self,
         action: &str,
@@ -136,7 +141,8 @@ impl Ec2 {
         })
     }
 
-    /// Fetches every page of a list, and returns all items. `read` extracts the items from one page.
+    /// Fetches every page of a list, and returns all items. `read` extracts the items from one
+    /// page.
     async fn fetch_pages<T>(
         &self,
         action: &str,
@@ -161,7 +167,8 @@ impl Ec2 {
         Ok(items)
     }
 
-    /// Returns the AMI id of the configured image. A name is resolved to Debian's newest image that matches it.
+    /// Returns the AMI id of the configured image. A name is resolved to Debian's newest image that
+    /// matches it.
     async fn image(&self) -> Result<String, CloudCause> {
         let name = &self.settings.image;
         if name.starts_with("ami-") {
@@ -230,7 +237,8 @@ impl Ec2 {
         tokens.get(&request_id).copied().unwrap_or_default()
     }
 
-    /// Marks the current client token of `request_id` as used, so that the next attempt gets a new one.
+    /// Marks the current client token of `request_id` as used, so that the next attempt gets a new
+    /// one.
     fn advance_token(&self, request_id: RequestId) {
         let mut tokens = lock(&self.tokens);
         *tokens.entry(request_id).or_default() += 1;
@@ -253,7 +261,8 @@ impl CloudApi for Ec2 {
             let response = match self.send_action("RunInstances", parameters, false).await {
                 Ok(response) => response,
                 Err(cause) => {
-                    // An earlier call has used the token. Its instance will appear soon, or was destroyed.
+                    // An earlier call has used the token. Its instance will appear soon, or was
+                    // destroyed.
                     if matches!(cause, CloudCause::NameTaken { .. }) {
                         self.advance_token(request_id);
                     }
@@ -298,7 +307,8 @@ impl CloudApi for Ec2 {
         }
     }
 
-    /// Returns the catalogue without prices, which only another AWS service offers, in files of several gigabytes.
+    /// Returns the catalogue without prices, which only another AWS service offers, in files of
+    /// several gigabytes.
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
         let regions = self.fetch_pages("DescribeRegions", Vec::new(), regions).await?;
         let current = [("Filter.1.Name", "current-generation"), ("Filter.1.Value.1", "true")];
@@ -355,7 +365,8 @@ fn pairs(pairs: &[(&str, &str)]) -> QueryParameters {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Encodes `parameters` as a form body, escaping all but the unreserved characters (RFC 3986, section 2.3).
+/// Encodes `parameters` as a form body, escaping all but the unreserved characters (RFC 3986,
+/// section 2.3).
 fn encode_form(parameters: &QueryParameters) -> String {
     let mut text = String::new();
     for (key, value) in parameters {
@@ -389,7 +400,8 @@ fn first_element<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>>
     node.descendants().find(|below| below.tag_name().name() == name)
 }
 
-/// Returns the trimmed text of the first XML element called `name` below `node`, or an empty string.
+/// Returns the trimmed text of the first XML element called `name` below `node`, or an empty
+/// string.
 fn text<'a>(node: Node<'a, '_>, name: &str) -> &'a str {
     first_element(node, name).and_then(|found| found.text()).unwrap_or_default().trim()
 }
@@ -408,7 +420,8 @@ fn instances(document: &Document<'_>) -> Vec<Server> {
     items.filter(|item| item.tag_name().name() == "item").filter_map(instance).collect()
 }
 
-/// Converts the XML description of an instance. Returns `None` if it lacks raptor's tags or a state.
+/// Converts the XML description of an instance. Returns `None` if it lacks raptor's tags or a
+/// state.
 fn instance(item: Node<'_, '_>) -> Option<Server> {
     let tags: BTreeMap<String, String> = list(item, "tagSet")
         .into_iter()

@@ -1,4 +1,5 @@
-//! Classifies the error responses of cloud providers, and suggests what the user can do. This module does no I/O.
+//! Classifies the error responses of cloud providers, and suggests what the user can do. This
+//! module does no I/O.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,8 +12,9 @@ use crate::compute::{PrivateFileError, SecretLookupError};
 /// The maximum number of characters to show of a provider's error message.
 const MESSAGE_LENGTH_MAX: usize = 300;
 
-// The following lists have the lower-case codes and phrases by which the five providers identify each kind of
-// error. Their sources are the published API descriptions, and the error lists of the EC2 API reference.
+// The following lists have the lower-case codes and phrases by which the five providers identify
+// each kind of error. Their sources are the published API descriptions, and the error lists of the
+// EC2 API reference.
 
 const TAKEN: [&str; 6] = [
     "uniqueness_error",
@@ -85,7 +87,8 @@ pub enum CloudCause {
          token_secret nor token_file"
     )]
     NoToken {
-        /// The name of the environment variable that should contain the token, or a phrase that names several.
+        /// The name of the environment variable that should contain the token, or a phrase that
+        /// names several.
         variables: &'static str,
     },
     #[error("cannot read the token from {path:?}: {why}")]
@@ -257,10 +260,11 @@ pub(super) fn parse_error_body(status: u16, body: &[u8]) -> CloudError {
     CloudError { kind, message: one_line(&message) }
 }
 
-/// Extracts the error code and the message from a response body. A part that is missing is an empty string.
+/// Extracts the error code and the message from a response body. A part that is missing is an empty
+/// string.
 ///
-/// The providers use five formats: `{id,message}`, `{error:{code,message}}`, `{errors:[{reason,field}]}`,
-/// `{error,status}`, and the XML `Errors/Error/{Code,Message}`.
+/// The providers use five formats: `{id,message}`, `{error:{code,message}}`,
+/// `{errors:[{reason,field}]}`, `{error,status}`, and the XML `Errors/Error/{Code,Message}`.
 fn code_and_message(body: &[u8]) -> (String, String) {
     let Ok(response) = serde_json::from_slice::<Value>(body) else {
         return from_text(&String::from_utf8_lossy(body));
@@ -287,7 +291,8 @@ fn code_and_message(body: &[u8]) -> (String, String) {
     }
 }
 
-/// Extracts the error code and the message from a body that is not JSON, such as XML or an HTML page.
+/// Extracts the error code and the message from a body that is not JSON, such as XML or an HTML
+/// page.
 fn from_text(text: &str) -> (String, String) {
     let Ok(document) = roxmltree::Document::parse(text) else {
         // This may be a proxy's error page, whose title is the most informative part.
@@ -304,7 +309,8 @@ fn from_text(text: &str) -> (String, String) {
     }
 }
 
-/// Collapses whitespace and control characters in `text` to single spaces, and truncates a long result.
+/// Collapses whitespace and control characters in `text` to single spaces, and truncates a long
+/// result.
 pub(super) fn one_line(text: &str) -> String {
     let words: Vec<&str> =
         text.split(|character: char| character.is_whitespace() || character.is_control()).collect();

@@ -1,6 +1,7 @@
 //! The `hetzner` driver, which creates servers in Hetzner Cloud. <https://docs.hetzner.cloud/>
 //!
-//! A server's name is unique in its project, so the provider itself prevents two servers for one request.
+//! A server's name is unique in its project, so the provider itself prevents two servers for one
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +57,8 @@ impl SshKeyApi for Hetzner {
         Ok(json_to_string(&response["ssh_key"]["name"]))
     }
 
-    /// Returns the registered keys with their names as ids, because Hetzner accepts either when it creates a server.
+    /// Returns the registered keys with their names as ids, because Hetzner accepts either when it
+    /// creates a server.
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
         let keys = self.list(Request::get("/ssh_keys"), "ssh_keys").await?;
         Ok(keys
@@ -77,7 +79,8 @@ fn paging(items: &'static str) -> Paging {
     }
 }
 
-/// Returns whether Hetzner accepts this label. Keys and non-empty values must begin and end with a letter or digit.
+/// Returns whether Hetzner accepts this label. Keys and non-empty values must begin and end with a
+/// letter or digit.
 fn is_valid_label(key: &str, value: &str) -> bool {
     let is_valid = |text: &str| {
         let at_end = |character: char| character.is_ascii_alphanumeric();
@@ -189,8 +192,8 @@ fn catalog_entry(value: &Value) -> CatalogEntry {
     }
 }
 
-/// Converts Hetzner's description of a server type. The price is the net price in `region`, in euros, which is the
-/// currency of Hetzner's bills.
+/// Converts Hetzner's description of a server type. The price is the net price in `region`, in
+/// euros, which is the currency of Hetzner's bills.
 pub(super) fn parse_size(value: &Value, region: &str) -> MachineSize {
     let here = json_array_items(&value["prices"]).find(|price| price["location"] == region);
     let monthly = here.and_then(|price| price["price_monthly"]["net"].as_str()?.parse().ok());

@@ -1,4 +1,5 @@
-//! The `linode` driver, which creates instances at Linode (Akamai). <https://techdocs.akamai.com/linode-api/>
+//! The `linode` driver, which creates instances at Linode (Akamai).
+//! <https://techdocs.akamai.com/linode-api/>
 //!
 //! A label is unique in its account, so the provider itself prevents two instances for one request.
 
@@ -42,7 +43,8 @@ impl Linode {
     }
 }
 
-/// Describes Linode's pagination. `is_paged` says whether the list accepts a page size, which two short lists do not.
+/// Describes Linode's pagination. `is_paged` says whether the list accepts a page size, which two
+/// short lists do not.
 fn paging(is_paged: bool) -> Paging {
     Paging {
         items: "data",
@@ -59,7 +61,8 @@ fn is_valid_tag(tag: &str) -> bool {
     (3..=50).contains(&tag.len())
 }
 
-/// Generates a random root password that is never shown. Linode requires one, although logins use keys.
+/// Generates a random root password that is never shown. Linode requires one, although logins use
+/// keys.
 fn password() -> Result<Zeroizing<String>, CloudCause> {
     let mut bytes = Zeroizing::new([0; 32]);
     getrandom::fill(bytes.as_mut_slice()).map_err(|_| CloudCause::Lost {
@@ -69,7 +72,8 @@ fn password() -> Result<Zeroizing<String>, CloudCause> {
     Ok(Zeroizing::new(format!("{}aA1!", BASE64URL_NOPAD.encode(bytes.as_slice()))))
 }
 
-/// Converts Linode's description of an instance. Returns `None` if raptor did not create the instance.
+/// Converts Linode's description of an instance. Returns `None` if raptor did not create the
+/// instance.
 pub(super) fn parse_server(instance: &Value) -> Option<Server> {
     let tags = json_array_items(&instance["tags"]).filter_map(Value::as_str);
     let ipv4 = json_array_items(&instance["ipv4"]).filter_map(Value::as_str);

@@ -1,5 +1,5 @@
-//! Encodes a cloud machine's request id, cluster, name and first host key as tags, by which the machine is found
-//! later. Providers that support key-value labels get labels instead of tags.
+//! Encodes a cloud machine's request id, cluster, name and first host key as tags, by which the
+//! machine is found later. Providers that support key-value labels get labels instead of tags.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use raptor_model::{ClusterId, Labels, Name, RequestId, ssh};
 /// The prefix of the key of every tag or label that raptor sets.
 pub(super) const PREFIX: &str = "raptor-";
 
-/// The character between the key and the value of a tag. It is the only character that DigitalOcean allows in tags
-/// and that names never contain.
+/// The character between the key and the value of a tag. It is the only character that DigitalOcean
+/// allows in tags and that names never contain.
 const SEPARATOR: char = ':';
 
-/// The maximum length of the value in one tag. A longer value continues in another tag, because Linode's tags have
-/// at most 50 characters and raptor's keys take up to 16.
+/// The maximum length of the value in one tag. A longer value continues in another tag, because
+/// Linode's tags have at most 50 characters and raptor's keys take up to 16.
 const CHUNK_LENGTH_MAX: usize = 32;
 
 /// The prefix, after [`PREFIX`], of the keys that carry the user's own labels.
@@ -66,7 +66,8 @@ impl IdentityTags {
         }
     }
 
-    /// Returns the host key as `TYPE BASE64` for `known_hosts`. The list is empty if the key is unknown.
+    /// Returns the host key as `TYPE BASE64` for `known_hosts`. The list is empty if the key is
+    /// unknown.
     pub(super) fn host_keys(&self) -> Vec<String> {
         self.host_key.iter().map(ssh::public_line).collect()
     }
@@ -85,8 +86,8 @@ impl IdentityTags {
         pairs
     }
 
-    /// Decodes the identity from key-value labels. Returns `None` if the request id, cluster or name is missing or
-    /// invalid.
+    /// Decodes the identity from key-value labels. Returns `None` if the request id, cluster or
+    /// name is missing or invalid.
     pub(super) fn from_pairs(pairs: &BTreeMap<String, String>) -> Option<Self> {
         let part = |key: &str| pairs.get(&format!("{PREFIX}{key}"));
         let host_key = part("key").and_then(|text| {
@@ -101,7 +102,8 @@ impl IdentityTags {
         })
     }
 
-    /// Encodes the identity as tags of the form `KEY:VALUE`. A long value is split into `KEY:CHUNK` and `KEY-2:CHUNK`.
+    /// Encodes the identity as tags of the form `KEY:VALUE`. A long value is split into `KEY:CHUNK`
+    /// and `KEY-2:CHUNK`.
     pub(super) fn to_list(&self) -> Vec<String> {
         let mut tags = Vec::new();
         for (key, value) in self.to_pairs() {
@@ -119,8 +121,8 @@ impl IdentityTags {
         tags
     }
 
-    /// Decodes the identity from a machine's tags, in any order. Returns `None` if a required tag is missing or
-    /// invalid.
+    /// Decodes the identity from a machine's tags, in any order. Returns `None` if a required tag
+    /// is missing or invalid.
     pub(super) fn from_list<'t>(tags: impl Iterator<Item = &'t str>) -> Option<Self> {
         let sorted: BTreeMap<&str, &str> =
             tags.filter_map(|tag| tag.split_once(SEPARATOR)).collect();
@@ -133,7 +135,8 @@ impl IdentityTags {
     }
 }
 
-/// Converts the user's labels to provider labels with raptor's prefix, and keeps those that `is_valid` accepts.
+/// Converts the user's labels to provider labels with raptor's prefix, and keeps those that
+/// `is_valid` accepts.
 pub(super) fn label_pairs(
     labels: &Labels,
     is_valid: impl Fn(&str, &str) -> bool,
@@ -143,7 +146,8 @@ pub(super) fn label_pairs(
     named.filter(|(key, value)| is_valid(key, value)).collect()
 }
 
-/// Converts the user's labels to provider tags with raptor's prefix, and keeps those that `is_valid` accepts.
+/// Converts the user's labels to provider tags with raptor's prefix, and keeps those that
+/// `is_valid` accepts.
 pub(super) fn label_tags(labels: &Labels, is_valid: impl Fn(&str) -> bool) -> Vec<String> {
     let tags =
         labels.iter().map(|(key, value)| format!("{PREFIX}{LABEL_PREFIX}{key}{SEPARATOR}{value}"));
@@ -152,8 +156,8 @@ pub(super) fn label_tags(labels: &Labels, is_valid: impl Fn(&str) -> bool) -> Ve
 
 /// Returns the unique name `NAME-REQUEST` that a machine has at the provider.
 ///
-/// All five providers accept the name: it has at most 63 characters, starts with a letter, and (for Linode) never
-/// has two hyphens in a row.
+/// All five providers accept the name: it has at most 63 characters, starts with a letter, and (for
+/// Linode) never has two hyphens in a row.
 pub(super) fn server_name(name: &Name, request_id: RequestId) -> String {
     let mut text = String::new();
     if !name.as_str().starts_with(|character: char| character.is_ascii_lowercase()) {

@@ -83,7 +83,8 @@ async fn every_cloud_driver_passes_the_conformance_tests() {
     }
 }
 
-/// Retries like a real caller until the machine exists, and sometimes destroys what a failed attempt has left.
+/// Retries like a real caller until the machine exists, and sometimes destroys what a failed
+/// attempt has left.
 async fn create_with_retries(
     cloud: &CloudDriver,
     spec: &MachineSpec,
@@ -146,7 +147,8 @@ async fn run_fault_schedule(driver: &str, dialect: Dialect, seed: u64) {
     assert_no_violations(&stub);
 }
 
-/// Runs many random fault sequences against `driver`, and checks that none leaves an orphan or a duplicate machine.
+/// Runs many random fault sequences against `driver`, and checks that none leaves an orphan or a
+/// duplicate machine.
 async fn run_fault_schedules(driver: &'static str) {
     let (_, dialect) = PROVIDERS.into_iter().find(|(name, _)| *name == driver).unwrap();
     let runs = futures_util::stream::iter(0..SCHEDULES)

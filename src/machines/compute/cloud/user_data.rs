@@ -1,5 +1,5 @@
-//! Builds the user data that configures a cloud machine at its first boot: the authorized keys, the host key, and a
-//! marker file. All further setup happens through SSH.
+//! Builds the user data that configures a cloud machine at its first boot: the authorized keys, the
+//! host key, and a marker file. All further setup happens through SSH.
 //!
 //! The format is cloud-init's `#cloud-config`: YAML, of which JSON is a subset.
 
@@ -12,10 +12,12 @@ use crate::compute::ComputeCause;
 /// The path of the file on a cloud machine that records its request id and cluster.
 const MARKER_FILE: &str = "/etc/raptor-machine.json";
 
-/// The maximum size of the user data, in bytes. EC2 has the strictest limit, 16 KiB before base64 encoding.
+/// The maximum size of the user data, in bytes. EC2 has the strictest limit, 16 KiB before base64
+/// encoding.
 const SIZE_MAX: usize = 16 * 1024;
 
-/// Returns the `#cloud-config` document for the machine that `spec` describes, with `key` as its SSH host key.
+/// Returns the `#cloud-config` document for the machine that `spec` describes, with `key` as its
+/// SSH host key.
 pub(super) fn cloud_config(
     spec: &MachineSpec,
     key: &SshKey,
@@ -34,8 +36,8 @@ pub(super) fn cloud_config(
             "disable_root": false,
             "ssh_pwauth": false,
             "ssh_authorized_keys": spec.authorized_keys,
-    // Host keys from the image would be the same on every machine. The given key is the only one, because no
-    // others are generated.
+    // Host keys from the image would be the same on every machine. The given key is the only one,
+    // because no others are generated.
             "ssh_deletekeys": true,
             "ssh_keys": {
                 "ed25519_private": key.secret_file.as_str(),

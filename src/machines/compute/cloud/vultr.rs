@@ -80,7 +80,8 @@ fn paging(items: &'static str) -> Paging {
     }
 }
 
-/// Converts Vultr's description of an instance. Returns `None` if raptor did not create the instance.
+/// Converts Vultr's description of an instance. Returns `None` if raptor did not create the
+/// instance.
 ///
 /// The field `server_status` is ignored, because it may never become `ok`.
 pub(super) fn parse_server(instance: &Value) -> Option<Server> {

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns a machine request with fixed ids, which are filled with the bytes `request_id` and `cluster`.
+/// Returns a machine request with fixed ids, which are filled with the bytes `request_id` and
+/// `cluster`.
 pub(crate) fn spec(name: &str, request_id: u8, cluster: u8) -> MachineSpec {
     MachineSpec {
         request_id: RequestId::from_bytes([request_id; 10]),
@@ -27,8 +28,8 @@ pub(crate) fn fresh_cluster() -> ClusterId {
     random_cluster().unwrap()
 }
 
-/// Runs the conformance suite, and panics if `compute` violates a requirement. `create_time` is roughly the time
-/// that it takes to create one machine.
+/// Runs the conformance suite, and panics if `compute` violates a requirement. `create_time` is
+/// roughly the time that it takes to create one machine.
 pub(crate) async fn assert_conforms(compute: &dyn Driver, create_time: Duration) {
     let options =
         ConformanceOptions { create_time: Some(create_time), ..ConformanceOptions::default() };

@@ -28,7 +28,8 @@ pub(super) struct Container {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct State {
-    /// The container's status, such as `created`, `running`, `paused`, `restarting`, `exited` or `dead`.
+    /// The container's status, such as `created`, `running`, `paused`, `restarting`, `exited` or
+    /// `dead`.
     #[serde(default)]
     pub(super) status: String,
     #[serde(default)]
@@ -47,7 +48,8 @@ struct Config {
 struct NetworkSettings {
     #[serde(default)]
     networks: Option<BTreeMap<String, Network>>,
-    /// The published ports, in the form `{"22/tcp": [{"HostIp": "127.0.0.1", "HostPort": "32768"}]}`.
+    /// The published ports, in the form
+    /// `{"22/tcp": [{"HostIp": "127.0.0.1", "HostPort": "32768"}]}`.
     #[serde(default)]
     ports: serde_json::Value,
 }
@@ -89,7 +91,8 @@ impl Container {
         Some((Ipv4Addr::LOCALHOST.into(), binding["HostPort"].as_str()?.parse().ok()?))
     }
 
-    /// Converts the container to a machine. Returns `None` if one of raptor's labels is missing or invalid.
+    /// Converts the container to a machine. Returns `None` if one of raptor's labels is missing or
+    /// invalid.
     pub(super) fn to_machine(&self, host_keys: Vec<String>) -> Option<Machine> {
         let endpoint = self.published_ssh().or_else(|| Some((self.address()?, 22)));
         let access = endpoint.map(|(address, port)| MachineAccess::Ssh {

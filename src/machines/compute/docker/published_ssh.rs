@@ -1,8 +1,10 @@
-//! Decides whether the sshd of a container is published on 127.0.0.1, which is necessary if this host cannot reach
-//! the addresses of containers. The members still reach each other at their own addresses.
+//! Decides whether the sshd of a container is published on 127.0.0.1, which is necessary if this
+//! host cannot reach the addresses of containers. The members still reach each other at their own
+//! addresses.
 //!
-//! The engine chooses the port at each start, so that a restart never fails because the port is taken. Commands
-//! look the port up again as they do for a changed address, and the host key proves which machine is behind it.
+//! The engine chooses the port at each start, so that a restart never fails because the port is
+//! taken. Commands look the port up again as they do for a changed address, and the host key proves
+//! which machine is behind it.
 
 use std::path::Path;
 
@@ -15,7 +17,8 @@ use crate::compute::docker::DockerDriver;
 pub(super) const PUBLISH_SSH_OPTION: &str = "--publish=127.0.0.1::22";
 
 impl DockerDriver {
-    /// Returns whether to publish the SSH port of new containers, as configured or else as detected once.
+    /// Returns whether to publish the SSH port of new containers, as configured or else as detected
+    /// once.
     pub(super) async fn publishes_ssh(&self) -> bool {
         if let Some(chosen) = self.settings.publish_ssh {
             return chosen;
@@ -29,14 +32,15 @@ impl DockerDriver {
     }
 }
 
-/// Returns whether raptor itself runs in a container of Docker Desktop, such as a development container. From
-/// there it can reach the engine's other containers, but not the engine's 127.0.0.1.
+/// Returns whether raptor itself runs in a container of Docker Desktop, such as a development
+/// container. From there it can reach the engine's other containers, but not the engine's
+/// 127.0.0.1.
 fn is_in_docker_desktop_container(info: &Value) -> bool {
     info["OperatingSystem"] == "Docker Desktop" && Path::new("/.dockerenv").exists()
 }
 
-/// Returns the reason why this host cannot reach the addresses of containers, or `None` if no reason is known.
-/// `info` is the output of `docker info`.
+/// Returns the reason why this host cannot reach the addresses of containers, or `None` if no
+/// reason is known. `info` is the output of `docker info`.
 pub(super) fn why_unreachable(platform: Platform, info: &Value) -> Option<&'static str> {
     let options = info["SecurityOptions"].as_array();
     let is_rootless = options

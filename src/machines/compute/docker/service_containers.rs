@@ -9,10 +9,12 @@ use raptor_sys::pinned_mounts::MountPins;
 
 use crate::compute::ComputeCause;
 
-/// The timeout for each Docker command. `docker stop` gives each container ten seconds to exit by itself.
+/// The timeout for each Docker command. `docker stop` gives each container ten seconds to exit by
+/// itself.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Stops and removes the service containers of the agent in `home`, and the cluster's networks that are then unused.
+/// Stops and removes the service containers of the agent in `home`, and the cluster's networks that
+/// are then unused.
 ///
 /// Named volumes are kept. Without a Docker engine, no containers are found and the call succeeds.
 ///
@@ -20,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// Fails if the containers cannot be stopped or removed.
 pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
-    // A running container keeps its own mounts. Pins that cannot be removed disappear at the next boot.
+    // A running container keeps its own mounts. Pins that cannot be removed disappear at the next
+    // boot.
     for pins in MountPins::of_home(home) {
         let _ = pins.remove();
     }

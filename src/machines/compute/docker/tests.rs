@@ -1,4 +1,5 @@
-//! Tests the `docker` driver against this host's engine. `./runtests.sh` provides the engine and the image.
+//! Tests the `docker` driver against this host's engine. `./runtests.sh` provides the engine and
+//! the image.
 
 use std::path::Path;
 use std::process::{Command, Output};

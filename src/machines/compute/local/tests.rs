@@ -28,7 +28,8 @@ fn home_of(machine: &Machine) -> PathBuf {
     }
 }
 
-/// Starts `script` with the machine's home directory as `$0`, and records it as the leader of the machine's group.
+/// Starts `script` with the machine's home directory as `$0`, and records it as the leader of the
+/// machine's group.
 fn start(machine: &Machine, script: &str) -> Child {
     let home = home_of(machine);
     let mut command = Command::new("/bin/sh");

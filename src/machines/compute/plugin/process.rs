@@ -1,5 +1,5 @@
-//! Finds plug-in executables, checks that they are safe to run, and runs them. Each call is one process with one
-//! line of input, a limit on its output, and a timeout.
+//! Finds plug-in executables, checks that they are safe to run, and runs them. Each call is one
+//! process with one line of input, a limit on its output, and a timeout.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -24,7 +24,8 @@ use crate::compute::plugin::{PluginCause, Secrets, is_plugin_name};
 /// The maximum output of one call, in bytes. A list of ten thousand machines has about 5 MB.
 const OUTPUT_SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// How long to keep reading after the plug-in has exited. One of its children may keep the pipe open forever.
+/// How long to keep reading after the plug-in has exited. One of its children may keep the pipe
+/// open forever.
 const LINGER: Duration = Duration::from_millis(300);
 
 /// The delay before a retry if the plug-in does not specify one.
@@ -79,7 +80,8 @@ impl PluginCall<'_> {
         format!("{} {}", name.to_string_lossy(), self.verb.name())
     }
 
-    /// Runs the plug-in until it exits, and returns its result. On a timeout, its whole process group is killed.
+    /// Runs the plug-in until it exits, and returns its result. On a timeout, its whole process
+    /// group is killed.
     pub(super) async fn run(self) -> Result<Value, ComputeCause> {
         let fail = |source: io::Error| ComputeCause::io("run", self.program, source);
         let mut group = GroupLeader::spawn(&mut self.command()).map_err(fail)?;
@@ -167,7 +169,8 @@ impl PluginCall<'_> {
         Ok(status)
     }
 
-    /// Passes each line of the plug-in's standard output to `reply_reader`, and logs its progress messages.
+    /// Passes each line of the plug-in's standard output to `reply_reader`, and logs its progress
+    /// messages.
     async fn read_output(
         &self,
         output: Option<impl AsyncRead + Unpin>,
@@ -212,7 +215,8 @@ async fn read_until_exit(
     reading: impl Future<Output = Result<(), ProtocolError>>,
 ) -> Result<(), ProtocolError> {
     let quiet = async {
-        // After an error here, it is unknown when the plug-in exits, so wait for the end of its output.
+        // After an error here, it is unknown when the plug-in exits, so wait for the end of its
+        // output.
         if has_exited.wait_for(|exited| *exited).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -236,8 +240,8 @@ pub struct FoundPlugin {
     pub path: PathBuf,
 }
 
-/// Returns the directories to search for plug-ins, in order: `configured`, `home_plugins`, and the absolute
-/// directories in `PATH`.
+/// Returns the directories to search for plug-ins, in order: `configured`, `home_plugins`, and the
+/// absolute directories in `PATH`.
 pub fn plugin_directories(configured: Option<&Path>, home_plugins: &Path) -> Vec<PathBuf> {
     search_path(configured, home_plugins, env::var_os("PATH").as_deref())
 }
@@ -269,7 +273,8 @@ pub(super) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, Plugi
     candidates.find(|candidate| candidate.is_file()).ok_or_else(missing)
 }
 
-/// Returns all plug-ins in `directories`, sorted by name. If a name occurs twice, the earlier directory wins.
+/// Returns all plug-ins in `directories`, sorted by name. If a name occurs twice, the earlier
+/// directory wins.
 pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
     let mut found: Vec<FoundPlugin> = Vec::new();
     for directory in directories {
@@ -287,8 +292,8 @@ pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
     found
 }
 
-/// Rejects a file that is not executable, is writable by every user, or does not have the `pinned` SHA-256 digest.
-/// This check runs before every call.
+/// Rejects a file that is not executable, is writable by every user, or does not have the `pinned`
+/// SHA-256 digest. This check runs before every call.
 pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(), PluginCause> {
     let reject = |why: String| PluginCause::UnsafeExecutable { path: path.to_owned(), why };
     let metadata = fs::metadata(path).map_err(|error| reject(error.to_string()))?;

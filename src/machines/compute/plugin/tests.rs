@@ -124,7 +124,8 @@ async fn plugin_of_a_compute_type_receives_cluster_secrets() {
     let fixture = Fixture::new();
     let received = fixture.path("heard");
     let program = format!("#!/bin/sh\ncat >{}\necho '{{\"result\": null}}'\n", received.display());
-    // Only the script file is needed here, because the plug-in is opened again through the configuration.
+    // Only the script file is needed here, because the plug-in is opened again through the
+    // configuration.
     drop(fixture.plugin(&program, json!({})));
     let settings = json!({
         "driver": "plugin", "plugin": "it", "folder": fixture.directory.path(),
@@ -178,13 +179,15 @@ async fn background_process_of_a_plugin_does_not_delay_the_response() {
         "sleep 600 &\necho $! >\"${0%/*}/pids\"\necho '{\"result\": {\"protocols\": [1]}}'";
     // The call would time out if it waited for the background process.
     fixture.scripted_plugin(script, json!({})).describe().await.unwrap();
-    // raptor must not kill processes that a plug-in leaves running, because one of them may be the machine.
+    // raptor must not kill processes that a plug-in leaves running, because one of them may be the
+    // machine.
     let pid = fixture.pids(1).await[0];
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 }
 
-/// A script that writes its own process id and that of a child, and keeps running. Both ignore `SIGTERM`.
+/// A script that writes its own process id and that of a child, and keeps running. Both ignore
+/// `SIGTERM`.
 const IGNORES_SIGTERM_SCRIPT: &str =
     "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/*}/pids\"\nwait";
 
@@ -192,7 +195,8 @@ const IGNORES_SIGTERM_SCRIPT: &str =
 async fn plugin_is_killed_with_its_children_at_its_deadline() {
     let fixture = Fixture::new();
     let plugin = fixture.scripted_plugin(IGNORES_SIGTERM_SCRIPT, json!({"timeout_ms": 30_000}));
-    // Advance the clock past the deadline only after the plug-in has started its child, however long that takes.
+    // Advance the clock past the deadline only after the plug-in has started its child, however
+    // long that takes.
     let pass_the_deadline = async {
         let pids = fixture.pids(2).await;
         tokio::time::pause();
@@ -301,7 +305,8 @@ async fn plugin_never_destroys_a_machine_of_another_cluster() {
     let plugin = fixture.files(str::to_owned);
     let spec = fresh_spec("web-1", fresh_cluster());
     let machine = plugin.create(&spec).await.unwrap();
-    // The id in this record is forged, so raptor must destroy the machine that the plug-in finds instead.
+    // The id in this record is forged, so raptor must destroy the machine that the plug-in finds
+    // instead.
     let forged = Machine { id: "f-1".to_owned(), ..machine.clone() };
     plugin.destroy(&Machine { cluster: fresh_cluster(), ..machine.clone() }).await.unwrap();
     assert_eq!(plugin.find(spec.request_id).await.unwrap(), Some(machine));

@@ -1,5 +1,5 @@
-//! Encodes requests to plug-ins, and parses and validates their responses (`docs/guides/drivers.md`). This module does
-//! no I/O.
+//! Encodes requests to plug-ins, and parses and validates their responses
+//! (`docs/guides/drivers.md`). This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -46,7 +46,8 @@ pub enum Method {
 }
 
 impl Method {
-    /// Returns the name of the verb, which is both the plug-in's only argument and `verb` in the request.
+    /// Returns the name of the verb, which is both the plug-in's only argument and `verb` in the
+    /// request.
     pub fn name(self) -> &'static str {
         match self {
             Self::Describe => "describe",
@@ -80,7 +81,8 @@ pub(super) struct CallInput<'a> {
     pub(super) deadline: Duration,
 }
 
-/// Encodes a request as one line of JSON. The buffer is zeroed when dropped, because it contains secrets.
+/// Encodes a request as one line of JSON. The buffer is zeroed when dropped, because it contains
+/// secrets.
 pub(super) fn encode_request(
     verb: Method,
     input: CallInput<'_>,
@@ -88,7 +90,8 @@ pub(super) fn encode_request(
     let CallInput { parameters, settings, secrets, deadline } = input;
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request { version: VERSION, verb, parameters, settings, secrets, deadline_ms };
-    // Large enough for most requests. A buffer that grows would leave a copy of the secrets in memory.
+    // Large enough for most requests. A buffer that grows would leave a copy of the secrets in
+    // memory.
     let mut line = Zeroizing::new(Vec::with_capacity(64 * 1024));
     serde_json::to_writer(&mut *line, &request)?;
     line.push(b'\n');
@@ -168,7 +171,8 @@ pub enum ProtocolError {
     ListedOtherCluster,
 }
 
-/// Parses the standard output of one call, which is any number of progress lines and then one response.
+/// Parses the standard output of one call, which is any number of progress lines and then one
+/// response.
 #[derive(Debug, Default)]
 pub(super) struct PluginReplyReader {
     response: Option<Result<Value, PluginRefusal>>,
@@ -177,7 +181,8 @@ pub(super) struct PluginReplyReader {
 }
 
 impl PluginReplyReader {
-    /// Parses one line of output. Returns its text if it is a progress message, and otherwise `None`.
+    /// Parses one line of output. Returns its text if it is a progress message, and otherwise
+    /// `None`.
     pub(super) fn parse_line(&mut self, line: &[u8]) -> Result<Option<String>, ProtocolError> {
         let line = line.trim_ascii();
         if line.is_empty() {
@@ -227,7 +232,8 @@ pub struct PluginDescription {
     /// The names of the optional verbs that the plug-in supports.
     #[serde(default)]
     pub verbs: Vec<String>,
-    /// Identifies the account whose machines the plug-in sees. See [`crate::compute::Driver::scope`].
+    /// Identifies the account whose machines the plug-in sees. See
+    /// [`crate::compute::Driver::scope`].
     #[serde(default)]
     pub scope: Option<String>,
 }
@@ -276,8 +282,8 @@ fn default_user() -> String {
 }
 
 impl PluginMachine {
-    /// Validates the plug-in's data and converts it to a [`Machine`]. The checks matter because these values later
-    /// appear on command lines and in files.
+    /// Validates the plug-in's data and converts it to a [`Machine`]. The checks matter because
+    /// these values later appear on command lines and in files.
     pub(super) fn try_into_machine(self) -> Result<Machine, ProtocolError> {
         if self.id.is_empty()
             || self.id.len() > ID_LENGTH_MAX
@@ -314,7 +320,8 @@ impl PluginSshAccess {
     fn access(self) -> Result<MachineAccess, ProtocolError> {
         let Self { host, port, user, host_keys } = self;
         let destination = SshDestination { user: Some(user), host, port: Some(port) };
-        // Parse it like a command-line argument, which rejects spaces and anything that looks like an option.
+        // Parse it like a command-line argument, which rejects spaces and anything that looks like
+        // an option.
         let read: Result<SshDestination, _> = destination.to_string().parse();
         if read.as_ref() != Ok(&destination) || port == 0 {
             return Err(ProtocolError::InvalidDestination { destination: destination.to_string() });

@@ -1,4 +1,5 @@
-//! The pool's SSH keys. One secret holds the current key, and the older keys that some hosts may still have.
+//! The pool's SSH keys. One secret holds the current key, and the older keys that some hosts may
+//! still have.
 
 use data_encoding::HEXLOWER;
 use raptor_api::fields;
@@ -23,7 +24,8 @@ type Seed = Zeroizing<[u8; 32]>;
 
 /// The current SSH key of the pool, and the older keys that some spare hosts may still require.
 pub struct Keyring {
-    /// The comment of the keys in `authorized_keys`. It identifies this pool's lines even if their keys are lost.
+    /// The comment of the keys in `authorized_keys`. It identifies this pool's lines even if their
+    /// keys are lost.
     comment: String,
     current: Seed,
     /// The keys that were current before, newest first.
@@ -45,8 +47,8 @@ impl Keyring {
         Ok(Self { comment, current: Zeroizing::new(clock::random_bytes()?), older })
     }
 
-    /// Parses the value of the pool's secret: the comment, followed by one hexadecimal Ed25519 seed per line. Returns
-    /// `None` if the text is malformed.
+    /// Parses the value of the pool's secret: the comment, followed by one hexadecimal Ed25519 seed
+    /// per line. Returns `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let comment = comment_of(lines.next()?)?.to_owned();
@@ -62,7 +64,8 @@ impl Keyring {
         !self.older.is_empty()
     }
 
-    /// Drops all keys but the current one. Hosts that only accept an older key can then no longer be reached.
+    /// Drops all keys but the current one. Hosts that only accept an older key can then no longer
+    /// be reached.
     pub fn forget_older_keys(&mut self) {
         self.older.clear();
     }
@@ -85,7 +88,8 @@ impl Keyring {
         std::iter::once(&self.current).chain(&self.older)
     }
 
-    /// Returns the changes that store this keyring in `document`, encrypted for the full members and recovery keys.
+    /// Returns the changes that store this keyring in `document`, encrypted for the full members
+    /// and recovery keys.
     ///
     /// # Errors
     /// Fails if the value cannot be encrypted.
@@ -108,19 +112,22 @@ impl Keyring {
             ..SecretRecord::default()
         };
 
-        // Remove the old values, because a value that an attacker has dated in the future would stay the current one.
+        // Remove the old values, because a value that an attacker has dated in the future would
+        // stay the current one.
         let secret = fields::secret(POOL_SSH_KEY_SECRET);
         Ok(vec![secret.unset(), secret.set(&record)])
     }
 }
 
-/// Returns the pool's current public key in `document` as a line for `authorized_keys`, or `None` if it has none.
+/// Returns the pool's current public key in `document` as a line for `authorized_keys`, or `None`
+/// if it has none.
 pub fn public_key(document: &Value) -> Option<String> {
     let record = fields::secret(POOL_SSH_KEY_SECRET).get(document)?;
     cluster_key::public_key_in_record(&record).map(str::to_owned)
 }
 
-/// Returns the comment at the end of the `authorized_keys` line `line`, or `None` if it is not a pool's comment.
+/// Returns the comment at the end of the `authorized_keys` line `line`, or `None` if it is not a
+/// pool's comment.
 ///
 /// The check is strict because lines with the returned comment are removed from hosts.
 pub fn comment_of(line: &str) -> Option<&str> {

@@ -17,7 +17,8 @@ use crate::provision::install::uninstall_script;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, Script, SshTarget};
 
-/// The timeout for a script on a spare host. Claiming may wait twice for a hanging Docker engine, for 20 s each.
+/// The timeout for a script on a spare host. Claiming may wait twice for a hanging Docker engine,
+/// for 20 s each.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The record on a spare host that says which machine of which cluster the host currently is.
@@ -64,7 +65,8 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// Parses the report that `host.sh` prints. Returns `None` if it is incomplete, or has a malformed claim.
+    /// Parses the report that `host.sh` prints. Returns `None` if it is incomplete, or has a
+    /// malformed claim.
     fn parse(output: &str) -> Option<Self> {
         let mut inspection = Self::default();
         for line in output.lines() {
@@ -81,8 +83,8 @@ impl Inspection {
     }
 }
 
-/// Returns whether any user account on `host` accepts the key of a pool. This recognises a spare host under any of
-/// its addresses.
+/// Returns whether any user account on `host` accepts the key of a pool. This recognises a spare
+/// host under any of its addresses.
 ///
 /// # Errors
 /// Fails if the login cannot run commands as root.
@@ -164,7 +166,8 @@ impl SpareSession {
         self.call("claiming it", &command, SCRIPT_TIMEOUT).await
     }
 
-    /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and snapshots are kept.
+    /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and
+    /// snapshots are kept.
     pub(super) async fn release(&self, claim: &Claim) -> Result<(), PoolError> {
         // The host's owner may have added it to another cluster meanwhile.
         let uninstall =
@@ -207,7 +210,8 @@ impl SpareSession {
         })
     }
 
-    /// Runs `script` on the host and returns its standard output. Fails if it exits with a status other than 0.
+    /// Runs `script` on the host and returns its standard output. Fails if it exits with a status
+    /// other than 0.
     async fn run(&self, script: Script) -> Result<String, PoolError> {
         let step = script.name.clone();
         let output = self.host.script(script).await?;

@@ -1,4 +1,5 @@
-//! Builds the machine definition that the Vagrantfile reads, from the user's settings and the provider's defaults.
+//! Builds the machine definition that the Vagrantfile reads, from the user's settings and the
+//! provider's defaults.
 
 use raptor_model::{MachineCapability, MachineSpec};
 use serde_json::{Map, Value, json};
@@ -12,13 +13,15 @@ use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider, VIRTUALBOX};
 pub(super) struct DockerHostFacts {
     /// The name of the image to run, or `None` if Vagrant builds the image.
     pub(super) image: Option<String>,
-    /// A free port on which to publish the container's sshd. A port chosen by the engine would change at every start.
+    /// A free port on which to publish the container's sshd. A port chosen by the engine would
+    /// change at every start.
     pub(super) port: u16,
     /// Whether the kernel supports TUN devices and IPv6, which the interface `raptor0` needs.
     pub(super) allows_interface: bool,
 }
 
-/// Returns the name of a Debian box for `provider` on `architecture`, or `None` if there is no default.
+/// Returns the name of a Debian box for `provider` on `architecture`, or `None` if there is no
+/// default.
 pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static str> {
     match (provider, architecture) {
         (LIBVIRT | VIRTUALBOX, "x86_64") => Some("debian/bookworm64"),
@@ -27,7 +30,8 @@ pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static
     }
 }
 
-/// Returns the content of `vagrant.json` for a new machine. `container` is set only for the `docker` provider.
+/// Returns the content of `vagrant.json` for a new machine. `container` is set only for the
+/// `docker` provider.
 pub(super) fn vagrant_json(
     spec: &MachineSpec,
     settings: &VagrantSettings,
@@ -70,7 +74,8 @@ pub(super) fn vagrant_json(
     })
 }
 
-/// Adds the image, the command and the arguments of the container to the settings of the `docker` provider.
+/// Adds the image, the command and the arguments of the container to the settings of the `docker`
+/// provider.
 fn add_container(
     provider_settings: &mut Map<String, Value>,
     spec: &MachineSpec,
@@ -87,8 +92,8 @@ fn add_container(
         return;
     }
 
-    // raptor waits for sshd itself. Vagrant would need bash, older ciphers and its well-known key for that, and
-    // would not say why a container has exited.
+    // raptor waits for sshd itself. Vagrant would need bash, older ciphers and its well-known key
+    // for that, and would not say why a container has exited.
     provider_settings.insert("has_ssh".to_owned(), json!(false));
     provider_settings.entry("remains_running").or_insert(json!(false));
     let mut command = ["-c", BOOT_SCRIPT].map(str::to_owned).to_vec();
@@ -98,7 +103,8 @@ fn add_container(
     provider_settings.insert("cmd".to_owned(), json!(command));
 }
 
-/// Returns all arguments for `docker run`. The user's arguments come last, so that they take precedence.
+/// Returns all arguments for `docker run`. The user's arguments come last, so that they take
+/// precedence.
 fn create_args(
     spec: &MachineSpec,
     settings: &VagrantSettings,

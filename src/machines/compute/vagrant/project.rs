@@ -1,8 +1,9 @@
-//! The directories that Vagrant works in: `vagrant/REQUEST_ID` in raptor's home directory for each machine, and a
-//! `VAGRANT_HOME` without the user's Vagrantfile.
+//! The directories that Vagrant works in: `vagrant/REQUEST_ID` in raptor's home directory for each
+//! machine, and a `VAGRANT_HOME` without the user's Vagrantfile.
 //!
-//! Vagrant merges `~/.vagrant.d/Vagrantfile` into every project, so the user's synced directories and scripts would
-//! become part of raptor's machines. Boxes and plug-ins are still shared with the user's own `VAGRANT_HOME`.
+//! Vagrant merges `~/.vagrant.d/Vagrantfile` into every project, so the user's synced directories
+//! and scripts would become part of raptor's machines. Boxes and plug-ins are still shared with the
+//! user's own `VAGRANT_HOME`.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -37,8 +38,8 @@ const VAGRANT_HOME_NAME: &str = ".vagrant-home";
 /// The name of the file in `VAGRANT_HOME` that Vagrant merges into every project.
 const USERS_VAGRANTFILE: &str = "Vagrantfile";
 
-/// The subdirectories of the user's `VAGRANT_HOME` that are created and shared even if the user has never run
-/// Vagrant, so that a box is downloaded only once.
+/// The subdirectories of the user's `VAGRANT_HOME` that are created and shared even if the user has
+/// never run Vagrant, so that a box is downloaded only once.
 const SHARED_SUBDIRECTORIES: [&str; 2] = ["boxes", "data"];
 
 /// The Vagrant project of one machine: its directory, and the `machine.json` that identifies it.
@@ -58,7 +59,8 @@ pub(super) struct SshAddress {
 }
 
 impl Project {
-    /// Returns the projects in `root`, sorted by machine name. Directories without a matching record are skipped.
+    /// Returns the projects in `root`, sorted by machine name. Directories without a matching
+    /// record are skipped.
     pub(super) fn all(root: &Path) -> Result<Vec<Self>, ComputeCause> {
         let mut found = Vec::new();
         for directory in list_subdirectories(root)? {
@@ -86,7 +88,8 @@ impl Project {
         Ok(all.find(|project| project.record.request_id == request_id))
     }
 
-    /// Atomically creates the project directory for the request in `spec`, or returns the project that exists already.
+    /// Atomically creates the project directory for the request in `spec`, or returns the project
+    /// that exists already.
     pub(super) fn find_or_create(
         root: &Path,
         spec: &MachineSpec,
@@ -118,7 +121,8 @@ impl Project {
         Ok(Self { record, directory })
     }
 
-    /// Removes the project directory. It is renamed first, so that the machine disappears atomically.
+    /// Removes the project directory. It is renamed first, so that the machine disappears
+    /// atomically.
     pub(super) fn remove(&self, root: &Path, _lock: &FileLock) -> Result<(), ComputeCause> {
         let removing = root.join(format!("{REMOVING_PREFIX}{}", self.record.request_id));
         match fs::rename(&self.directory, &removing) {
@@ -131,20 +135,22 @@ impl Project {
         remove_leftovers(root)
     }
 
-    /// Returns the definition with which the machine was created, even if the settings have changed since. Returns
-    /// `null` if it is unreadable.
+    /// Returns the definition with which the machine was created, even if the settings have changed
+    /// since. Returns `null` if it is unreadable.
     pub(super) fn definition(&self) -> Value {
         let text = fs::read(self.directory.join(DATA_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Returns the id of the machine's container, or `None` if the `docker` provider has not created one.
+    /// Returns the id of the machine's container, or `None` if the `docker` provider has not
+    /// created one.
     pub(super) fn container_id(&self) -> Option<String> {
         let file = self.directory.join(format!(".vagrant/machines/{}/docker/id", self.record.name));
         Some(fs::read_to_string(file).ok()?.trim().to_owned())
     }
 
-    /// Returns the SSH address that was recorded after the last boot, or `None` if there is no valid record.
+    /// Returns the SSH address that was recorded after the last boot, or `None` if there is no
+    /// valid record.
     pub(super) fn saved_ssh_address(&self) -> Option<SshAddress> {
         let text = fs::read(self.directory.join(ENDPOINT_FILE)).ok()?;
         let endpoint: SshAddress = serde_json::from_slice(&text).ok()?;
@@ -161,8 +167,8 @@ impl Project {
         Ok(write_atomic(&self.directory.join(ENDPOINT_FILE), &text)?)
     }
 
-    /// Returns whether Vagrant has created a machine for this project, in which case it has stored an id in
-    /// `.vagrant/machines/NAME/PROVIDER/id`.
+    /// Returns whether Vagrant has created a machine for this project, in which case it has stored
+    /// an id in `.vagrant/machines/NAME/PROVIDER/id`.
     pub(super) fn has_machine(&self) -> bool {
         let machines = self.directory.join(".vagrant/machines");
         let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
@@ -171,7 +177,8 @@ impl Project {
             .any(|provider| provider.path().join("id").exists())
     }
 
-    /// Returns a random path for the log of the Vagrant command `verb`, because two commands may run concurrently.
+    /// Returns a random path for the log of the Vagrant command `verb`, because two commands may
+    /// run concurrently.
     pub(super) fn new_log_path(&self, verb: &str) -> Result<PathBuf, ComputeCause> {
         let mut mark = [0; 4];
         getrandom::fill(&mut mark).map_err(|_| ComputeCause::Request {
@@ -201,7 +208,8 @@ impl Project {
 }
 
 impl SshAddress {
-    /// Parses the output of `vagrant ssh-config`. Returns `None` if the host or the port is missing or invalid.
+    /// Parses the output of `vagrant ssh-config`. Returns `None` if the host or the port is missing
+    /// or invalid.
     pub(super) fn parse_ssh_config(ssh_config: &str, host_keys: Vec<String>) -> Option<Self> {
         let value = |key: &str| {
             ssh_config.lines().find_map(|line| {
@@ -214,7 +222,8 @@ impl SshAddress {
             host: value("HostName")?,
             port: Some(value("Port")?.parse().ok()?),
         };
-        // Parse it like a command-line argument, which rejects spaces and anything that looks like an option.
+        // Parse it like a command-line argument, which rejects spaces and anything that looks like
+        // an option.
         if destination.to_string().parse::<SshDestination>().ok()? != destination {
             return None;
         }
@@ -241,8 +250,8 @@ pub(super) fn lacks_box(name: &str) -> bool {
     !user_vagrant_home().is_some_and(|home| home.join("boxes").join(directory).exists())
 }
 
-/// Creates raptor's `VAGRANT_HOME` in `root`, and returns its path. It has symbolic links to everything in `users`,
-/// the user's Vagrant directory, except the Vagrantfile.
+/// Creates raptor's `VAGRANT_HOME` in `root`, and returns its path. It has symbolic links to
+/// everything in `users`, the user's Vagrant directory, except the Vagrantfile.
 pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
     let directory = root.join(VAGRANT_HOME_NAME);
     create_directory(&directory)?;
@@ -260,7 +269,8 @@ pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf,
         if fs::read_link(&link).is_ok_and(|target| target == entry.path()) {
             continue;
         }
-        // Replace a link to another `VAGRANT_HOME`, but keep files that Vagrant itself has created here.
+        // Replace a link to another `VAGRANT_HOME`, but keep files that Vagrant itself has created
+        // here.
         let is_link = fs::symlink_metadata(&link).is_ok_and(|found| found.is_symlink());
         if is_link {
             fs::remove_file(&link).map_err(|source| ComputeCause::io("remove", &link, source))?;

@@ -1,5 +1,6 @@
-//! Chooses the Vagrant provider. Vagrant's own choice would come too late for the defaults that depend on the
-//! provider, and Vagrant considers libvirt usable as soon as its plug-in is installed.
+//! Chooses the Vagrant provider. Vagrant's own choice would come too late for the defaults that
+//! depend on the provider, and Vagrant considers libvirt usable as soon as its plug-in is
+//! installed.
 
 use std::fmt;
 use std::path::Path;
@@ -27,7 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Provider {
     pub(super) name: String,
-    /// Whether the provider must emulate the CPU, which is very slow. This applies to libvirt without KVM.
+    /// Whether the provider must emulate the CPU, which is very slow. This applies to libvirt
+    /// without KVM.
     pub(super) is_emulated: bool,
 }
 
@@ -51,7 +53,8 @@ impl ProviderProblem {
     }
 }
 
-/// Returns the providers to try, best first. `variable` is the value of `VAGRANT_DEFAULT_PROVIDER`, or empty.
+/// Returns the providers to try, best first. `variable` is the value of `VAGRANT_DEFAULT_PROVIDER`,
+/// or empty.
 fn candidates<'a>(settings: &'a VagrantSettings, variable: &'a str) -> Vec<&'a str> {
     match settings.provider.as_deref() {
         Some(name) => vec![name],
@@ -64,7 +67,8 @@ fn candidates<'a>(settings: &'a VagrantSettings, variable: &'a str) -> Vec<&'a s
 
 /// Chooses the first usable provider, preferring those that do not emulate the CPU.
 ///
-/// `facts` has the name of each candidate, with either whether it emulates the CPU or why it is unusable.
+/// `facts` has the name of each candidate, with either whether it emulates the CPU or why it is
+/// unusable.
 fn choose(
     compute_type: &str,
     facts: &[(&str, Result<bool, ProviderProblem>)],
@@ -88,7 +92,8 @@ fn choose(
 }
 
 impl VagrantDriver {
-    /// Returns the provider for new machines. The candidates are probed on first use, and the choice is cached.
+    /// Returns the provider for new machines. The candidates are probed on first use, and the
+    /// choice is cached.
     pub(super) async fn provider(&self) -> Result<&Provider, ComputeCause> {
         self.provider.get_or_try_init(|| self.find_provider()).await
     }
@@ -159,7 +164,8 @@ async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, ProviderProbl
     }
     let variable = std::env::var("LIBVIRT_DEFAULT_URI").ok().filter(|uri| !uri.is_empty());
     let uri = provider_settings.get("uri").and_then(Value::as_str).or(variable.as_deref());
-    // Connect read-only, because a desktop would otherwise ask for a password whenever an agent checks its drivers.
+    // Connect read-only, because a desktop would otherwise ask for a password whenever an agent
+    // checks its drivers.
     let arguments = ["--readonly", "--connect", uri.unwrap_or("qemu:///system"), "capabilities"];
     let remedy = "install libvirt with virsh, and start it (`sudo systemctl start libvirtd`)";
     let found = output_of("virsh", &arguments)

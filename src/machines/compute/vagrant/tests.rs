@@ -1,4 +1,5 @@
-//! Tests the `vagrant` driver against a shell script. `tests/it/e2e/hosts/vagrant.rs` tests with the real Vagrant.
+//! Tests the `vagrant` driver against a shell script. `tests/it/e2e/hosts/vagrant.rs` tests with
+//! the real Vagrant.
 
 use std::future::ready;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +15,8 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 
-/// A script that imitates Vagrant with files instead of machines. Like Vagrant, it locks a machine until it exits.
+/// A script that imitates Vagrant with files instead of machines. Like Vagrant, it locks a machine
+/// until it exits.
 const SCRIPT: &str = r#"#!/bin/sh
 set -eu
 case $1 in

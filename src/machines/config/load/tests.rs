@@ -14,7 +14,8 @@ fn load_text(text: &str) -> Result<LoadedConfig, ConfigError> {
     load(&home, None, None)
 }
 
-/// Returns the error message for the configuration file `text`, without the directory in the file's path.
+/// Returns the error message for the configuration file `text`, without the directory in the file's
+/// path.
 fn error_message(text: &str) -> String {
     let message = load_text(text).unwrap_err().to_string();
     let lines = message.lines().map(|line| line.rsplit('/').next().unwrap());
@@ -322,7 +323,8 @@ fn object(nulls: bool) -> impl Strategy<Value = Value> {
         .prop_map(|map| Value::Object(map.into_iter().collect()))
 }
 
-/// Returns whether merging `over` into `base` replaces an object with another kind of value, or the reverse.
+/// Returns whether merging `over` into `base` replaces an object with another kind of value, or the
+/// reverse.
 fn changes_shape(base: &Value, over: &Value) -> bool {
     match (base, over) {
         (Value::Object(base), Value::Object(over)) => over

@@ -1,5 +1,5 @@
-//! Parses and validates the manifest in a module's directory, `module.toml` or `module.json`, including the
-//! provisioning steps that it defines.
+//! Parses and validates the manifest in a module's directory, `module.toml` or `module.json`,
+//! including the provisioning steps that it defines.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -58,29 +58,36 @@ pub struct ProvisioningManifest {
     /// A summary for users, which also becomes the description of the module's server type.
     #[serde(default)]
     pub description: String,
-    /// Whether the module is only a dependency of other modules, and therefore does not define a server type.
+    /// Whether the module is only a dependency of other modules, and therefore does not define a
+    /// server type.
     #[serde(default)]
     pub library: bool,
     /// The names of the modules that must run before this module.
     #[serde(default)]
     pub requires: Vec<String>,
-    /// The values that this module sets for variables of required modules, keyed by module and then by variable.
+    /// The values that this module sets for variables of required modules, keyed by module and then
+    /// by variable.
     #[serde(default)]
     pub overrides: BTreeMap<String, Map<String, Value>>,
-    /// The instructions for `raptor net connect`, or `None` if the module has no server to connect to.
+    /// The instructions for `raptor net connect`, or `None` if the module has no server to connect
+    /// to.
     #[serde(default)]
     pub client: Option<ModuleClient>,
-    /// The privileges that the module needs on a machine, which a container only has if they are declared.
+    /// The privileges that the module needs on a machine, which a container only has if they are
+    /// declared.
     #[serde(default, skip_serializing_if = "MachineCapabilities::is_empty")]
     pub needs: MachineCapabilities,
-    /// The module's variables, keyed by name. Scripts receive them as environment variables, and templates use
-    /// them as `${name}`. Users set them in `provision.variables` and `server_types.NAME.variables`.
+    /// The module's variables, keyed by name. Scripts receive them as environment variables, and
+    /// templates use them as `${name}`. Users set them in `provision.variables` and
+    /// `server_types.NAME.variables`.
     #[serde(default)]
     pub variables: BTreeMap<String, Variable>,
-    /// A script that exits with 0 if the module is fully set up. If so, an unchanged module is skipped.
+    /// A script that exits with 0 if the module is fully set up. If so, an unchanged module is
+    /// skipped.
     #[serde(default)]
     pub check: Option<Script>,
-    /// Whether the module could break the SSH login. If so, a new connection must succeed after each step.
+    /// Whether the module could break the SSH login. If so, a new connection must succeed after
+    /// each step.
     #[serde(default)]
     pub reconnect: bool,
     /// The provisioning steps, in the order in which they run.
@@ -91,17 +98,19 @@ pub struct ProvisioningManifest {
     pub files: Vec<String>,
 }
 
-/// Describes how `raptor net connect` connects a client on the user's host to the module's server on a member.
+/// Describes how `raptor net connect` connects a client on the user's host to the module's server
+/// on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModuleClient {
     /// The way to reach the server on the member.
     pub server: ModuleServer,
-    /// A command line that runs on the member and prints HTTP headers to add to each request. If it is empty, no
-    /// headers are added.
+    /// A command line that runs on the member and prints HTTP headers to add to each request. If it
+    /// is empty, no headers are added.
     #[serde(default)]
     pub headers: Vec<String>,
-    /// The client's environment variables, keyed by name. Each value is a template that may contain `${socket}`.
+    /// The client's environment variables, keyed by name. Each value is a template that may contain
+    /// `${socket}`.
     pub environment: BTreeMap<String, String>,
 }
 
@@ -155,10 +164,12 @@ pub(super) trait Manifest: DeserializeOwned {
 
     fn name(&self) -> &str;
 
-    /// Returns the names of the files that the module must contain, each with the path of the key that names it.
+    /// Returns the names of the files that the module must contain, each with the path of the key
+    /// that names it.
     fn named_files(&self) -> Vec<(FieldPath, &str)>;
 
-    /// Returns the problems that are specific to this kind of manifest, each as the path of a key and a message.
+    /// Returns the problems that are specific to this kind of manifest, each as the path of a key
+    /// and a message.
     fn faults(&self, files: &Files) -> Vec<(FieldPath, String)>;
 }
 
@@ -263,8 +274,8 @@ impl Manifest for ProvisioningManifest {
 }
 
 impl ProvisioningManifest {
-    /// Returns the reason why the template `content` would fail whatever the values of the variables are, or `None`
-    /// if the template is valid.
+    /// Returns the reason why the template `content` would fail whatever the values of the
+    /// variables are, or `None` if the template is valid.
     fn template_fault(&self, content: &[u8]) -> Option<String> {
         let Ok(text) = std::str::from_utf8(content) else {
             return Some("a template must be UTF-8 text".to_owned());
@@ -275,7 +286,8 @@ impl ProvisioningManifest {
     }
 }
 
-/// The variables that raptor gives to every template and script, in addition to those of the module.
+/// The variables that raptor gives to every template and script, in addition to those of the
+/// module.
 const FACTS: [&str; 4] =
     ["RAPTOR_CLUSTER", "RAPTOR_INTERFACE", "RAPTOR_MESH_PORT", "RAPTOR_SERVER_TYPE"];
 
@@ -296,7 +308,8 @@ fn package_faults(step: &ModuleStep, path: &FieldPath) -> Vec<(FieldPath, String
 
 /// Parses the manifest among `files`, validates it, and returns the loaded module.
 ///
-/// `directory_name` is the name that the manifest must declare. `source` maps a file name to its origin, for errors.
+/// `directory_name` is the name that the manifest must declare. `source` maps a file name to its
+/// origin, for errors.
 pub(super) fn load_module<M: Manifest>(
     directory_name: &str,
     source: impl Fn(&str) -> LayerSource,
@@ -319,7 +332,8 @@ pub(super) fn load_module<M: Manifest>(
     }
 }
 
-/// Returns the name and the kind that the manifest among `files` declares, or `None` if there is no manifest.
+/// Returns the name and the kind that the manifest among `files` declares, or `None` if there is no
+/// manifest.
 pub(super) fn read_name_and_kind(
     files: &Files,
     source: impl Fn(&str) -> LayerSource,
@@ -401,7 +415,8 @@ fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M
         .map_err(|error| to_config_error(error.inner(), to_field_path(error.path())))
 }
 
-/// Returns all problems of a parsed manifest. `text` is its JSON text, if any, in which line numbers are looked up.
+/// Returns all problems of a parsed manifest. `text` is its JSON text, if any, in which line
+/// numbers are looked up.
 fn validate<M: Manifest>(
     manifest: &M,
     directory_name: &str,
@@ -448,15 +463,15 @@ fn validate<M: Manifest>(
 
 const PACKAGE_MANAGERS: [&str; 6] = ["apk", "apt-get", "dnf", "pacman", "yum", "zypper"];
 
-/// A provisioning step, which installs packages, then writes files, and then runs a script. A step runs only if
-/// its check fails, so it is safe to provision a machine again.
+/// A provisioning step, which installs packages, then writes files, and then runs a script. A step
+/// runs only if its check fails, so it is safe to provision a machine again.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModuleStep {
     /// A few words that describe the step in the progress output.
     pub name: String,
-    /// A script that exits with 0 if the step has nothing to do. Without it, raptor compares the packages and files
-    /// with those on the machine, and a step that has neither runs once.
+    /// A script that exits with 0 if the step has nothing to do. Without it, raptor compares the
+    /// packages and files with those on the machine, and a step that has neither runs once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Script>,
     /// The names of the packages to install, keyed by package manager, such as `apt-get`.
@@ -468,14 +483,17 @@ pub struct ModuleStep {
     /// The script that runs after the packages and files are installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apply: Option<Script>,
-    /// The script that reverts `apply` if a later step fails. raptor restores the step's files by itself.
+    /// The script that reverts `apply` if a later step fails. raptor restores the step's files by
+    /// itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<Script>,
-    /// The timeout of the step in seconds. If it is `None`, the setting `provision.step_timeout_ms` applies.
+    /// The timeout of the step in seconds. If it is `None`, the setting `provision.step_timeout_ms`
+    /// applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
-    /// Restricts the step to machines that match one of these words: an `ID` or `ID_LIKE` of `/etc/os-release`, an
-    /// init system, a package manager or an architecture. If it is empty, the step runs on all machines.
+    /// Restricts the step to machines that match one of these words: an `ID` or `ID_LIKE` of
+    /// `/etc/os-release`, an init system, a package manager or an architecture. If it is empty, the
+    /// step runs on all machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub when: Vec<String>,
 }
@@ -509,7 +527,8 @@ impl PlacedFile {
         u32::from_str_radix(&self.mode, 8).ok().filter(|mode| *mode <= 0o7777)
     }
 
-    /// Returns the first invalid key of this entry together with a message, or `None` if the entry is valid.
+    /// Returns the first invalid key of this entry together with a message, or `None` if the entry
+    /// is valid.
     pub fn first_invalid_key(&self) -> Option<(&'static str, String)> {
         let is_plain_path = self.path.starts_with('/')
             && !self.path.contains(['\0', '\n'])
@@ -533,14 +552,16 @@ impl PlacedFile {
     }
 }
 
-/// Returns whether `name` is a valid name for a user or a group, and cannot be mistaken for an option.
+/// Returns whether `name` is a valid name for a user or a group, and cannot be mistaken for an
+/// option.
 fn is_account_name(name: &str) -> bool {
     !name.is_empty()
         && !name.starts_with('-')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-/// Returns whether `name` is a valid package name, which a package manager cannot mistake for an option.
+/// Returns whether `name` is a valid package name, which a package manager cannot mistake for an
+/// option.
 fn is_package_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= 200

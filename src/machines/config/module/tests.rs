@@ -27,7 +27,8 @@ fn settings(modules: &Modules, name: LayerName) -> Value {
     merged
 }
 
-/// Installs `files` as modules, and returns the first line of the load error without the directory in its path.
+/// Installs `files` as modules, and returns the first line of the load error without the directory
+/// in its path.
 fn error_message(files: &[(&str, &str)]) -> String {
     let (_directory, home) = home_with(files);
     let message = Modules::load(&home).unwrap_err().to_string();
@@ -177,7 +178,8 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
     }
 }
 
-/// Returns the order in which the modules `wanted` run. `requires` has each module's name and its TOML requirements.
+/// Returns the order in which the modules `wanted` run. `requires` has each module's name and its
+/// TOML requirements.
 fn order(requires: &[(&str, &str)], wanted: &[&str]) -> Result<Vec<String>, String> {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());

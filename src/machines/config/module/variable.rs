@@ -1,5 +1,6 @@
-//! Variables of provisioning modules. A manifest declares them with a type, the configuration sets them, and
-//! scripts and templates use them. In a template, `${name}` stands for a variable's value, and `$${` for `${`.
+//! Variables of provisioning modules. A manifest declares them with a type, the configuration sets
+//! them, and scripts and templates use them. In a template, `${name}` stands for a variable's
+//! value, and `$${` for `${`.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ pub enum VariableType {
     List,
 }
 
-/// The declaration of a module variable. In a manifest, a bare value declares both the type and the default.
+/// The declaration of a module variable. In a manifest, a bare value declares both the type and the
+/// default.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Variable {
     /// The type that a value must have.
@@ -115,7 +117,8 @@ pub enum VariableError {
         /// The rejected string.
         found: String,
     },
-    /// The value cannot be passed in an environment variable, because it is too long or contains a NUL byte.
+    /// The value cannot be passed in an environment variable, because it is too long or contains a
+    /// NUL byte.
     #[error("expected at most {VALUE_LENGTH_MAX} bytes and no NUL")]
     UnfitForEnvironment,
 }
@@ -203,8 +206,8 @@ impl Variable {
     }
 }
 
-/// Returns whether a module may declare a variable called `name`. It must be a valid shell variable name that is
-/// not reserved for the shell, the dynamic loader or raptor.
+/// Returns whether a module may declare a variable called `name`. It must be a valid shell variable
+/// name that is not reserved for the shell, the dynamic loader or raptor.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     name.len() <= 64
@@ -271,7 +274,8 @@ pub struct TemplateError {
     pub what: String,
 }
 
-/// Replaces every `${name}` in `text` with its entry in `values`. Placeholders inside a value are not expanded.
+/// Replaces every `${name}` in `text` with its entry in `values`. Placeholders inside a value are
+/// not expanded.
 ///
 /// # Errors
 ///

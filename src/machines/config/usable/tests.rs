@@ -1,4 +1,5 @@
-//! Tests that valid writes never make the cluster unusable, even if they contradict each other after a merge.
+//! Tests that valid writes never make the cluster unusable, even if they contradict each other
+//! after a merge.
 
 use proptest::prelude::*;
 use raptor_model::identity::testing::key;
@@ -91,7 +92,8 @@ const REMOVED: [&str; 28] = [
     "backup.targets.disk.url",
 ];
 
-/// The layers below the document on a member without a configuration file, and the changes to try on top of them.
+/// The layers below the document on a member without a configuration file, and the changes to try
+/// on top of them.
 struct World {
     base: Value,
     modules: ModuleVariables,
@@ -124,7 +126,8 @@ impl World {
         if new_problems((before, &known), (&after, found)).is_empty() { Some(after) } else { None }
     }
 
-    /// Writes the changes with the indices `picks` to `document` as the member `author`, skipping rejected changes.
+    /// Writes the changes with the indices `picks` to `document` as the member `author`, skipping
+    /// rejected changes.
     fn write(&self, document: &mut Document, author: u64, picks: &[usize]) {
         for pick in picks {
             let change = &self.changes[pick % self.changes.len()];
@@ -143,8 +146,8 @@ impl World {
     }
 }
 
-/// Returns the merged configuration after two members have shared the changes `common`, and then concurrently
-/// written `one` and `other`.
+/// Returns the merged configuration after two members have shared the changes `common`, and then
+/// concurrently written `one` and `other`.
 fn merged(world: &World, common: &[usize], one: &[usize], other: &[usize]) -> Value {
     let genesis = genesis(&key(1));
     let mut first = Document::new(genesis.clone(), key(1).node_id());
@@ -160,7 +163,8 @@ fn merged(world: &World, common: &[usize], one: &[usize], other: &[usize]) -> Va
     first.config_layer()
 }
 
-/// Applies the suggested fix of each problem in `layer`, and panics unless that removes all problems.
+/// Applies the suggested fix of each problem in `layer`, and panics unless that removes all
+/// problems.
 fn mend_all(world: &World, mut layer: Value) {
     for _ in 0..50 {
         let problems = world.load(&layer).problems;

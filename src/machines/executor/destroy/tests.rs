@@ -82,8 +82,8 @@ fn tombstone_names_the_rule_and_creation_time_of_the_machine() {
     assert_eq!((unknown.rule, unknown.created_at), (None, now));
 }
 
-/// A fake cluster of three members without SSH access. The first two are alive, and the third has the given
-/// status.
+/// A fake cluster of three members without SSH access. The first two are alive, and the third has
+/// the given status.
 struct ThreeMembers {
     third: Status,
     evicted: Mutex<Vec<String>>,

@@ -150,7 +150,8 @@ fn machines_of_a_fleet_reboot_at_different_times() {
     assert_eq!(time(1, "0"), "Unattended-Upgrade::Automatic-Reboot-Time \"23:09\";\n");
 }
 
-/// Returns a module that could lock the operator out, like the firewall. Its only step has the given `check`.
+/// Returns a module that could lock the operator out, like the firewall. Its only step has the
+/// given `check`.
 fn risky_module(check: &str) -> ModuleInput {
     let mut rules = step("rules", "touch \"$RAPTOR_STATE/unconfirmed.it\" \"$RAPTOR_ROOT/rules\"");
     rules.check = Some(check.to_owned());

@@ -201,8 +201,8 @@ async fn lost_ssh_connection_is_reported_at_once() {
     assert!(matches!(error.cause, SshCause::Disconnected { .. }), "{:?}", error.cause);
 }
 
-/// Connects and then blocks. The next test runs this in another process, and passes the server's address and
-/// directory in the environment.
+/// Connects and then blocks. The next test runs this in another process, and passes the server's
+/// address and directory in the environment.
 #[tokio::test]
 #[ignore = "a part of killed_raptor_process_leaves_no_ssh_process_behind"]
 async fn connect_and_wait() {

@@ -1,4 +1,5 @@
-//! Real-world logins: shell files that print, read, start another shell or exit, and hosts with limits.
+//! Real-world logins: shell files that print, read, start another shell or exit, and hosts with
+//! limits.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -86,7 +87,8 @@ async fn ssh_bridge_reports_why_its_program_did_not_run() {
     let sshd = Sshd::start();
     let host = OpenSshHost::connect(sshd.target()).await.unwrap();
     let mut stream = host.bridge(vec!["/no/such/raptor".to_owned()], false).await.unwrap();
-    // More than the pipe and the window of SSH hold, so some of it is written after the shell has ended.
+    // More than the pipe and the window of SSH hold, so some of it is written after the shell has
+    // ended.
     stream.write_all(&vec![0; 8 * 1024 * 1024]).await.unwrap();
     let error =
         stream.read_to_end(&mut Vec::new()).await.unwrap_err().downcast::<SshCause>().unwrap();

@@ -12,8 +12,8 @@ use crate::ssh::error::SshCause;
 use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
 
-/// A script that imitates sudo: `-n` fails if a password is needed, and `-S` reads one line byte by byte. It
-/// records every command line.
+/// A script that imitates sudo: `-n` fails if a password is needed, and `-S` reads one line byte by
+/// byte. It records every command line.
 const SUDO: &str = r#"#!/bin/bash
 echo "$@" >>"$DIRECTORY/calls"
 quiet=; stdin=
@@ -33,7 +33,8 @@ fn tool(directory: &Path, name: &str, text: &str) {
     write_script(&directory.join(name), text);
 }
 
-/// Returns a host whose sudo requires the password `needs`, and to which raptor sends the password `given`.
+/// Returns a host whose sudo requires the password `needs`, and to which raptor sends the password
+/// `given`.
 fn host(needs: Option<&str>, given: Option<&str>) -> (TempDir, LocalHost) {
     let directory = tempfile::tempdir().unwrap();
     tool(directory.path(), "id", "#!/bin/sh\necho 1000\n");

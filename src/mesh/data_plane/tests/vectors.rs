@@ -1,4 +1,5 @@
-//! Checks the bytes that fixed keys must produce, in this and any other implementation, against `tests/vectors`.
+//! Checks the bytes that fixed keys must produce, in this and any other implementation, against
+//! `tests/vectors`.
 
 use data_encoding::HEXLOWER;
 use rand::rngs::StdRng;
@@ -41,7 +42,8 @@ fn ephemeral(seed: u8) -> String {
     hex(secret)
 }
 
-/// Performs a handshake from member 0 to member 1. Returns its test vector and the initiator's keys.
+/// Performs a handshake from member 0 to member 1. Returns its test vector and the initiator's
+/// keys.
 fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys) {
     let prologue =
         if purpose == HandshakePurpose::Session { SESSION_PROLOGUE } else { LINK_PROLOGUE };

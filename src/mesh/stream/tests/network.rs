@@ -20,9 +20,9 @@ use crate::stream::tls::TrustPolicy;
 type Delivery = (Instant, NodeId, Bytes);
 type Inbox = mpsc::UnboundedSender<Delivery>;
 
-/// The one-way delay of every packet. Without a delay, the measured round trip falls to a few nanoseconds. QUIC's
-/// pacer may then wait for no time again and again, and the paused clock of a test advances only when all tasks
-/// are idle.
+/// The one-way delay of every packet. Without a delay, the measured round trip falls to a few
+/// nanoseconds. QUIC's pacer may then wait for no time again and again, and the paused clock of a
+/// test advances only when all tasks are idle.
 const LATENCY: Duration = Duration::from_millis(1);
 
 /// The capacity of a packet channel: enough for a burst, and small enough that tests fill it.
@@ -60,8 +60,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Decides whether to drop a packet. A linear congruential generator (Knuth's MMIX constants) gives the same
-    /// losses on every run.
+    /// Decides whether to drop a packet. A linear congruential generator (Knuth's MMIX constants)
+    /// gives the same losses on every run.
     fn is_lost(&self) -> bool {
         let next = |state: u64| {
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)

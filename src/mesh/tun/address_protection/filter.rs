@@ -1,7 +1,7 @@
 //! The nftables rules that allow the mesh's addresses only on the mesh's interface.
 //!
-//! Linux accepts a packet for any of its addresses on any interface, and sends packets wherever a route leads.
-//! The rules are in one table for each IP version, beside the machine's own firewall.
+//! Linux accepts a packet for any of its addresses on any interface, and sends packets wherever a
+//! route leads. The rules are in one table for each IP version, beside the machine's own firewall.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -21,8 +21,8 @@ const TCP_PORTS: &str = "tcp_ports";
 const UDP_PORTS: &str = "udp_ports";
 const ENDPOINTS: &str = "endpoints";
 
-/// The packet mark for traffic from a container to a published port at this member's mesh address, so that the
-/// module `firewall` accepts it. Neither Kubernetes nor Tailscale tests these bits.
+/// The packet mark for traffic from a container to a published port at this member's mesh address,
+/// so that the module `firewall` accepts it. Neither Kubernetes nor Tailscale tests these bits.
 const PUBLISHED_MARK: u32 = 0x7a;
 
 /// Builds the nftables table that protects the mesh addresses, for one member and one IP version.
@@ -42,8 +42,8 @@ impl FilterBuilder {
         address.is_ipv4() == self.is_ipv4
     }
 
-    /// Returns the ID of the nftables table. Its name contains the member's address, because two clusters can
-    /// share a host.
+    /// Returns the ID of the nftables table. Its name contains the member's address, because two
+    /// clusters can share a host.
     pub(super) fn table_id(&self) -> TableId {
         let family = if self.is_ipv4 { Family::Ipv4 } else { Family::Ipv6 };
         let [a, b, c, ..] = self.member.segments();
@@ -107,8 +107,9 @@ impl FilterBuilder {
         ]
     }
 
-    /// Returns rules that drop packets from mesh addresses and packets for this machine's mesh address, unless
-    /// they arrive on `interface` or loopback. The only exception is traffic from containers to published ports.
+    /// Returns rules that drop packets from mesh addresses and packets for this machine's mesh
+    /// address, unless they arrive on `interface` or loopback. The only exception is traffic from
+    /// containers to published ports.
     fn prerouting_rules(&self, interface: &str, own: Option<IpAddr>) -> Vec<Rule> {
         let mut rules = vec![
             Rule::new().input_interface(interface).then(Expr::Accept),
@@ -133,8 +134,8 @@ impl FilterBuilder {
         vec![to_own_address.set_mark(PUBLISHED_MARK).then(Expr::Accept)]
     }
 
-    /// Returns rules that forward nothing into `interface` except replies, and connections from containers to
-    /// published ports.
+    /// Returns rules that forward nothing into `interface` except replies, and connections from
+    /// containers to published ports.
     fn forward_rules(&self, interface: &str) -> Vec<Rule> {
         let mut rules = self.accept_published_ports();
         // A member may have connected to a port that Docker forwards to a container.

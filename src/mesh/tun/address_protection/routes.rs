@@ -1,4 +1,5 @@
-//! The routes and routing rules that keep packets for members from leaving through other interfaces.
+//! The routes and routing rules that keep packets for members from leaving through other
+//! interfaces.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,12 +13,12 @@ use raptor_netlink::route::{
 pub(super) const MESH_NETWORK: Network =
     Network { address: IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), prefix: 8 };
 
-/// The priority of raptor's routing rules, which puts them before the catch-all rules of other networks. The rules
-/// of VPN exit nodes begin at 100.
+/// The priority of raptor's routing rules, which puts them before the catch-all rules of other
+/// networks. The rules of VPN exit nodes begin at 100.
 pub(super) const RULE_PRIORITY: u32 = 90;
 
-/// The protocol number that identifies raptor's routes and rules in `ip route` and `ip rule`. The number is
-/// unassigned.
+/// The protocol number that identifies raptor's routes and rules in `ip route` and `ip rule`. The
+/// number is unassigned.
 const RAPTOR_PROTOCOL: RouteProtocol = RouteProtocol::Other(121);
 
 /// A route metric so high that every other route to the same address takes precedence.
@@ -26,7 +27,8 @@ const LAST_RESORT_METRIC: u32 = 2_000_000_000;
 /// An upper bound for the number of rules that raptor creates for one network.
 const RULES_MAX: usize = 16;
 
-/// Returns a route that makes `member` unreachable unless another route leads to exactly this address.
+/// Returns a route that makes `member` unreachable unless another route leads to exactly this
+/// address.
 pub(super) fn unreachable_route(member: IpAddr) -> Route {
     Route {
         kind: RouteType::Unreachable,
@@ -46,8 +48,8 @@ pub(super) fn unreachable_addresses(netlink: &mut Netlink) -> io::Result<Vec<IpA
     Ok(routes.iter().filter_map(|route| Some(route.destination?.address)).collect())
 }
 
-/// Returns a rule that uses the main table's routes to single addresses of `network`, and ignores its other
-/// routes. Without a `priority`, the rule comes before all others.
+/// Returns a rule that uses the main table's routes to single addresses of `network`, and ignores
+/// its other routes. Without a `priority`, the rule comes before all others.
 pub(super) fn host_routes_rule(network: Network, priority: Option<u32>) -> RoutingRule {
     let host_prefix = Network::host(network.address).prefix;
     RoutingRule {

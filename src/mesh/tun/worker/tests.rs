@@ -67,14 +67,15 @@ impl Seal for PlainSeal {
     }
 }
 
-/// Returns an IPv6 packet without an upper protocol (59, RFC 8200, section 4.7) that contains a number.
+/// Returns an IPv6 packet without an upper protocol (59, RFC 8200, section 4.7) that contains a
+/// number.
 fn packet(number: u32, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
     let head = [0x60, 0, 0, 0, 0, 4, 59, 64];
     [&head[..], &from.octets(), &to.octets(), &number.to_be_bytes()].concat()
 }
 
-/// A worker between local processes on the device side and a peer on the network side, with the packet counts of
-/// both directions.
+/// A worker between local processes on the device side and a peer on the network side, with the
+/// packet counts of both directions.
 struct World {
     processes: OwnedFd,
     network: UdpSocket,

@@ -10,8 +10,9 @@ use crate::machines::fleet::view::FleetView;
 /// Returns the candidate that is responsible for `subject`, or `None` if there are no candidates.
 /// `subject` is any string that identifies a piece of work, such as the id of a machine.
 ///
-/// This is rendezvous hashing (Thaler and Ravishankar 1998): the candidate with the highest hash of `subject` and
-/// its own id wins. When a candidate leaves, only its subjects move to other candidates.
+/// This is rendezvous hashing (Thaler and Ravishankar 1998): the candidate with the highest hash of
+/// `subject` and its own id wins. When a candidate leaves, only its subjects move to other
+/// candidates.
 pub fn choose_responsible_member(
     subject: &str,
     candidates: impl IntoIterator<Item = NodeId>,
@@ -22,8 +23,9 @@ pub fn choose_responsible_member(
 
 /// Returns the rendezvous weight of `node` for a hashed subject.
 ///
-/// Node keys are random, so mixing the key with the subject's hash is enough. The mixer is the finalizer of
-/// `SplitMix64` (Steele and others 2014). Choosing among 10,000 nodes takes microseconds.
+/// Node keys are random, so mixing the key with the subject's hash is enough. The mixer is the
+/// finalizer of `SplitMix64` (Steele and others 2014). Choosing among 10,000 nodes takes
+/// microseconds.
 fn weight(subject: u64, node: NodeId) -> u64 {
     let mut seed = [0; 8];
     seed.copy_from_slice(&node.as_bytes()[..8]);
@@ -33,7 +35,8 @@ fn weight(subject: u64, node: NodeId) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Derives the id of a new machine request. The id is unique for each member, rule, time and serial number.
+/// Derives the id of a new machine request. The id is unique for each member, rule, time and serial
+/// number.
 pub(crate) fn new_request_id(by: NodeId, rule: &str, now: Timestamp, serial: usize) -> RequestId {
     let serial = u64::try_from(serial).unwrap_or(u64::MAX).to_le_bytes();
     let millis = now.as_millis().to_le_bytes();
@@ -56,8 +59,8 @@ fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     std::array::from_fn(|index| digest[index])
 }
 
-/// A cache of the members that can act, and of the compute types that each can use. One plan may repeat the same
-/// lookup for thousands of machines.
+/// A cache of the members that can act, and of the compute types that each can use. One plan may
+/// repeat the same lookup for thousands of machines.
 pub(super) struct EligibleMembers<'v> {
     view: &'v FleetView,
     actors: Vec<NodeId>,
@@ -92,7 +95,8 @@ impl<'v> EligibleMembers<'v> {
         &self.actors
     }
 
-    /// Returns the members that can use `compute_type` in `scope`, or in any scope if `scope` is `None`.
+    /// Returns the members that can use `compute_type` in `scope`, or in any scope if `scope` is
+    /// `None`.
     pub(super) fn members_with_driver(
         &mut self,
         compute_type: &str,
@@ -101,8 +105,8 @@ impl<'v> EligibleMembers<'v> {
         self.access_to(compute_type).in_scope(scope)
     }
 
-    /// Chooses the member that handles `subject` among those that can use `compute_type`. Never chooses `except`,
-    /// and prefers members for which `stays` is true.
+    /// Chooses the member that handles `subject` among those that can use `compute_type`. Never
+    /// chooses `except`, and prefers members for which `stays` is true.
     pub(super) fn choose_member_with_driver(
         &mut self,
         subject: &str,
@@ -114,8 +118,8 @@ impl<'v> EligibleMembers<'v> {
         let drivers = self.access_to(compute_type);
         let candidates = drivers.in_scope(scope);
 
-        // Excluding a member that is not in the list changes nothing. This keeps the cache small: most
-        // excluded members are dead ones.
+        // Excluding a member that is not in the list changes nothing. This keeps the cache small:
+        // most excluded members are dead ones.
         let except = except.filter(|node| candidates.binary_search(node).is_ok());
         let key =
             ChoiceKey { subject: subject.to_owned(), scope: scope.map(str::to_owned), except };
@@ -156,8 +160,8 @@ impl DriverAccess<'_> {
     }
 }
 
-/// Chooses the member of `candidates` that handles `subject`. Never chooses `except`, and prefers members for which
-/// `stays` is true.
+/// Chooses the member of `candidates` that handles `subject`. Never chooses `except`, and prefers
+/// members for which `stays` is true.
 pub(super) fn choose_staying(
     subject: &str,
     candidates: &[NodeId],

@@ -92,8 +92,8 @@ impl ChangeSet {
         self.edits.is_empty()
     }
 
-    /// Returns the changes that perform `action`. Returns `None` if the action is not a plain write, or if the
-    /// record that it needs is gone.
+    /// Returns the changes that perform `action`. Returns `None` if the action is not a plain
+    /// write, or if the record that it needs is gone.
     pub(super) fn for_action(action: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
         let now = view.now;
         Some(match action {
@@ -153,7 +153,8 @@ impl ChangeSet {
         Self::single(format!("{name} responds to a direct check"), edit)
     }
 
-    /// Returns the change that marks a machine for removal. `failed` says that its creation has failed.
+    /// Returns the change that marks a machine for removal. `failed` says that its creation has
+    /// failed.
     pub fn mark_for_removal(
         request_id: RequestId,
         name: &Name,
@@ -165,7 +166,8 @@ impl ChangeSet {
         Self::single(format!("remove {name}: {reason}"), edit)
     }
 
-    /// Returns the change which records that a machine's member was evicted so that the machine can be removed.
+    /// Returns the change which records that a machine's member was evicted so that the machine can
+    /// be removed.
     pub(super) fn record_eviction(
         request_id: RequestId,
         name: &Name,
@@ -201,8 +203,9 @@ fn write_claim(request_id: RequestId, claim: &CreationClaim, note: String) -> Ch
     ChangeSet::single(note, DocumentEdit::machine(request_id, &["claim"], Some(json!(claim))))
 }
 
-/// Returns the change that adds a record for an orphan: a machine that a driver lists and the document lacks. This
-/// member claims the machine, so that it can provision the machine and let it join.
+/// Returns the change that adds a record for an orphan: a machine that a driver lists and the
+/// document lacks. This member claims the machine, so that it can provision the machine and let it
+/// join.
 fn adopt(
     request_id: RequestId,
     name: &Name,

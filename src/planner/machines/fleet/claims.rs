@@ -1,9 +1,9 @@
-//! Plans the claims on machine requests: which member creates a machine, for how long, and which member continues
-//! if the first one fails.
+//! Plans the claims on machine requests: which member creates a machine, for how long, and which
+//! member continues if the first one fails.
 //!
-//! Several members may request a machine for the same shortage. Each request therefore waits until all members know
-//! all requests, and surplus requests are withdrawn. The members never create more machines than the document asks
-//! for.
+//! Several members may request a machine for the same shortage. Each request therefore waits until
+//! all members know all requests, and surplus requests are withdrawn. The members never create more
+//! machines than the document asks for.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,15 +17,16 @@ use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 /// The maximum number of members that try, one after the other, to create the same machine.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// How long a request must be known before its machine is created. Changes reach all members in well under half of
-/// this time.
+/// How long a request must be known before its machine is created. Changes reach all members in
+/// well under half of this time.
 const REQUEST_PROPAGATION: Duration = Duration::from_secs(1);
 
-/// How long members may take to report which compute types they can use. Until then, each member knows only its own
-/// compute types, and would conclude that it has to act.
+/// How long members may take to report which compute types they can use. Until then, each member
+/// knows only its own compute types, and would conclude that it has to act.
 const DRIVER_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Plans the next action for every open machine request, and releases the claims of fulfilled requests.
+/// Plans the next action for every open machine request, and releases the claims of fulfilled
+/// requests.
 pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
     let surplus = surplus_requests(builder);
     for machine in builder.inventory.clone() {
@@ -50,11 +51,11 @@ pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Handles a machine that is being created but has no claim. Either an operator's command is creating it, or it has
-/// joined and this member has not seen it yet.
+/// Handles a machine that is being created but has no claim. Either an operator's command is
+/// creating it, or it has joined and this member has not seen it yet.
 ///
-/// If a joined machine stays unreachable, another member lets it join again, because the members that it knew may
-/// have died.
+/// If a joined machine stays unreachable, another member lets it join again, because the members
+/// that it knew may have died.
 fn plan_unclaimed(
     builder: &mut PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -132,7 +133,8 @@ fn release_claim(
     }
 }
 
-/// Plans the next action for a claimed request: create the machine, renew the claim, wait, or reassign the claim.
+/// Plans the next action for a claimed request: create the machine, renew the claim, wait, or
+/// reassign the claim.
 fn plan_claimed(
     builder: &mut PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -145,7 +147,8 @@ fn plan_claimed(
     let rule = record.lifecycle.rule.as_deref();
     let known_for = view.claim_known_for.get(&request_id).copied().unwrap_or_default();
     let claim_timeout = Duration::from_millis(view.limits.claim_ms);
-    // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
+    // Members that plan at the same time choose the same pool host, and only one of them can
+    // acquire that host.
     let may_be_surplus =
         rule.is_some() && claim.attempt == 0 && record.compute_type != POOL_COMPUTE_TYPE;
 
@@ -221,7 +224,8 @@ fn plan_claimed(
     }
 }
 
-/// Marks a request as failed because no other member can create its machine. A new request then replaces it.
+/// Marks a request as failed because no other member can create its machine. A new request then
+/// replaces it.
 fn give_up(
     builder: &mut PlanBuilder<'_>,
     machine: &MachineState<'_>,
@@ -247,8 +251,8 @@ pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
         || !others.any(|(_, member)| member.role == Role::Full && may_request(member.status))
 }
 
-/// Returns the name of a running full member that has not reported its compute types yet. Returns `None` once
-/// [`DRIVER_REPORT_TIMEOUT`] has passed.
+/// Returns the name of a running full member that has not reported its compute types yet. Returns
+/// `None` once [`DRIVER_REPORT_TIMEOUT`] has passed.
 pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
     if view.managed_for >= DRIVER_REPORT_TIMEOUT {
         return None;
@@ -263,8 +267,8 @@ pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
         .map(|member| member.name.to_string())
 }
 
-/// Returns the open requests that no rule needs. Among competing requests, the oldest are kept. A member that may
-/// still come back needs no replacement.
+/// Returns the open requests that no rule needs. Among competing requests, the oldest are kept. A
+/// member that may still come back needs no replacement.
 pub(super) fn surplus_requests(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
     let mut surplus = BTreeSet::new();
     for machine in &builder.inventory {

@@ -1,8 +1,8 @@
-//! Executes a fleet plan as a state machine that chooses each step from the outcome of the previous step. It does
-//! no I/O: the agent runs the steps.
+//! Executes a fleet plan as a state machine that chooses each step from the outcome of the previous
+//! step. It does no I/O: the agent runs the steps.
 //!
-//! The executor remembers only the steps in progress. Everything else is in the document or known to the drivers,
-//! so a restarted member can continue.
+//! The executor remembers only the steps in progress. Everything else is in the document or known
+//! to the drivers, so a restarted member can continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,8 +79,8 @@ pub enum FleetStep {
         /// The name of this member's machine.
         name: Name,
     },
-    /// Probe a machine directly, without the mesh. If its agent responds, send it the members' addresses, and
-    /// record the response.
+    /// Probe a machine directly, without the mesh. If its agent responds, send it the members'
+    /// addresses, and record the response.
     Visit {
         /// The id of the machine to probe.
         request_id: RequestId,
@@ -101,11 +101,11 @@ pub enum FleetStep {
 pub enum EvictionCheck {
     /// No data prevents the eviction, because the machine is gone or has expired.
     Skip,
-    /// Data on the member prevents the eviction. The machine has passed its disk check, or has never run as a
-    /// member.
+    /// Data on the member prevents the eviction. The machine has passed its disk check, or has
+    /// never run as a member.
     Member,
-    /// Data on the member, or on a member inside its machine, prevents the eviction. No disk check was made, so
-    /// all of those members must respond.
+    /// Data on the member, or on a member inside its machine, prevents the eviction. No disk check
+    /// was made, so all of those members must respond.
     RunningMachine,
 }
 
@@ -118,7 +118,8 @@ pub enum StepOutcome {
     Failed(String),
 }
 
-/// The target of an operation. Each target has at most one operation in flight, and its own backoff.
+/// The target of an operation. Each target has at most one operation in flight, and its own
+/// backoff.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OperationKey {
     Machine(RequestId),
@@ -134,7 +135,8 @@ struct Backoff {
     until: Moment,
 }
 
-/// Turns the actions that a [`FleetPlan`] assigns to this member into steps, and retries failures with backoff.
+/// Turns the actions that a [`FleetPlan`] assigns to this member into steps, and retries failures
+/// with backoff.
 #[derive(Debug, Default)]
 pub struct FleetExecutor {
     last_id: OperationId,
@@ -148,7 +150,8 @@ pub struct FleetExecutor {
 }
 
 impl FleetExecutor {
-    /// Creates an executor that works on at most `max_parallel` machines at a time. Zero counts as one.
+    /// Creates an executor that works on at most `max_parallel` machines at a time. Zero counts as
+    /// one.
     pub fn new(max_parallel: usize) -> Self {
         Self { max_parallel: max_parallel.max(1), ..Self::default() }
     }
@@ -164,8 +167,8 @@ impl FleetExecutor {
         self.backoffs.values().map(|retry| retry.until).filter(|until| *until > now).min()
     }
 
-    /// Returns the steps to run now: the next steps of the work in progress, and the first steps of the new actions
-    /// that `plan` assigns to this member.
+    /// Returns the steps to run now: the next steps of the work in progress, and the first steps of
+    /// the new actions that `plan` assigns to this member.
     pub fn advance(&mut self, now: Moment, view: &FleetView, plan: &FleetPlan) -> Vec<Operation> {
         let mut operations = Vec::new();
         for request_id in std::mem::take(&mut self.due) {
@@ -182,7 +185,8 @@ impl FleetExecutor {
             }
         }
 
-        // Only one batch of requests is in flight at a time, because a second batch would not count the first.
+        // Only one batch of requests is in flight at a time, because a second batch would not count
+        // the first.
         if !requests.is_empty() {
             self.issue_once(
                 now,
@@ -194,8 +198,8 @@ impl FleetExecutor {
         operations
     }
 
-    /// Records the outcome of step `id`. The next call of [`FleetExecutor::advance`] continues the work on its
-    /// machine.
+    /// Records the outcome of step `id`. The next call of [`FleetExecutor::advance`] continues the
+    /// work on its machine.
     pub fn record_outcome(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
         let Some(key) = self.in_flight.remove(&id) else { return };
         if let OperationKey::Machine(request_id) = key
@@ -294,8 +298,8 @@ impl FleetExecutor {
         self.backoffs.get(key).is_some_and(|retry| retry.until > now)
     }
 
-    /// Starts the work on a machine, unless the machine is busy or backing off, or too many machines are in
-    /// progress.
+    /// Starts the work on a machine, unless the machine is busy or backing off, or too many
+    /// machines are in progress.
     fn start_machine(
         &mut self,
         now: Moment,
@@ -358,8 +362,8 @@ enum OperationStage {
     RecordingEviction,
     Destroying,
     WritingTombstone,
-    /// The machine is being marked for removal, either before its member is evicted or because it could not be
-    /// destroyed.
+    /// The machine is being marked for removal, either before its member is evicted or because it
+    /// could not be destroyed.
     MarkingForRemoval,
 }
 
@@ -452,8 +456,8 @@ impl MachineOperation {
                 OperationStage::Evicting | OperationStage::RecordingEviction,
                 StepOutcome::Failed(_),
             ) => return NextStep::End,
-            // The machine has joined before, so it may well be running. An error of its driver proves nothing, so
-            // retry later.
+            // The machine has joined before, so it may well be running. An error of its driver
+            // proves nothing, so retry later.
             (OperationStage::Creating, StepOutcome::Failed(_)) if self.has_joined() => {
                 return NextStep::End;
             }
@@ -534,8 +538,8 @@ impl MachineOperation {
                 return None;
             }
             if member.is_some() {
-                // Mark the machine before the eviction. Otherwise it would look as if an operator had evicted its
-                // member.
+                // Mark the machine before the eviction. Otherwise it would look as if an operator
+                // had evicted its member.
                 self.stage = if self.is_marked {
                     OperationStage::Evicting
                 } else {
@@ -647,8 +651,8 @@ fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
     Some(check)
 }
 
-/// Returns whether this is a rule's first attempt to create the machine, and no unreachable member can have heard
-/// of the machine.
+/// Returns whether this is a rule's first attempt to create the machine, and no unreachable member
+/// can have heard of the machine.
 fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -> bool {
     let lifecycle = &record.lifecycle;
     let is_first_attempt = lifecycle.claim.as_ref().is_some_and(|claim| claim.attempt == 0);
@@ -670,8 +674,8 @@ fn is_removal_cancelled(view: &FleetView, request_id: RequestId) -> bool {
         && !view.tombstones.contains_key(&request_id)
 }
 
-/// Returns why the creation of a machine must stop, or `None` if it can continue. An operator may have changed the
-/// document in the meantime.
+/// Returns why the creation of a machine must stop, or `None` if it can continue. An operator may
+/// have changed the document in the meantime.
 fn reason_to_stop(view: &FleetView, request_id: RequestId) -> Option<&'static str> {
     let Some(record) = view.machines.get(&request_id) else {
         return Some("its request was withdrawn");

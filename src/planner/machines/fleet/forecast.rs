@@ -35,7 +35,8 @@ pub struct ReplacementForecast {
 pub struct ReplacementSource {
     /// The name of the compute type.
     pub compute_type: String,
-    /// Whether the replacement would be a stand-in: a temporary machine inside another member's machine.
+    /// Whether the replacement would be a stand-in: a temporary machine inside another member's
+    /// machine.
     pub stand_in: bool,
     /// The names of the members that can create a machine of this compute type.
     pub creators: BTreeSet<String>,
@@ -49,8 +50,8 @@ impl fmt::Display for ReplacementSource {
     }
 }
 
-/// Plans like [`reconcile`], and also computes the [`ReplacementForecast`] of each rule, which the control loop does not
-/// need.
+/// Plans like [`reconcile`], and also computes the [`ReplacementForecast`] of each rule, which the
+/// control loop does not need.
 pub fn plan_with_replacements(view: &FleetView) -> FleetPlan {
     let mut plan = reconcile(view);
     let builder = PlanBuilder::new(view);
@@ -88,7 +89,8 @@ fn replacements<'v>(
             is_growing && !view.sources.guest_kinds.contains_key(source.compute_type)
         };
         let slots = slots_without(&supply, machine, &dead, outlives_creators);
-        // The same death may leave other rules short. Only the planner knows which rule gets a scarce slot.
+        // The same death may leave other rules short. Only the planner knows which rule gets a
+        // scarce slot.
         let is_contested = needed > 0
             && !is_growing
             && view.rules.len() > 1
@@ -107,7 +109,8 @@ fn replacements<'v>(
     }
 }
 
-/// Returns whether the rule `name` would find no source for a machine after the members in `dead` have died.
+/// Returns whether the rule `name` would find no source for a machine after the members in `dead`
+/// have died.
 fn runs_out_of_sources(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) -> bool {
     let plan = reconcile(&after_deaths(view.clone(), dead));
     plan.waits
@@ -115,8 +118,8 @@ fn runs_out_of_sources(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) ->
         .any(|wait| wait.rule.as_deref() == Some(name) && wait.why == BlockReason::NoDriver)
 }
 
-/// Returns how many machines the other members could create after `machine` has died, together with the rest of
-/// `dead`.
+/// Returns how many machines the other members could create after `machine` has died, together with
+/// the rest of `dead`.
 fn slots_without(
     supply: &RankedSources<'_>,
     machine: &MachineState<'_>,
@@ -166,7 +169,8 @@ pub struct CreatedMachine {
     pub compute_type: String,
     /// The server type that the machine would be provisioned as.
     pub server_type: String,
-    /// Whether the machine would be a stand-in: a temporary machine inside another member's machine.
+    /// Whether the machine would be a stand-in: a temporary machine inside another member's
+    /// machine.
     pub stand_in: bool,
     /// The name of the pool host that would be used. `None` for a newly created machine.
     pub spare_host: Option<String>,

@@ -1,8 +1,8 @@
 //! Finds out why members are unreachable.
 //!
-//! The driver is asked whether the member's machine is running. A stopped machine is replaced at once, and only a
-//! stopped machine is destroyed. A running machine whose member has failed is probed directly, because only the
-//! mesh may have failed.
+//! The driver is asked whether the member's machine is running. A stopped machine is replaced at
+//! once, and only a stopped machine is destroyed. A running machine whose member has failed is
+//! probed directly, because only the mesh may have failed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::machines::fleet::view::{MachinePhase, MachineState, PROBE_DURATION, S
 /// How often a driver is queried again about unreachable machines that it lists as running.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The minimum time between two driver queries about suspected members. On a bad network, some member is always
-/// suspected.
+/// The minimum time between two driver queries about suspected members. On a bad network, some
+/// member is always suspected.
 const SUSPECT_LIST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the record of a reachable member may say "stopped" before the record counts as wrong. The member that
-/// wrote it may know of a suspicion that has not arrived here yet.
+/// How long the record of a reachable member may say "stopped" before the record counts as wrong.
+/// The member that wrote it may know of a suspicion that has not arrived here yet.
 const GOSSIP_DELAY: Duration = Duration::from_secs(5);
 
 /// How often a machine that responds to a direct probe is probed again.
@@ -30,7 +30,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 /// The maximum number of direct probes in one plan. The remaining machines are probed later.
 const PROBES_MAX: usize = 32;
 
-/// Plans driver queries and direct probes for suspected and failed members, and plans to record the results.
+/// Plans driver queries and direct probes for suspected and failed members, and plans to record the
+/// results.
 pub(super) fn plan_health_checks(builder: &mut PlanBuilder<'_>) {
     if builder.view.rules.is_empty() {
         return;
@@ -39,7 +40,8 @@ pub(super) fn plan_health_checks(builder: &mut PlanBuilder<'_>) {
     let mut queried = BTreeSet::new();
     for machine in builder.inventory.clone() {
         let Some((request_id, record)) = machine.managed_record() else { continue };
-        // A pool host that is powered off cannot be distinguished from one behind a network partition.
+        // A pool host that is powered off cannot be distinguished from one behind a network
+        // partition.
         if record.compute_type == POOL_COMPUTE_TYPE {
             continue;
         }
@@ -133,8 +135,8 @@ fn investigate(
     let is_stopped = listing.is_some_and(|listing| match listing.machines.get(&request_id) {
         // A machine that reboots may be listed as stopped for a moment.
         Some(listed) => !listed.running && view.remaining_restart_wait(member).is_none(),
-        // Without a scope the machine may have been created elsewhere. A machine missing from a list is
-        // weaker evidence than a stopped one, so a suspected member gets its full time.
+        // Without a scope the machine may have been created elsewhere. A machine missing from a
+        // list is weaker evidence than a stopped one, so a suspected member gets its full time.
         None => scope.is_some() && !is_suspect,
     });
 

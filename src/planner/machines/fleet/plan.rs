@@ -1,5 +1,5 @@
-//! Defines the [`FleetPlan`], which lists what the members will do about the fleet and what is blocked, and the
-//! builder that assembles it.
+//! Defines the [`FleetPlan`], which lists what the members will do about the fleet and what is
+//! blocked, and the builder that assembles it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -111,8 +111,8 @@ pub enum FleetAction {
         /// The compute type that lists the machine.
         compute_type: String,
     },
-    /// Evict a member, destroy a machine with its member, or delete a machine's record, as an operator's command
-    /// would.
+    /// Evict a member, destroy a machine with its member, or delete a machine's record, as an
+    /// operator's command would.
     #[serde(untagged)]
     Machine(PlanAction),
 }
@@ -133,13 +133,14 @@ pub struct MachineRequest {
     /// Whether the machine joins as a full member or as a worker.
     #[serde(default)]
     pub role: Role,
-    /// The name of the rule that needs the machine. It is serialised as `for_rule`, because the JSON output
-    /// flattens this struct into [`PlannedAction`], which also has a `rule`.
+    /// The name of the rule that needs the machine. It is serialised as `for_rule`, because the
+    /// JSON output flattens this struct into [`PlannedAction`], which also has a `rule`.
     #[serde(rename = "for_rule")]
     pub rule: String,
     /// The member that claims the request and creates the machine.
     pub claimant: NodeId,
-    /// The driver scope, such as a cloud account or a Docker engine, in which the machine is created.
+    /// The driver scope, such as a cloud account or a Docker engine, in which the machine is
+    /// created.
     pub scope: String,
     /// When the machine is destroyed. `None` if its lifetime is unlimited.
     pub expires_at: Option<Timestamp>,
@@ -155,7 +156,8 @@ impl fmt::Display for FleetAction {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RequestMachine(request) => {
-                // Each run of the planner generates a different name, so the final name is not known yet.
+                // Each run of the planner generates a different name, so the final name is not
+                // known yet.
                 let MachineRequest { compute_type, server_type, .. } = request.as_ref();
                 if let Some(host) = &request.spare_host {
                     return write!(formatter, "take over the spare host {host} as {server_type}");
@@ -231,7 +233,8 @@ pub enum BlockReason {
     AwaitingRecovery,
     /// A member announced a restart and is expected back.
     Restarting,
-    /// At least half of the members have failed, so the planning member may be the one that is cut off.
+    /// At least half of the members have failed, so the planning member may be the one that is cut
+    /// off.
     TooManyUnhealthy,
     /// Another member has claimed the machine and is creating it.
     HeldByOther,
@@ -275,8 +278,8 @@ pub struct RuleState {
     pub alive: u32,
     /// The number of machines that are being created.
     pub coming: u32,
-    /// The number of running members that are marked for removal. A member stays marked while it has the last copy
-    /// of some data.
+    /// The number of running members that are marked for removal. A member stays marked while it
+    /// has the last copy of some data.
     #[serde(default)]
     pub leaving: u32,
     /// The minimum number of members that the rule wants.
@@ -291,15 +294,15 @@ pub struct RuleState {
     /// The unreachable members that would otherwise count towards the rule.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<Name>,
-    /// The forecast of how the rule's machines could be replaced. Only plans that are shown to an operator include
-    /// it.
+    /// The forecast of how the rule's machines could be replaced. Only plans that are shown to an
+    /// operator include it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replacements: Option<ReplacementForecast>,
 }
 
 impl RuleState {
-    /// Returns a warning that names the machines that could not be replaced. Returns `None` if all could be, or if
-    /// that is not known yet.
+    /// Returns a warning that names the machines that could not be replaced. Returns `None` if all
+    /// could be, or if that is not known yet.
     pub fn replacement_warning(&self) -> Option<String> {
         let replacements = self.replacements.as_ref()?;
         if replacements.is_provisional || replacements.irreplaceable.is_empty() {
@@ -487,8 +490,8 @@ impl<'v> PlanBuilder<'v> {
         })
     }
 
-    /// Chooses the member that handles `subject` among those that can use `compute_type`. `except` is the member on
-    /// the affected machine, which is never chosen.
+    /// Chooses the member that handles `subject` among those that can use `compute_type`. `except`
+    /// is the member on the affected machine, which is never chosen.
     pub(super) fn choose_member_with_driver(
         &mut self,
         subject: &str,
@@ -501,10 +504,11 @@ impl<'v> PlanBuilder<'v> {
         self.eligible.choose_member_with_driver(subject, compute_type, scope, except, stays)
     }
 
-    /// Chooses the member that marks the machines of `leaving` for removal, preferably a member that stays.
+    /// Chooses the member that marks the machines of `leaving` for removal, preferably a member
+    /// that stays.
     ///
-    /// If no member stays, the same member is chosen for all machines. Two members that marked each other would
-    /// both be removed.
+    /// If no member stays, the same member is chosen for all machines. Two members that marked each
+    /// other would both be removed.
     pub(super) fn choose_staying_member(
         &self,
         subject: &str,
@@ -520,8 +524,8 @@ impl<'v> PlanBuilder<'v> {
 
     /// Chooses the member that destroys a machine. `node` is the member on that machine.
     ///
-    /// If every eligible member is marked for removal, one of them destroys the others, and nobody destroys that
-    /// one. Two members that evicted each other would both stop half-way.
+    /// If every eligible member is marked for removal, one of them destroys the others, and nobody
+    /// destroys that one. Two members that evicted each other would both stop half-way.
     pub(super) fn choose_destroyer(
         &mut self,
         subject: &str,
@@ -543,8 +547,8 @@ impl<'v> PlanBuilder<'v> {
         self.kept.insert(index);
     }
 
-    /// Returns the number of machines that count towards `rule`, and that this plan keeps by cancelling their
-    /// removal.
+    /// Returns the number of machines that count towards `rule`, and that this plan keeps by
+    /// cancelling their removal.
     pub(super) fn cancelled_removal_count(&self, rule: &ScalingRule) -> usize {
         self.kept.iter().filter(|index| rule.counts(&self.inventory[**index])).count()
     }
@@ -554,8 +558,8 @@ impl<'v> PlanBuilder<'v> {
         !self.eligible.members_with_driver(compute_type, scope).is_empty()
     }
 
-    /// Returns the indices of the machines that count for `rule`: those that it selects, except unmanaged machines
-    /// and those marked for removal.
+    /// Returns the indices of the machines that count for `rule`: those that it selects, except
+    /// unmanaged machines and those marked for removal.
     pub(super) fn machines_counted_for(&self, rule: &ScalingRule) -> Vec<usize> {
         let counts = |machine: &MachineState<'_>| {
             !matches!(machine.phase, MachinePhase::Destroying | MachinePhase::Unmanaged)

@@ -1,8 +1,8 @@
-//! Plans the removal of machines that are dead, expired, or marked for removal. A machine with service data is
-//! removed only when its lifetime expires.
+//! Plans the removal of machines that are dead, expired, or marked for removal. A machine with
+//! service data is removed only when its lifetime expires.
 //!
-//! This module also handles orphans: machines that a driver lists and the document lacks. An orphan is adopted, or
-//! destroyed if it has a tombstone.
+//! This module also handles orphans: machines that a driver lists and the document lacks. An orphan
+//! is adopted, or destroyed if it has a tombstone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,8 +28,8 @@ const LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum age of a driver's listing that may be used to act on an orphan or a lost machine.
 const ORPHAN_LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Plans the next step for each machine that is marked for removal: cancel the removal, wait, or destroy the
-/// machine.
+/// Plans the next step for each machine that is marked for removal: cancel the removal, wait, or
+/// destroy the machine.
 pub(super) fn plan_marked_removals(builder: &mut PlanBuilder<'_>) {
     let needed_machines = needed_machines(builder);
     for (index, machine) in builder.inventory.clone().into_iter().enumerate() {
@@ -89,10 +89,11 @@ pub(super) fn plan_marked_removals(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Returns the indices of running machines that are marked for removal, but that a rule needs for its minimum.
+/// Returns the indices of running machines that are marked for removal, but that a rule needs for
+/// its minimum.
 ///
-/// Several members, or a member and an operator, may together have marked too many machines. The oldest are kept. A
-/// machine that an operator has destroyed is never kept.
+/// Several members, or a member and an operator, may together have marked too many machines. The
+/// oldest are kept. A machine that an operator has destroyed is never kept.
 fn needed_machines(builder: &PlanBuilder<'_>) -> BTreeSet<usize> {
     let mut needed_machines = BTreeSet::new();
     for rule in builder.view.rules.values() {
@@ -153,9 +154,9 @@ fn is_draining(
         && view.mark_known_for.get(&request_id).is_none_or(|known_for| *known_for < DRAIN_TIMEOUT)
 }
 
-/// Returns whether this member has known a machine's removal mark for long enough to act on it. Two members that
-/// found a surplus at the same moment may have marked each other's machine, and both marks must reach both members
-/// first.
+/// Returns whether this member has known a machine's removal mark for long enough to act on it. Two
+/// members that found a surplus at the same moment may have marked each other's machine, and both
+/// marks must reach both members first.
 fn has_mark_propagated(builder: &PlanBuilder<'_>, request_id: RequestId) -> bool {
     let delay = Duration::from_millis(builder.view.limits.removal_delay_ms);
     builder.view.mark_known_for.get(&request_id).is_some_and(|known_for| *known_for >= delay)
@@ -213,8 +214,8 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
     builder.push(by, FleetAction::Machine(action), rule, reason);
 }
 
-/// Returns whether a running member can destroy any other machine that is marked for removal. A machine can still
-/// exist after its member was evicted.
+/// Returns whether a running member can destroy any other machine that is marked for removal. A
+/// machine can still exist after its member was evicted.
 fn can_destroy_others(builder: &mut PlanBuilder<'_>, request_id: RequestId) -> bool {
     let others = builder.inventory.iter().filter(|other| {
         other.phase == MachinePhase::Destroying && other.request_id != Some(request_id)
@@ -337,8 +338,8 @@ pub(super) fn plan_expiry(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Plans regular listings of this member's compute types, and handles the orphans and lost machines that they
-/// reveal.
+/// Plans regular listings of this member's compute types, and handles the orphans and lost machines
+/// that they reveal.
 pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
     let view = builder.view;
     let Some(own) = view.members.get(&view.me).filter(|member| member.can_act()) else { return };
@@ -400,8 +401,8 @@ fn orphans<'v>(
         .collect()
 }
 
-/// Returns the recorded machines whose members were evicted and that the driver no longer lists. The member that
-/// destroyed such a machine died before it could record that.
+/// Returns the recorded machines whose members were evicted and that the driver no longer lists.
+/// The member that destroyed such a machine died before it could record that.
 fn lost_machines(
     builder: &PlanBuilder<'_>,
     compute_type: &str,
@@ -440,7 +441,8 @@ fn list_instances(builder: &mut PlanBuilder<'_>, compute_type: &str) {
     }
 }
 
-/// Plans to destroy an orphan that has a tombstone, or to adopt one that has been listed for long enough.
+/// Plans to destroy an orphan that has a tombstone, or to adopt one that has been listed for long
+/// enough.
 fn decide_orphan(
     builder: &mut PlanBuilder<'_>,
     compute_type: &str,
@@ -451,8 +453,8 @@ fn decide_orphan(
     let name = listed.name.clone();
     let compute_type = compute_type.to_owned();
     if view.members.get(&view.me).is_some_and(|own| own.request_id == Some(request_id)) {
-        // The orphan is this member's own machine. Any other members evict this member first. The last member
-        // stays, so that it can rebuild the others.
+        // The orphan is this member's own machine. Any other members evict this member first. The
+        // last member stays, so that it can rebuild the others.
         return;
     }
     if let Some(tombstone) = view.tombstones.get(&request_id) {

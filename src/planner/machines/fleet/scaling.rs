@@ -1,9 +1,9 @@
 //! Keeps the number of members of each rule between its minimum and its maximum.
 //!
-//! A rule with too few members requests more machines, within the rate limits. A rule with too many waits until the
-//! number is stable, and then removes machines with a limited lifetime first, and the newest next. Machines with
-//! service data stay, because a rule must not delete data. Stand-ins are removed as soon as their rule is satisfied
-//! without them.
+//! A rule with too few members requests more machines, within the rate limits. A rule with too many
+//! waits until the number is stable, and then removes machines with a limited lifetime first, and
+//! the newest next. Machines with service data stay, because a rule must not delete data. Stand-ins
+//! are removed as soon as their rule is satisfied without them.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -122,7 +122,8 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
     builder.push_blocked(Some(name), why, message);
 }
 
-/// Requests machines from the rule's sources, best first, until the shortage is covered or a limit is reached.
+/// Requests machines from the rule's sources, best first, until the shortage is covered or a limit
+/// is reached.
 fn request_machines<'v>(
     builder: &mut PlanBuilder<'v>,
     name: &str,
@@ -132,7 +133,8 @@ fn request_machines<'v>(
     let view = builder.view;
     let mut requested = 0;
 
-    // The supply is computed again for each source, because Vagrant and Docker share a member's memory.
+    // The supply is computed again for each source, because Vagrant and Docker share a member's
+    // memory.
     loop {
         let missing = shortage.missing.saturating_sub(requested);
         let RankedSources { sources, obstacle } = RankedSources::of(builder, name, rule);
@@ -200,8 +202,8 @@ fn request_from(
     let first_serial = request_times(view, Some(name)).count() + planned;
 
     for index in 0..allowed {
-        // The creator does not depend on the time, so that `plan --without` can name it. It does change with
-        // each attempt, so that one broken member cannot block the rule.
+        // The creator does not depend on the time, so that `plan --without` can name it. It does
+        // change with each attempt, so that one broken member cannot block the rule.
         let serial = first_serial + index;
         let subject = format!("rule {name} {serial}");
         let Some(slot) = source.take_slot(&subject, |node| builder.stays(node)) else {
@@ -275,8 +277,8 @@ fn explain_shortage(
     builder.push_blocked(Some(name), why, message);
 }
 
-/// Returns a name such as `local-7fqk2`. The suffix keeps names unique when both sides of a network partition
-/// choose names at the same time.
+/// Returns a name such as `local-7fqk2`. The suffix keeps names unique when both sides of a network
+/// partition choose names at the same time.
 fn machine_name(compute_type: &str, request_id: RequestId) -> Name {
     let digits: String = request_id.to_string().chars().take(5).collect();
     with_suffix(compute_type, &digits)
@@ -365,11 +367,11 @@ fn has_limited_lifetime(machine: &MachineState<'_>) -> bool {
     machine.record.is_some_and(|record| record.lifecycle.expires_at.is_some())
 }
 
-/// Marks up to `surplus` of the machines in `alive` for removal, and returns their indices. `remaining` is the number
-/// that should remain.
+/// Marks up to `surplus` of the machines in `alive` for removal, and returns their indices.
+/// `remaining` is the number that should remain.
 ///
-/// Machines with a limited lifetime go first, because the cluster could otherwise be left with machines that all
-/// expire. The newest machines go next.
+/// Machines with a limited lifetime go first, because the cluster could otherwise be left with
+/// machines that all expire. The newest machines go next.
 fn mark_surplus(
     builder: &mut PlanBuilder<'_>,
     name: &str,
@@ -462,7 +464,8 @@ fn mark_surplus(
     retired
 }
 
-/// Returns the name and minimum of another rule that would have too few members without the machine at `index`.
+/// Returns the name and minimum of another rule that would have too few members without the machine
+/// at `index`.
 fn needed_by<'v>(
     builder: &PlanBuilder<'v>,
     name: &str,
@@ -541,7 +544,8 @@ pub(super) fn cap_to_limits(
     allowed
 }
 
-/// Returns when `rule` requested each of its machines, including destroyed ones. `None` selects all rules.
+/// Returns when `rule` requested each of its machines, including destroyed ones. `None` selects all
+/// rules.
 fn request_times<'v>(
     view: &'v FleetView,
     rule: Option<&'v str>,

@@ -1,4 +1,5 @@
-//! Finds out where the machines of a rule can come from, and which members can create them (decision 53).
+//! Finds out where the machines of a rule can come from, and which members can create them
+//! (decision 53).
 //!
 //! Scaling and the forecasts both use [`RankedSources`], so raptor promises only what it would do.
 
@@ -32,8 +33,8 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 /// For this long after a pool host has failed, no rule tries to wake an unreachable pool host that
 /// is likely to fail too.
 ///
-/// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for ever, and the rule
-/// would never get to its next compute type.
+/// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for
+/// ever, and the rule would never get to its next compute type.
 const WAKE_PAUSE: Duration = Duration::from_secs(120);
 
 const LOCAL: &str = "local";
@@ -68,7 +69,8 @@ pub enum GuestKind {
 }
 
 impl GuestKind {
-    /// Returns the kind of machine that `driver` creates, or `None` if its machines do not run inside a member.
+    /// Returns the kind of machine that `driver` creates, or `None` if its machines do not run
+    /// inside a member.
     pub fn of_driver(driver: &str) -> Option<Self> {
         match driver {
             "docker" => Some(Self::Container),
@@ -77,8 +79,8 @@ impl GuestKind {
         }
     }
 
-    /// Returns the estimated memory use of an idle guest. A container runs an agent, sshd and perhaps a Docker
-    /// engine.
+    /// Returns the estimated memory use of an idle guest. A container runs an agent, sshd and
+    /// perhaps a Docker engine.
     fn memory_bytes(self) -> u64 {
         match self {
             Self::Container => 200_000_000,
@@ -87,7 +89,8 @@ impl GuestKind {
     }
 }
 
-/// The resources that a member has for creating machines. Each member publishes this beside its compute types.
+/// The resources that a member has for creating machines. Each member publishes this beside its
+/// compute types.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineHostingCapacity {
@@ -95,7 +98,8 @@ pub struct MachineHostingCapacity {
     pub guest_memory_bytes: u64,
     /// Whether some of the member's drivers have not responded yet.
     pub is_checking_drivers: bool,
-    /// The compute types whose containers must not be privileged on this member, because its owner has not agreed.
+    /// The compute types whose containers must not be privileged on this member, because its owner
+    /// has not agreed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unprivileged_types: BTreeSet<String>,
     /// The state of each unused pool host, by name.
@@ -229,8 +233,8 @@ impl<'v> RankedSources<'v> {
 
             // Each pool host has a backoff of its own, and costs nothing after a failure.
             if compute_type != POOL_COMPUTE_TYPE {
-                // A machine that may have data is kept. Without this limit, a failing rule would rent more
-                // and more.
+                // A machine that may have data is kept. Without this limit, a failing rule would
+                // rent more and more.
                 let failed = failed_machines(view, name, compute_type);
                 if failed.len() >= FAILURES_MAX {
                     supply.obstacle = Some(Obstacle::FailedMachines(failed));
@@ -283,8 +287,8 @@ impl Selectable for CandidateMachine<'_> {
     }
 }
 
-/// Returns the server type for a new machine of `rule`, or `None` if a stand-in cannot have the server type that
-/// the rule selects.
+/// Returns the server type for a new machine of `rule`, or `None` if a stand-in cannot have the
+/// server type that the rule selects.
 ///
 /// Vagrant may choose its Docker provider, so every stand-in is treated as a container.
 fn server_type<'v>(
@@ -339,7 +343,8 @@ fn driver_scopes<'v>(
         if is_stand_in && let Some(kind) = guest_kind {
             let is_in_zone =
                 zone.is_none() || member.labels.get(ZONE_LABEL).map(String::as_str) == zone;
-            // Another process replaces a `local` member. A stand-in would only burden the same host.
+            // Another process replaces a `local` member. A stand-in would only burden the same
+            // host.
             let has_local = uses_local && member.scope(LOCAL).is_some();
             if has_local || !is_in_zone || !builder.stays(&node) {
                 continue;
@@ -354,7 +359,8 @@ fn driver_scopes<'v>(
     backends.into_values().collect()
 }
 
-/// Returns how many bytes of memory `host` has left for guests, after the existing and the planned ones.
+/// Returns how many bytes of memory `host` has left for guests, after the existing and the planned
+/// ones.
 fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
     let view = builder.view;
     let member = &view.members[&host];
@@ -378,8 +384,8 @@ fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
     member.capacity.guest_memory_bytes.saturating_sub(existing.chain(planned).sum())
 }
 
-/// Returns the pool hosts that `rule` can use, best first. Hosts that have not failed come first, and running hosts
-/// come before those that must be woken.
+/// Returns the pool hosts that `rule` can use, best first. Hosts that have not failed come first,
+/// and running hosts come before those that must be woken.
 fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend<'v>> {
     let view = builder.view;
     if rule.role.is_worker() {
@@ -420,8 +426,8 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend
     ranked.into_values().collect()
 }
 
-/// Returns the names of the machines that `rule` has failed to create with `source`, and that are not destroyed
-/// yet.
+/// Returns the names of the machines that `rule` has failed to create with `source`, and that are
+/// not destroyed yet.
 fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
     let mut names = Vec::new();
     for record in view.machines.values().filter(|record| record.compute_type == source) {

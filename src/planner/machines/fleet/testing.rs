@@ -39,8 +39,8 @@ pub(super) struct FleetScenario {
 }
 
 impl FleetScenario {
-    /// Returns a fleet of `count` running local machines, `local-1` and so on, as the first member sees it. The
-    /// machines are one day old, and the newest has the highest number.
+    /// Returns a fleet of `count` running local machines, `local-1` and so on, as the first member
+    /// sees it. The machines are one day old, and the newest has the highest number.
     pub(super) fn of(count: u8) -> Self {
         let view = FleetView {
             me: node(1),
@@ -164,7 +164,8 @@ impl FleetScenario {
         plan
     }
 
-    /// Returns the plan's lines without the acting member, which depends on hashes and has its own test.
+    /// Returns the plan's lines without the acting member, which depends on hashes and has its own
+    /// test.
     pub(super) fn lines(&self) -> Vec<String> {
         lines(&self.plan())
     }

@@ -1,5 +1,5 @@
-//! Defines the input of the fleet planner: the document, the state of the other members, and the machines that this
-//! member's drivers list.
+//! Defines the input of the fleet planner: the document, the state of the other members, and the
+//! machines that this member's drivers list.
 //!
 //! `inventory` derives from that view a list of every machine and member, each with its phase.
 
@@ -16,7 +16,8 @@ use crate::computers::HostGroups;
 use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 
-/// How long a member may take to check all its drivers and pool hosts. Vagrant needs seconds to start.
+/// How long a member may take to check all its drivers and pool hosts. Vagrant needs seconds to
+/// start.
 pub const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Everything that one member knows when it plans the fleet.
@@ -44,15 +45,16 @@ pub struct FleetView {
     pub tombstones: Tombstones,
     /// The members in the document, without evicted ones.
     pub members: BTreeMap<NodeId, SeenMember>,
-    /// How long this member has known the current claim on each request. This is measured with the member's own
-    /// clock, so that a wrong clock elsewhere cannot make a claim expire early.
+    /// How long this member has known the current claim on each request. This is measured with the
+    /// member's own clock, so that a wrong clock elsewhere cannot make a claim expire early.
     pub claim_known_for: BTreeMap<RequestId, Duration>,
     /// How long this member has known, by its own clock, that a machine is marked for removal.
     pub mark_known_for: BTreeMap<RequestId, Duration>,
-    /// The remaining lifetime of each machine that expires. For a machine that is missing here, the wall clock
-    /// decides.
+    /// The remaining lifetime of each machine that expires. For a machine that is missing here, the
+    /// wall clock decides.
     pub time_left: BTreeMap<RequestId, Duration>,
-    /// The latest listing of each compute type that this member can use, by the name of the compute type.
+    /// The latest listing of each compute type that this member can use, by the name of the compute
+    /// type.
     pub listings: BTreeMap<String, DriverListing>,
     /// The machines that this member is currently creating or destroying.
     pub busy: BTreeSet<RequestId>,
@@ -91,12 +93,13 @@ pub struct SeenMember {
     pub server_type: String,
     /// The member's labels, which rules use if the machine has no record.
     pub labels: Labels,
-    /// The scope of each compute type that the member can use, by the name of the compute type. `None` if the
-    /// member does not manage the fleet, or has not reported yet.
+    /// The scope of each compute type that the member can use, by the name of the compute type.
+    /// `None` if the member does not manage the fleet, or has not reported yet.
     pub driver_scopes: Option<BTreeMap<String, String>>,
     /// The resources that the member has for creating machines.
     pub capacity: MachineHostingCapacity,
-    /// Whether the member has announced a restart, because its machine reboots or its service was stopped.
+    /// Whether the member has announced a restart, because its machine reboots or its service was
+    /// stopped.
     pub is_restarting: bool,
 }
 
@@ -107,7 +110,8 @@ impl SeenMember {
         self.status == Status::Alive && self.role == Role::Full && self.driver_scopes.is_some()
     }
 
-    /// Returns the scope in which the member can use `compute_type`, or `None` if it cannot use that compute type.
+    /// Returns the scope in which the member can use `compute_type`, or `None` if it cannot use
+    /// that compute type.
     pub fn scope(&self, compute_type: &str) -> Option<&str> {
         self.driver_scopes.as_ref()?.get(compute_type).map(String::as_str)
     }
@@ -140,8 +144,8 @@ impl FleetView {
         members.chain(self.rules.values().map(|rule| rule.role)).any(Role::is_worker)
     }
 
-    /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and no machine
-    /// expires, is a stand-in or is marked for removal.
+    /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and
+    /// no machine expires, is a stand-in or is marked for removal.
     pub fn has_nothing_to_manage(&self) -> bool {
         let is_left_alone = |MachineRecord { lifecycle, .. }: &MachineRecord| {
             lifecycle.removal.is_none() && lifecycle.expires_at.is_none() && !lifecycle.stand_in
@@ -182,8 +186,8 @@ impl FleetView {
             .map(|member| &member.name)
     }
 
-    /// Returns the time that has passed since `time`. A time further in the future than normal clock skew counts as
-    /// long ago, so that a wrong clock cannot block the fleet for ever.
+    /// Returns the time that has passed since `time`. A time further in the future than normal
+    /// clock skew counts as long ago, so that a wrong clock cannot block the fleet for ever.
     pub fn since(&self, time: Timestamp) -> Duration {
         const SKEW_MAX: Duration = Duration::from_secs(300);
         if time.since(self.now) > SKEW_MAX { Duration::MAX } else { self.now.since(time) }
@@ -201,8 +205,8 @@ impl FleetView {
         eligible.map(|(node, _)| *node)
     }
 
-    /// Returns the members that can act and can use `compute_type` in `scope`, or in any scope if `scope` is
-    /// `None`.
+    /// Returns the members that can act and can use `compute_type` in `scope`, or in any scope if
+    /// `scope` is `None`.
     pub fn members_with_driver<'v>(
         &'v self,
         compute_type: &'v str,
@@ -214,16 +218,17 @@ impl FleetView {
         })
     }
 
-    /// Returns the description of the service data that prevents a machine's removal. Returns `None` if there is no
-    /// data, if an operator has destroyed the machine, or if its lifetime is expiring.
+    /// Returns the description of the service data that prevents a machine's removal. Returns
+    /// `None` if there is no data, if an operator has destroyed the machine, or if its lifetime is
+    /// expiring.
     pub(super) fn data_blocking_removal(&self, request_id: RequestId) -> Option<&String> {
         let record = self.machines.get(&request_id)?;
         let node = record.node.filter(|node| self.members.contains_key(node))?;
         if self.is_removed_despite_data(request_id) { None } else { self.data.get(&node) }
     }
 
-    /// Returns whether the machine is removed even if it has data, because an operator has destroyed it or its
-    /// lifetime is expiring.
+    /// Returns whether the machine is removed even if it has data, because an operator has
+    /// destroyed it or its lifetime is expiring.
     pub(super) fn is_removed_despite_data(&self, request_id: RequestId) -> bool {
         let record = self.machines.get(&request_id);
         record.is_some_and(|record| record.lifecycle.warned_at.is_some())
@@ -235,7 +240,8 @@ impl FleetView {
         self.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string())
     }
 
-    /// Returns whether `member` has failed or left, or has not been seen although its startup timeout has passed.
+    /// Returns whether `member` has failed or left, or has not been seen although its startup
+    /// timeout has passed.
     pub fn is_missing(&self, member: &SeenMember) -> bool {
         match member.status {
             Status::Failed | Status::Left => true,
@@ -247,8 +253,8 @@ impl FleetView {
         }
     }
 
-    /// Returns how much longer to wait for a member that announced a restart. Returns `None` if the member
-    /// announced none, is back, or has been away for too long.
+    /// Returns how much longer to wait for a member that announced a restart. Returns `None` if the
+    /// member announced none, is back, or has been away for too long.
     pub(crate) fn remaining_restart_wait(&self, member: &SeenMember) -> Option<Duration> {
         if !member.is_restarting || member.status == Status::Alive {
             return None;
@@ -258,8 +264,8 @@ impl FleetView {
         limit.checked_sub(member.status_for).filter(|left| !left.is_zero())
     }
 
-    /// Returns whether at least half of the members are missing, in which case this member may be the one that is
-    /// cut off. Members that announced a shutdown or a restart do not count.
+    /// Returns whether at least half of the members are missing, in which case this member may be
+    /// the one that is cut off. Members that announced a shutdown or a restart do not count.
     pub fn is_mass_failure(&self) -> bool {
         let dead = |member: &&SeenMember| {
             member.status != Status::Left && !member.is_restarting && self.is_missing(member)
@@ -290,17 +296,19 @@ pub(super) enum MachinePhase {
     /// The member has failed permanently, or is suspected while its machine is stopped.
     Dead,
     Creating,
-    /// The command that requested the machine has not renewed the request, and may have been killed. No rule waits
-    /// for the machine.
+    /// The command that requested the machine has not renewed the request, and may have been
+    /// killed. No rule waits for the machine.
     RequestNotRenewed,
     /// The machine was requested, and no member has created it within the startup timeout.
     Unclaimed,
     Destroying,
-    /// Rules ignore the machine, because it was never meant to be a member or an operator has evicted it.
+    /// Rules ignore the machine, because it was never meant to be a member or an operator has
+    /// evicted it.
     Unmanaged,
 }
 
-/// How long rules count a machine after an operator's command has requested it, or renewed the request.
+/// How long rules count a machine after an operator's command has requested it, or renewed the
+/// request.
 const COMMAND_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// How long a response to a direct probe delays the replacement of a failed member.
@@ -309,7 +317,8 @@ const PROBE_RESPONSE_GRACE: Duration = Duration::from_secs(60);
 /// How long a failed member is probed directly. Afterwards it is replaced, even if it responds.
 pub(super) const PROBE_DURATION: Duration = Duration::from_secs(600);
 
-/// An entry of the inventory: a machine, a member without a machine record, or a machine with its member.
+/// An entry of the inventory: a machine, a member without a machine record, or a machine with its
+/// member.
 #[derive(Debug, Clone)]
 pub(super) struct MachineState<'v> {
     pub(super) name: &'v Name,
@@ -322,8 +331,8 @@ pub(super) struct MachineState<'v> {
 }
 
 impl<'v> MachineState<'v> {
-    /// Returns the request id and the record of a machine that a driver manages. Returns `None` for a machine that
-    /// an operator added, or that has no record.
+    /// Returns the request id and the record of a machine that a driver manages. Returns `None` for
+    /// a machine that an operator added, or that has no record.
     pub(super) fn managed_record(&self) -> Option<(RequestId, &'v MachineRecord)> {
         let record = self.record.filter(|record| record.compute_type != ADOPTED_COMPUTE_TYPE)?;
         Some((self.request_id?, record))
@@ -368,7 +377,8 @@ impl Selectable for MachineState<'_> {
     }
 }
 
-/// Lists every machine and every member of the view once. `mass_failure` is [`FleetView::is_mass_failure`].
+/// Lists every machine and every member of the view once. `mass_failure` is
+/// [`FleetView::is_mass_failure`].
 pub(super) fn inventory(view: &FleetView, mass_failure: bool) -> Vec<MachineState<'_>> {
     let mut inventory = Vec::with_capacity(view.machines.len());
     let mut paired = BTreeSet::new();
@@ -424,7 +434,8 @@ fn unrecorded_phase(
     member_phase(view, member, None, mass_failure)
 }
 
-/// Returns whether a member without a record belongs to a machine that was destroyed or created again.
+/// Returns whether a member without a record belongs to a machine that was destroyed or created
+/// again.
 fn is_left_over(view: &FleetView, node: NodeId, member: &SeenMember) -> bool {
     let Some(request_id) = member.request_id else { return false };
     let has_another = view.machines.get(&request_id).is_some_and(|record| record.node.is_some());
@@ -481,7 +492,8 @@ fn member_phase(
         return MachinePhase::Restarting { left };
     }
 
-    // A machine with data has run before. It must not count as being created, because a creation can be abandoned.
+    // A machine with data has run before. It must not count as being created, because a creation
+    // can be abandoned.
     let is_new =
         record.and_then(|record| record.node).is_none_or(|node| !view.data.contains_key(&node));
     match member.status {
@@ -513,7 +525,8 @@ fn member_phase(
     }
 }
 
-/// Returns how much longer a failed member counts as running because it responded to a direct probe.
+/// Returns how much longer a failed member counts as running because it responded to a direct
+/// probe.
 fn probe_grace_left(view: &FleetView, member: &SeenMember, record: &MachineRecord) -> Duration {
     match record.lifecycle.answered_at {
         Some(at) if member.status_for < PROBE_DURATION => {

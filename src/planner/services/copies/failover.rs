@@ -1,4 +1,5 @@
-//! Decides which apps fail over automatically, and when. The [lease](crate::services::lease) makes that safe.
+//! Decides which apps fail over automatically, and when. The [lease](crate::services::lease) makes
+//! that safe.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,14 +15,16 @@ use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_gr
 use crate::services::plan::{BlockedService, ServicePlan, Step};
 use crate::services::volumes::{app_volumes, occupying_app};
 
-/// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if recovery is manual.
+/// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if
+/// recovery is manual.
 pub fn configured_failover_ms(spec: &AppSpec) -> Option<u64> {
     spec.copy_policies.values().filter_map(|policy| policy.failover_ms).min()
 }
 
 /// Returns the failover timeout that is in effect for an app, in milliseconds.
 ///
-/// Returns `None` while tasks of a revision without automatic failover may run, because no fence stops those tasks.
+/// Returns `None` while tasks of a revision without automatic failover may run, because no fence
+/// stops those tasks.
 pub fn effective_failover_ms(record: &AppRecord) -> Option<u64> {
     let good = configured_failover_ms(record.spec(record.observed.last_good.as_ref()?)?)?;
     if record.observed.failed.contains_key(&record.intent.desired) {
@@ -35,7 +38,8 @@ pub fn may_fail_over(record: &AppRecord) -> bool {
     record.current_specs().any(|spec| configured_failover_ms(spec).is_some())
 }
 
-/// Returns whether a task of `service` needs a lease if it has a volume, which its image may also declare.
+/// Returns whether a task of `service` needs a lease if it has a volume, which its image may also
+/// declare.
 pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
     configured_failover_ms(spec).is_some() && service.replicas != Replicas::Global
 }
@@ -52,7 +56,8 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
     }
 }
 
-/// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease for this app.
+/// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease
+/// for this app.
 pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
     let grantors = *record.ownership.grantors.get(&owner)?;
     let failover_ms = effective_failover_ms(record)?;
@@ -104,10 +109,11 @@ pub(crate) fn keep_tasks_until_release(
     }
 }
 
-/// Explains to the user how another app prevents the failover of `app` from `owner`. Returns `None` if none does.
+/// Explains to the user how another app prevents the failover of `app` from `owner`. Returns `None`
+/// if none does.
 ///
-/// An app that shares one of the volumes would go on writing to it. An app with a volume of the same name on the
-/// standby would have that volume replaced.
+/// An app that shares one of the volumes would go on writing to it. An app with a volume of the
+/// same name on the standby would have that volume replaced.
 pub fn shared_volume_obstacle(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
     all.retain(|volume| volume.node == Some(owner));
@@ -126,7 +132,8 @@ pub fn shared_volume_obstacle(apps: &AppRecords, app: &str, owner: NodeId) -> Op
     })
 }
 
-/// Returns whether `repositories` had a complete and recent copy of each volume when the owner became unreachable.
+/// Returns whether `repositories` had a complete and recent copy of each volume when the owner
+/// became unreachable.
 pub fn has_fresh_copies(
     (record, group): (&AppRecord, &VolumeGroup),
     repositories: &[RepositoryReport],
@@ -143,19 +150,23 @@ pub fn has_fresh_copies(
 /// The witness's knowledge about an unreachable owner, from which it decides on a failover.
 #[derive(Debug, Clone, Copy)]
 pub struct UnreachableOwner {
-    /// The lease that the witness granted last, or `None` if there is none or the owner has released it.
+    /// The lease that the witness granted last, or `None` if there is none or the owner has
+    /// released it.
     pub lease: Option<Lease>,
     /// The time since the witness last granted that lease.
     pub silence: Duration,
-    /// For how long the standby has been reachable without interruption, or `None` if it is unreachable.
+    /// For how long the standby has been reachable without interruption, or `None` if it is
+    /// unreachable.
     pub standby_reachable_for: Option<Duration>,
 }
 
-/// Returns the lease to revoke for a failover, or `None` if it is too early. `terms` are those in the document.
+/// Returns the lease to revoke for a failover, or `None` if it is too early. `terms` are those in
+/// the document.
 ///
 /// # Errors
 ///
-/// Fails with an explanation for the user if the owner had no lease on these terms, or if the standby is unreachable.
+/// Fails with an explanation for the user if the owner had no lease on these terms, or if the
+/// standby is unreachable.
 pub fn plan_failover(
     terms: LeaseTerms,
     owner: UnreachableOwner,

@@ -1,7 +1,8 @@
 //! Decides which written paths of a project directory a snapshot may provide (decision 44).
 //!
-//! Several members can each own some paths of `APP.project`. A snapshot contains the whole directory of its
-//! author, so it lacks the other members' paths, or has outdated or forged files in their place.
+//! Several members can each own some paths of `APP.project`. A snapshot contains the whole
+//! directory of its author, so it lacks the other members' paths, or has outdated or forged files
+//! in their place.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use raptor_model::{AppRecord, NodeId};
 
 use crate::services::volumes::{AppVolume, project_volume_name};
 
-/// Returns the written paths, such as `./data`, that the author of `snapshot` owned when it took the snapshot.
+/// Returns the written paths, such as `./data`, that the author of `snapshot` owned when it took
+/// the snapshot.
 pub fn paths_owned_by_author(
     record: &AppRecord,
     repository: &RepositoryId,
@@ -26,7 +28,8 @@ pub fn paths_owned_by_author(
         let is_authored = if snapshot.kind.is_of_live_data() {
             was_owner(history, repository.owner, taken.epoch)
         } else {
-            // A member sets files aside after it has lost their ownership, so the epoch says nothing about them.
+            // A member sets files aside after it has lost their ownership, so the epoch says
+            // nothing about them.
             history.was_ever_owned_by(repository.owner)
         };
         if key.starts_with('.') && is_authored {
@@ -50,8 +53,8 @@ fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
     }
 }
 
-/// Returns the written paths whose current data is on `node`, including those of global services and of
-/// earlier revisions.
+/// Returns the written paths whose current data is on `node`, including those of global services
+/// and of earlier revisions.
 pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
     let pinned =
         record.ownership.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
@@ -60,8 +63,8 @@ pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
     pinned.chain(global.map(|(key, _)| key)).filter(|key| key.starts_with('.')).cloned().collect()
 }
 
-/// Splits a project directory into one volume for each path, because the latest copies of two paths can be in
-/// different snapshots. Any other volume is returned as it is.
+/// Splits a project directory into one volume for each path, because the latest copies of two paths
+/// can be in different snapshots. Any other volume is returned as it is.
 pub(crate) fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
     if volume.ownership_keys.len() < 2 {
         return vec![volume.clone()];

@@ -1,4 +1,5 @@
-//! Decides which copies protect a volume. A copy counts only if it is on a different host than the volume's owner.
+//! Decides which copies protect a volume. A copy counts only if it is on a different host than the
+//! volume's owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ use crate::services::volumes::AppVolume;
 /// The most volume names that one warning lists.
 const NAMES_MAX: usize = 3;
 
-/// Returns the standbys of `owner` that are on other hosts, so that their copies would survive the loss of its host.
+/// Returns the standbys of `owner` that are on other hosts, so that their copies would survive the
+/// loss of its host.
 pub fn protecting_standbys(
     record: &AppRecord,
     owner: NodeId,
@@ -26,8 +28,9 @@ pub fn protecting_standbys(
     standbys.filter(|standby| !host_groups.are_on_same_host(*standby, owner)).collect()
 }
 
-/// Fills in [`VolumeProtectionStatus::protected_by`] and [`VolumeProtectionStatus::protected_at`]. Returns a warning for each group
-/// of volumes that has too few standbys on other hosts, or no copy there since its owner changed.
+/// Fills in [`VolumeProtectionStatus::protected_by`] and [`VolumeProtectionStatus::protected_at`].
+/// Returns a warning for each group of volumes that has too few standbys on other hosts, or no copy
+/// there since its owner changed.
 pub fn assess_protection(
     app: &str,
     record: &AppRecord,
@@ -89,7 +92,8 @@ pub fn assess_protection(
             warnings.push(witness_beside_owner(&group));
         }
 
-        // An unreachable owner is reported separately, and a new owner gets its standbys in a moment.
+        // An unreachable owner is reported separately, and a new owner gets its standbys in a
+        // moment.
         let is_reachable =
             members.get(&group.owner).is_some_and(|owner| owner.unreachable_since.is_none());
         if is_reachable
@@ -129,7 +133,8 @@ fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
     group.volumes.iter().map(|volume| Subject::volume(&volume.name))
 }
 
-/// Returns whether `snapshot` has the data with which the current owner of `volume` started, or newer data.
+/// Returns whether `snapshot` has the data with which the current owner of `volume` started, or
+/// newer data.
 fn includes_initial_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
     let mut current = volume.ownership_keys.iter().filter_map(|key| record.volume_generation(key));
@@ -142,7 +147,8 @@ fn includes_initial_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snap
     !snapshot.is_damaged && (is_origin || is_of_present_data(record, volume, snapshot))
 }
 
-/// Volumes that came from a leaving member, and that only their new owner would have after the removal.
+/// Volumes that came from a leaving member, and that only their new owner would have after the
+/// removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingCopy {
     /// The volumes of the new owner that need a copy.
@@ -153,8 +159,8 @@ pub struct MissingCopy {
 
 /// Finds the copies to make before the members in `leaving` are removed.
 ///
-/// `holders` are the reachable members that may store snapshots. The volume histories show what has moved, so a
-/// repeated command also finds the moves of an interrupted command.
+/// `holders` are the reachable members that may store snapshots. The volume histories show what has
+/// moved, so a repeated command also finds the moves of an interrupted command.
 pub fn missing_copies(
     apps: &AppRecords,
     repositories: &[RepositoryReport],
@@ -172,7 +178,8 @@ pub fn missing_copies(
             if candidates.iter().any(|node| !host_groups.are_on_same_host(*node, owner)) {
                 candidates.retain(|node| !host_groups.are_on_same_host(*node, owner));
             }
-            // The coordinator also prefers the nearest id, so the next standby usually builds on this copy.
+            // The coordinator also prefers the nearest id, so the next standby usually builds on
+            // this copy.
             candidates.sort_by_key(|node| {
                 let is_standby = standbys.is_some_and(|standbys| standbys.contains(node));
                 (!is_standby, *node < owner)
@@ -195,7 +202,8 @@ pub fn missing_copies(
     missing
 }
 
-/// Returns the names of the snapshots of `volume` that would be lost together with the host of its owner.
+/// Returns the names of the snapshots of `volume` that would be lost together with the host of its
+/// owner.
 pub fn unprotected_snapshots(
     volume: &AppVolume,
     repositories: &[RepositoryReport],

@@ -15,24 +15,29 @@ use crate::services::volumes::{
     AppVolume, app_data_locations, app_volumes, data_name, occupying_app, volumes_of,
 };
 
-/// The volumes of one app that a recovery gives to a new owner, and the snapshots from which they start.
+/// The volumes of one app that a recovery gives to a new owner, and the snapshots from which they
+/// start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlan {
     /// The name of the app.
     pub app: String,
     /// The member that owns the volumes until the recovery.
     pub previous_owner: NodeId,
-    /// The new owner. This equals `previous_owner` if that member is reachable and keeps the volumes.
+    /// The new owner. This equals `previous_owner` if that member is reachable and keeps the
+    /// volumes.
     pub owner: NodeId,
     /// The name of the new owner.
     pub owner_name: Name,
     /// The services that mount the recovered volumes, and therefore start on the new owner.
     pub services: BTreeSet<String>,
-    /// The recovered volumes. A project directory appears once for each snapshot that provides some of its paths.
+    /// The recovered volumes. A project directory appears once for each snapshot that provides some
+    /// of its paths.
     pub volumes: Vec<RecoveredVolume>,
-    /// The app's data on the dead member that cannot be recovered. The services that use it stay down.
+    /// The app's data on the dead member that cannot be recovered. The services that use it stay
+    /// down.
     pub stranded: BTreeSet<String>,
-    /// Whether the Compose file allows all `services` on the new owner. They follow their data even if it does not.
+    /// Whether the Compose file allows all `services` on the new owner. They follow their data even
+    /// if it does not.
     pub fits_placement: bool,
     /// Whether the owner keeps its current data, and the recovery only lets it run again after it
     /// has lost its lease.
@@ -53,12 +58,14 @@ pub struct RecoveredVolume {
     ///
     /// This is `None` if nothing is restored, as for a cache with `copies: 0`, which starts empty.
     pub copy: Option<(RepositoryId, NodeId, Snapshot)>,
-    /// The origin of the data if another app has already recovered this shared volume. `copy` is then `None`.
+    /// The origin of the data if another app has already recovered this shared volume. `copy` is
+    /// then `None`.
     pub in_use: Option<DataOrigin>,
 }
 
 impl RecoveredVolume {
-    /// Returns the data from which the new generation of `key` starts. `key` is one of [`Self::keys`].
+    /// Returns the data from which the new generation of `key` starts. `key` is one of
+    /// [`Self::keys`].
     pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> DataOrigin {
         if let Some((repository, _, snapshot)) = &self.copy {
             return snapshot_origin(app, record, key, repository, snapshot);
@@ -141,7 +148,8 @@ pub enum RecoveryError {
         /// The name of the volume.
         volume: String,
     },
-    /// A reachable owner has lost its project directory, and no snapshot has one of the written paths.
+    /// A reachable owner has lost its project directory, and no snapshot has one of the written
+    /// paths.
     #[error(
         "no reachable member has a copy of {path} in {volume}; run `raptor volume restore {volume} --at \
          latest` to restore the other paths and start without that data"
@@ -152,7 +160,8 @@ pub enum RecoveryError {
         /// The path without a copy, such as `./data`.
         path: String,
     },
-    /// Another app has already recovered a shared volume on a member other than the requested member.
+    /// Another app has already recovered a shared volume on a member other than the requested
+    /// member.
     #[error("{app} shares a volume with another app, which has it on {member}")]
     SharedElsewhere {
         /// The app that was to be recovered.
@@ -180,10 +189,11 @@ pub enum RecoveryError {
     },
 }
 
-/// Plans the recovery of the volume `name`, together with its app's other volumes on the same member.
+/// Plans the recovery of the volume `name`, together with its app's other volumes on the same
+/// member.
 ///
-/// `members` are the reachable members, and `wanted` is the new owner if the user has chosen one. `is_missing` says
-/// that the owner is reachable but has lost the volume.
+/// `members` are the reachable members, and `wanted` is the new owner if the user has chosen one.
+/// `is_missing` says that the owner is reachable but has lost the volume.
 ///
 /// # Errors
 ///
@@ -332,7 +342,8 @@ fn uncopied_paths(wanted: &[AppVolume], found: &[RecoveredVolume]) -> Vec<String
     keys.filter(|key| found.iter().all(|volume| !volume.keys.contains(*key))).cloned().collect()
 }
 
-/// Explains why `member` cannot receive `volumes`, if another app has a volume of the same name there.
+/// Explains why `member` cannot receive `volumes`, if another app has a volume of the same name
+/// there.
 fn name_conflict(
     apps: &AppRecords,
     app: &str,
@@ -379,7 +390,8 @@ pub fn plan_recovery_in_place(
 
 /// Returns whether a service cannot start without the volume or absolute path `data`.
 ///
-/// This is false for the data of a global service, and for a volume that only an earlier revision mounted.
+/// This is false for the data of a global service, and for a volume that only an earlier revision
+/// mounted.
 fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
     (data.starts_with('/') && record.ownership.volumes.contains_key(data))
         || volumes_of(app, record)
@@ -387,7 +399,8 @@ fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
             .any(|volume| volume.name == data && !volume.ownership_keys.is_empty())
 }
 
-/// Returns the reachable member on which another app has already recovered `volume`, and the origin of that data.
+/// Returns the reachable member on which another app has already recovered `volume`, and the origin
+/// of that data.
 fn recovered_by_another_app(
     apps: &AppRecords,
     volume: &AppVolume,
@@ -404,8 +417,9 @@ fn recovered_by_another_app(
             other.ownership_keys.iter().find_map(|key| apps[&other.app].volume_generation(key))?;
         let is_reachable = members.iter().any(|member| member.id == last.owner);
 
-        // The same name does not make it the same volume. The other app must have given up its files on
-        // the lost owner, which has not returned since, or must use them through the same Docker engine.
+        // The same name does not make it the same volume. The other app must have given up its
+        // files on the lost owner, which has not returned since, or must use them through the same
+        // Docker engine.
         let has_left_files = leftovers(&other.app, &apps[&other.app]).iter().any(|leftover| {
             leftover.name == volume.name && leftover.generation.owner == lost_owner
         });
@@ -422,7 +436,8 @@ fn recovered_by_another_app(
     })
 }
 
-/// Chooses the data from which `volume` starts again. Returns `None` if the volume cannot be recovered.
+/// Chooses the data from which `volume` starts again. Returns `None` if the volume cannot be
+/// recovered.
 ///
 /// `moved` is the result of [`recovered_by_another_app`].
 fn plan_volume(

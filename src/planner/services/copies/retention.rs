@@ -10,10 +10,11 @@ use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The retention schedule, as pairs of a period's length in milliseconds and a number of periods. The last snapshot
-/// of each of these periods is kept.
+/// The retention schedule, as pairs of a period's length in milliseconds and a number of periods.
+/// The last snapshot of each of these periods is kept.
 ///
-/// As in restic, only periods with a snapshot count, so neither an outage nor a wrong clock empties a repository.
+/// As in restic, only periods with a snapshot count, so neither an outage nor a wrong clock empties
+/// a repository.
 const PERIODS: [(u64, usize); 3] = [(1, 6), (HOUR_MS, 24), (24 * HOUR_MS, 7)];
 
 /// The number of snapshots from before a deploy that are kept.
@@ -26,7 +27,8 @@ const SIZE_DROPS_KEPT: usize = 3;
 /// How long snapshots are kept after their volume was deleted, or got another owner or standby.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The circumstances under which [`expire_snapshots`] decides about the snapshots of one repository.
+/// The circumstances under which [`expire_snapshots`] decides about the snapshots of one
+/// repository.
 #[derive(Debug, Clone, Default)]
 pub struct RetentionInput {
     /// The current time, against which the age of snapshots is measured.
@@ -35,7 +37,8 @@ pub struct RetentionInput {
     pub needed: BTreeSet<String>,
 }
 
-/// Returns whether a snapshot is so old that it expires unless one of its volumes is [`RetentionInput::needed`].
+/// Returns whether a snapshot is so old that it expires unless one of its volumes is
+/// [`RetentionInput::needed`].
 pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
     now.since(snapshot.current_at) >= GRACE
 }
@@ -77,7 +80,8 @@ pub fn unreplaced_copies(
 
 /// Removes the expired entries from `snapshots`, which are ordered oldest first.
 ///
-/// Forks, manual snapshots and the data that a restore has saved never expire. Only a user deletes those.
+/// Forks, manual snapshots and the data that a restore has saved never expire. Only a user deletes
+/// those.
 pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &RetentionInput) {
     let is_recent = |snapshot: &Snapshot| !is_past_grace(snapshot, retention.now);
     let is_needed = |name: &String| retention.needed.contains(name);
@@ -111,8 +115,8 @@ pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &RetentionInpu
     });
     kept.extend(shrunk.take(SIZE_DROPS_KEPT).flatten().map(|(index, _)| *index));
 
-    // Keep the latest snapshot of each volume, even if later snapshots lack that volume. A damaged snapshot does
-    // not replace an older snapshot.
+    // Keep the latest snapshot of each volume, even if later snapshots lack that volume. A damaged
+    // snapshot does not replace an older snapshot.
     let mut covered = BTreeSet::new();
     for &(index, snapshot) in &live {
         let mut names = snapshot.volumes.keys().filter(|name| !covered.contains(name));

@@ -48,7 +48,8 @@ struct Assessment<'a> {
     problems: Vec<Problem>,
 }
 
-/// Returns the replication status of each replicated volume of an app, and the problems to show to the user.
+/// Returns the replication status of each replicated volume of an app, and the problems to show to
+/// the user.
 pub fn assess_replication(
     (app, record): (&str, &AppRecord),
     members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
@@ -112,7 +113,8 @@ impl<'a> Assessment<'a> {
         let failover = self.check_failover(group);
 
         let status = |volume: &AppVolume| {
-            // A copy on the owner counts only if the owner is its own standby, because there is no other member.
+            // A copy on the owner counts only if the owner is its own standby, because there is no
+            // other member.
             let counts = |repository: &&RepositoryReport| {
                 repository.holder != group.owner || standbys.contains(&repository.holder)
             };
@@ -191,7 +193,8 @@ impl<'a> Assessment<'a> {
         }
     }
 
-    /// Returns the problem of a volume whose owner is unreachable, with the remedy that loses the fewest writes.
+    /// Returns the problem of a volume whose owner is unreachable, with the remedy that loses the
+    /// fewest writes.
     fn recovery_problem(
         &self,
         volume: &AppVolume,
@@ -243,7 +246,8 @@ impl<'a> Assessment<'a> {
         Some(format!("{holder} has a {kind} from {time}"))
     }
 
-    /// Records a problem if the copy on `standby` is late or replication to it fails. Returns whether the copy is late.
+    /// Records a problem if the copy on `standby` is late or replication to it fails. Returns
+    /// whether the copy is late.
     fn check_standby(
         &mut self,
         group: &VolumeGroup,
@@ -338,7 +342,8 @@ impl<'a> Assessment<'a> {
         }
     }
 
-    /// Explains why the owner's snapshots lack all or a part of `volume`. Returns `None` if nothing is wrong.
+    /// Explains why the owner's snapshots lack all or a part of `volume`. Returns `None` if nothing
+    /// is wrong.
     fn left_out_problem(
         &self,
         volume: &AppVolume,
@@ -431,7 +436,8 @@ impl<'a> Assessment<'a> {
         }
     }
 
-    /// Records the problems with forks, with damaged named snapshots, and with the repositories themselves.
+    /// Records the problems with forks, with damaged named snapshots, and with the repositories
+    /// themselves.
     fn check_repositories(&mut self) {
         for repository in self.repositories() {
             for snapshot in &repository.snapshots {

@@ -1,4 +1,5 @@
-//! Tests of replication, retention, recovery and failover, with an app `shop` that has one replicated volume.
+//! Tests of replication, retention, recovery and failover, with an app `shop` that has one
+//! replicated volume.
 
 use raptor_model::{AppIntent, AppObservations, DataOwnership};
 use std::sync::Arc;
@@ -86,7 +87,8 @@ fn member(number: u64, role: Role) -> MemberAttributes {
     MemberAttributes { id: node(number), name, role, labels: [].into() }
 }
 
-/// Returns [`shop`] after `shop_db` has changed its owner. Each change is `(epoch, old owner, new owner)`.
+/// Returns [`shop`] after `shop_db` has changed its owner. Each change is
+/// `(epoch, old owner, new owner)`.
 fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     let first = Generation {
         epoch: 0,
@@ -249,7 +251,8 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }
 
-/// Returns the problems that `status` shows at `minute`. Without a report, the owner `a` is unreachable since 14:07.
+/// Returns the problems that `status` shows at `minute`. Without a report, the owner `a` is
+/// unreachable since 14:07.
 fn problems(
     own: Option<OwnerReplicationReport>,
     snapshots: Vec<Snapshot>,
@@ -498,7 +501,8 @@ fn history_thins_out_and_keeps_what_an_operator_must_decide_on() {
     let count = |snapshots: &[Snapshot], kind| {
         snapshots.iter().filter(|snapshot| snapshot.kind == kind).count()
     };
-    // The newest snapshot counts for all three periods, and yesterday's last snapshot is also an hourly snapshot.
+    // The newest snapshot counts for all three periods, and yesterday's last snapshot is also an
+    // hourly snapshot.
     assert_eq!(count(&snapshots, SnapshotKind::Scheduled), 6 + 23 + 5);
     assert_eq!(count(&snapshots, SnapshotKind::BeforeDeploy), 5);
 

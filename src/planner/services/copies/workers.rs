@@ -1,7 +1,8 @@
 //! Decides which snapshots a full member accepts from a worker (decision 46).
 //!
-//! Restores and recoveries choose a snapshot by its volumes, epoch, kind and name. The member that keeps the
-//! repository therefore checks these against the document before the snapshot enters its catalog.
+//! Restores and recoveries choose a snapshot by its volumes, epoch, kind and name. The member that
+//! keeps the repository therefore checks these against the document before the snapshot enters its
+//! catalog.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ const ID_DIGITS: usize = 64;
 /// The number of hexadecimal digits in the hash of a volume's content.
 const CONTENT_DIGITS: usize = 32;
 
-/// The most forks that a worker's repository may have. The same limit applies to snapshots from before a restore.
+/// The most forks that a worker's repository may have. The same limit applies to snapshots from
+/// before a restore.
 const SET_ASIDE_MAX: usize = 10;
 
 /// The reason why a full member rejects a worker's upload.
@@ -46,8 +48,8 @@ pub enum UploadError {
     TooMany,
 }
 
-/// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
-/// repositories.
+/// Returns the members to which a worker may send snapshots of an app. Only the full members among
+/// them keep repositories.
 pub fn destinations_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
     let standbys = record.ownership.standbys.values().flatten();
     standbys.chain(record.ownership.volumes.values()).copied().collect()
@@ -71,7 +73,8 @@ impl WorkerUpload<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the holder has no part in the app's data, or if the worker has never owned any of that data.
+    /// Fails if the holder has no part in the app's data, or if the worker has never owned any of
+    /// that data.
     pub fn check_access(&self) -> Result<(), UploadError> {
         if !destinations_for_workers(self.record).contains(&self.holder) {
             return Err(UploadError::WrongDestination);
@@ -125,12 +128,13 @@ impl WorkerUpload<'_> {
         Ok(())
     }
 
-    /// Checks a snapshot that the worker adds to a repository which already has the snapshots `known`.
+    /// Checks a snapshot that the worker adds to a repository which already has the snapshots
+    /// `known`.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::check_snapshot`], or if the worker already has too many forks or snapshots from before a
-    /// restore. Those never expire.
+    /// Fails like [`Self::check_snapshot`], or if the worker already has too many forks or
+    /// snapshots from before a restore. Those never expire.
     pub fn check_addition(
         &self,
         snapshot: &Snapshot,
@@ -162,8 +166,8 @@ impl WorkerUpload<'_> {
 
     /// Returns whether the name of `snapshot` is valid for its kind.
     ///
-    /// Forks and snapshots from before a restore must be named `KIND-WORKER-TIME`, so that they cannot pass for
-    /// another member's snapshots.
+    /// Forks and snapshots from before a restore must be named `KIND-WORKER-TIME`, so that they
+    /// cannot pass for another member's snapshots.
     fn has_valid_name(&self, snapshot: &Snapshot) -> bool {
         let kind = match snapshot.kind {
             SnapshotKind::Scheduled => return snapshot.name.is_empty(),

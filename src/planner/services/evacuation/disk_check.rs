@@ -1,5 +1,6 @@
-//! Decides when the disk of an unreachable machine must be read before the machine is destroyed, and what its
-//! data notes mean (decision 45). Removal commands and scaling rules share these decisions.
+//! Decides when the disk of an unreachable machine must be read before the machine is destroyed,
+//! and what its data notes mean (decision 45). Removal commands and scaling rules share these
+//! decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use raptor_model::{
 use crate::services::evacuation::VolumeListing;
 use crate::services::volumes::{can_have_copies, data_name};
 
-/// The state of the original volumes, which shows whether the snapshots on a machine are only spare copies.
+/// The state of the original volumes, which shows whether the snapshots on a machine are only spare
+/// copies.
 #[derive(Debug, Clone, Default)]
 pub struct OriginalVolumes {
     /// All apps, including removed apps.
@@ -29,7 +31,8 @@ impl OriginalVolumes {
     }
 }
 
-/// A check of whether an unreachable machine has data, based on the notes that its agent has left on its disk.
+/// A check of whether an unreachable machine has data, based on the notes that its agent has left
+/// on its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCheck {
     statuses: BTreeMap<NodeId, Status>,
@@ -41,7 +44,8 @@ pub struct DiskCheck {
 }
 
 impl DiskCheck {
-    /// Prepares the check of `machine`, or returns `None` if it needs no check. `statuses` must have all members.
+    /// Prepares the check of `machine`, or returns `None` if it needs no check. `statuses` must
+    /// have all members.
     pub fn of(
         machine: &MachineRecord,
         statuses: &BTreeMap<NodeId, Status>,
@@ -63,7 +67,8 @@ impl DiskCheck {
         Some(Self { statuses: statuses.clone(), unaffected, accepts_unreadable_disk: false })
     }
 
-    /// Returns whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
+    /// Returns whether destroying the machine may lose data. `notes` is `None` if the driver cannot
+    /// read the disk.
     pub fn finds_data(&self, notes: Option<&[DataMarker]>, originals: &OriginalVolumes) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
@@ -105,7 +110,8 @@ impl DiskCheck {
 
 /// Returns whether `machine` may have received data on the other side of a network partition.
 ///
-/// Such a machine may only be destroyed if its disk turns out to have no data. `statuses` must have all members.
+/// Such a machine may only be destroyed if its disk turns out to have no data. `statuses` must have
+/// all members.
 pub(super) fn needs_disk_check(
     machine: &MachineRecord,
     statuses: &BTreeMap<NodeId, Status>,
@@ -136,7 +142,8 @@ pub(super) fn needs_disk_check(
 pub fn may_run_unseen(node: NodeId, status: Status, machines: &MachineRecords) -> bool {
     match status {
         Status::Alive => false,
-        // After a restart of the asking agent, this status also covers old members that it has not seen since.
+        // After a restart of the asking agent, this status also covers old members that it has not
+        // seen since.
         Status::Booting => !machines
             .values()
             .any(|machine| machine.node == Some(node) && machine.lifecycle.claim.is_some()),
@@ -154,7 +161,8 @@ pub struct UnreachableMember {
 }
 
 impl UnreachableMember {
-    /// Returns whether this member may have put data on `machine`: it runs there, or may have completed its creation.
+    /// Returns whether this member may have put data on `machine`: it runs there, or may have
+    /// completed its creation.
     pub fn may_have_used(
         self,
         machine: &MachineRecord,
@@ -166,7 +174,8 @@ impl UnreachableMember {
         }
         let Some(claim) = &machine.lifecycle.claim else { return machine.node.is_none() };
 
-        // A member learns of a machine from its request, or adopts it after the driver has listed it for a while.
+        // A member learns of a machine from its request, or adopts it after the driver has listed
+        // it for a while.
         let age = now.since(machine.created_at);
         let knows_request = claim.claimant == self.node || self.unreachable_for <= age;
         knows_request || age >= Duration::from_millis(limits.adopt_after_ms)

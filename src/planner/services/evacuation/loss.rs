@@ -28,7 +28,8 @@ pub struct Loss {
 pub enum LossReason {
     /// The member does not respond, or was evicted.
     Unreachable,
-    /// The member does not respond, and may have received data that no reachable member has heard of.
+    /// The member does not respond, and may have received data that no reachable member has heard
+    /// of.
     StaleDocument,
     /// The member responds, but could not list all of its volumes.
     Unlisted,
@@ -41,10 +42,11 @@ pub enum LossReason {
     Unused,
     /// The volume was recovered elsewhere, and the member's later writes are not known to be saved.
     FormerOwner,
-    /// The original is unavailable, and no member that stays is known to have an equally recent copy.
+    /// The original is unavailable, and no member that stays is known to have an equally recent
+    /// copy.
     LastCopy,
-    /// Like [`Self::LastCopy`], but no service mounts the volume, so the remedy is `volume restore` instead of
-    /// `volume recover`.
+    /// Like [`Self::LastCopy`], but no service mounts the volume, so the remedy is `volume restore`
+    /// instead of `volume recover`.
     LastCopyOfUnusedVolume,
     /// The member has owned the volume before, and the current files are unavailable.
     LastFiles,

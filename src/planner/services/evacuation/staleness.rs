@@ -1,7 +1,7 @@
 //! Decides when the document is no proof that an unreachable member holds nothing (decision 45).
 //!
-//! There is no quorum, so members that are unreachable now may have deployed or moved data among themselves.
-//! Removal plans and scaling rules share this decision.
+//! There is no quorum, so members that are unreachable now may have deployed or moved data among
+//! themselves. Removal plans and scaling rules share this decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +38,8 @@ impl ClusterReachability<'_> {
             }
         }
 
-        // A standby and a witness suffice for a failover, however many others are reachable. An evicted witness may
-        // not know of its eviction.
+        // A standby and a witness suffice for a failover, however many others are reachable. An
+        // evicted witness may not know of its eviction.
         let mut found = BTreeSet::new();
         for (_, grantors) in apps.values().flat_map(|app| app.possible_grantors()) {
             if unreachable.contains(&grantors.standby)
@@ -74,8 +74,8 @@ impl ClusterReachability<'_> {
 
     /// Returns whether two thirds of the full members are reachable.
     ///
-    /// A simple majority is not enough, because a minority becomes a majority by replacing the missing machines,
-    /// without learning anything.
+    /// A simple majority is not enough, because a minority becomes a majority by replacing the
+    /// missing machines, without learning anything.
     fn has_clear_majority(&self, unreachable: &BTreeSet<NodeId>) -> bool {
         let count_full = |nodes: &BTreeSet<NodeId>| {
             nodes.iter().filter(|node| self.members.get(*node) == Some(&Role::Full)).count()

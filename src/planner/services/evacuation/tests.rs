@@ -37,7 +37,8 @@ fn snapshot(time: u64) -> Snapshot {
     }
 }
 
-/// Returns the removal of `leaving` from three reachable members, which have one volume and a copy on its standby.
+/// Returns the removal of `leaving` from three reachable members, which have one volume and a copy
+/// on its standby.
 fn removing(leaving: &[u64]) -> Departure {
     let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
     let spec =
@@ -409,7 +410,8 @@ fn earlier_snapshot_of_the_same_name_is_no_copy() {
     assert!(!departure.with_snapshot(THIRD, named(1, 1)).plan().is_complete());
 }
 
-/// Returns the members with unknown data, if the cluster consists of the usual three members and `reachable`.
+/// Returns the members with unknown data, if the cluster consists of the usual three members and
+/// `reachable`.
 fn unknown(apps: &AppRecords, reachable: &[u64], unobserved: &[u64]) -> Vec<u64> {
     let usual = [OWNER, STANDBY, THIRD];
     let contact = ClusterReachability {

@@ -8,7 +8,8 @@ use super::*;
 
 const NONE: [&str; 0] = [];
 
-/// A cluster with a service `db` that publishes one port. At first it runs on `nas`, which is behind a router.
+/// A cluster with a service `db` that publishes one port. At first it runs on `nas`, which is
+/// behind a router.
 struct World {
     record: AppRecord,
     old: Option<AppSpec>,
@@ -45,7 +46,8 @@ impl World {
         self.record.observed.nodes.insert("db".to_owned(), [Self::id(name)].into());
     }
 
-    /// Deploys the app, consents to all public ports, and returns the questions that the deploy has asked.
+    /// Deploys the app, consents to all public ports, and returns the questions that the deploy has
+    /// asked.
     fn deploy(&mut self, can_ask: bool) -> Vec<String> {
         let plan =
             plan_exposure(&self.record, self.old.as_ref(), &self.spec, &self.members, can_ask);

@@ -45,7 +45,8 @@ fn move_at(minute: u64) -> DataOrigin {
     DataOrigin::Move { parent: first_generation(), content: minute.to_string() }
 }
 
-/// A removed app whose volume started on member 1, and a repository with three snapshots of that volume.
+/// A removed app whose volume started on member 1, and a repository with three snapshots of that
+/// volume.
 struct Scenario {
     record: AppRecord,
     snapshots: Vec<Snapshot>,

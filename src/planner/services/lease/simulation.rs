@@ -1,8 +1,8 @@
 //! Simulates the lease protocol among an owner and three possible grantors.
 //!
-//! The faults are network partitions, one-way links, delays, reboots, hung agents, changing terms, failovers that fail,
-//! and clocks that drift by 5 %. The old owner must never write after a failover. It never learns of the failover, as
-//! if the partition lasted for ever.
+//! The faults are network partitions, one-way links, delays, reboots, hung agents, changing terms,
+//! failovers that fail, and clocks that drift by 5 %. The old owner must never write after a
+//! failover. It never learns of the failover, as if the partition lasted for ever.
 
 use std::collections::BTreeSet;
 
@@ -359,7 +359,8 @@ impl World {
         })
     }
 
-    /// Heals the network, and returns whether both grantors then give the owner a lease on the wanted terms.
+    /// Heals the network, and returns whether both grantors then give the owner a lease on the
+    /// wanted terms.
     fn recovers(&mut self) -> bool {
         self.cuts.clear();
         self.choose_terms();

@@ -1,7 +1,8 @@
 //! Limits the rate of rescheduling after a mass failure (decision 65).
 //!
-//! Starting all lost tasks at once could overload the survivors until they look dead too. Unlike the eviction limiter
-//! of Kubernetes, this brake never stops rescheduling, because a lone survivor must be able to rebuild every app.
+//! Starting all lost tasks at once could overload the survivors until they look dead too. Unlike
+//! the eviction limiter of Kubernetes, this brake never stops rescheduling, because a lone survivor
+//! must be able to rebuild every app.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +25,8 @@ const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 const REASON: &str = "waiting for its turn, because several members have failed";
 
-/// The recent events that determine whether rescheduling is rate-limited, and which starts count towards the limit.
+/// The recent events that determine whether rescheduling is rate-limited, and which starts count
+/// towards the limit.
 #[derive(Debug, Default)]
 pub struct RescheduleLimitInput {
     /// For how long each member whose tasks are being replaced has been unreachable.

@@ -24,7 +24,8 @@ pub struct DrainForecast {
     pub stopping: BTreeSet<String>,
 }
 
-/// Predicts which services a drain of `sources` does not move, by running the planner as if `moves` were done.
+/// Predicts which services a drain of `sources` does not move, by running the planner as if `moves`
+/// were done.
 pub fn forecast_drain(
     mut views: BTreeMap<String, AppView>,
     mut members: MemberViews,
@@ -65,7 +66,8 @@ pub fn forecast_drain(
     forecast
 }
 
-/// Returns the services that have a task on one of `nodes`. Jobs are left out, because they exit by themselves.
+/// Returns the services that have a task on one of `nodes`. Jobs are left out, because they exit by
+/// themselves.
 fn services_on<'a>(
     view: &'a AppView,
     nodes: &'a BTreeSet<NodeId>,

@@ -1,4 +1,5 @@
-//! Simulates an update in which nothing fails, to show all of its steps for `--dry-run` and for forecasts.
+//! Simulates an update in which nothing fails, to show all of its steps for `--dry-run` and for
+//! forecasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
 /// The time for which simulated tasks have been ready. It is longer than any new task is monitored.
 const READY_TIME: Duration = Duration::from_secs(86_400);
 
-/// The limit on planning rounds in one simulation. An app with a thousand tasks needs a few thousand.
+/// The limit on planning rounds in one simulation. An app with a thousand tasks needs a few
+/// thousand.
 const ROUNDS_MAX: usize = 10_000;
 
 /// Returns all steps of an update in order, assuming that each new task is ready at once.
@@ -28,7 +30,8 @@ pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     steps
 }
 
-/// Changes `views` as if the planner had run until it has nothing left to do. Returns the last plan of each app.
+/// Changes `views` as if the planner had run until it has nothing left to do. Returns the last plan
+/// of each app.
 pub(super) fn simulate_until_settled(
     views: &mut BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -47,7 +50,8 @@ pub(super) fn simulate_until_settled(
     plans
 }
 
-/// Changes `view` as if all steps of `plan` had succeeded. Returns `false` if there was nothing left to do.
+/// Changes `view` as if all steps of `plan` had succeeded. Returns `false` if there was nothing
+/// left to do.
 fn assume_success(view: &mut AppView, plan: &ServicePlan) -> bool {
     view.job_runs.extend(plan.job_runs.clone());
     view.volumes.extend(plan.volumes.clone());
@@ -104,7 +108,8 @@ fn perform(view: &mut AppView, step: &Step) {
     }
 }
 
-/// Completes the stops, drains, starts and job runs that are in progress. Returns `false` if there are none.
+/// Completes the stops, drains, starts and job runs that are in progress. Returns `false` if there
+/// are none.
 fn pass_time(view: &mut AppView) -> bool {
     let count = view.tasks.len();
     view.tasks.retain(|task| task.state != TaskState::Stopping);

@@ -15,8 +15,8 @@ use crate::services::plan::{Step, jobs};
 /// An update fails if a new task restarts this many times before it is ready.
 const RESTARTS_MAX: u32 = 3;
 
-/// An app's first deploy fails if a task restarts this many times before it is ready. This limit is higher than for
-/// an update, because services often wait for each other by exiting and restarting.
+/// An app's first deploy fails if a task restarts this many times before it is ready. This limit is
+/// higher than for an update, because services often wait for each other by exiting and restarting.
 const FIRST_RESTARTS_MAX: u32 = 5;
 
 /// The longest delay before Docker restarts a container.
@@ -43,7 +43,8 @@ pub(super) fn find(
         failure: AttemptFailure { service: name.to_owned(), reason },
     };
 
-    // A rollback would stop a spared task. A first revision is not rolled back, unless it replaces a Compose project.
+    // A rollback would stop a spared task. A first revision is not rolled back, unless it replaces
+    // a Compose project.
     let spared: Vec<&TaskView> =
         view.tasks.iter().filter(|task| is_protected_from_stop(view, task)).collect();
     let is_held_back = !spared.is_empty() && (view.last_good.is_some() || view.takeover.is_some());
@@ -53,7 +54,8 @@ pub(super) fn find(
         let found = match target.job {
             Some(JobKind::Scheduled) => None,
             Some(_) => jobs::explain_failure(view, members, name),
-            // A service that is the same in the last good revision shows nothing about the new revision.
+            // A service that is the same in the last good revision shows nothing about the new
+            // revision.
             None if !view.needs_new_tasks(name) => None,
             None => view
                 .current_tasks(name)
@@ -90,9 +92,11 @@ pub(super) fn find(
     Some(Step::Fail { attempt: view.desired.clone(), task: None, failure: obstacle? })
 }
 
-/// Returns whether `task` must not be stopped although it is not ready, because it may be migrating a database.
+/// Returns whether `task` must not be stopped although it is not ready, because it may be migrating
+/// a database.
 ///
-/// This applies to a new task that runs, has data, and fails only a check that the Compose file did not ask for.
+/// This applies to a new task that runs, has data, and fails only a check that the Compose file did
+/// not ask for.
 pub(super) fn is_protected_from_stop(view: &AppView, task: &TaskView) -> bool {
     let Some(target) = view.service(&task.service) else { return false };
     target.has_data
@@ -104,7 +108,8 @@ pub(super) fn is_protected_from_stop(view: &AppView, task: &TaskView) -> bool {
         && matches!(task.state, TaskState::Unready { .. })
 }
 
-/// Explains how the task of a server shows that its revision does not work. Returns `None` if it may still work.
+/// Explains how the task of a server shows that its revision does not work. Returns `None` if it
+/// may still work.
 fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<String> {
     let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
     let is_spared = is_protected_from_stop(view, task);
@@ -142,8 +147,8 @@ fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Op
 
 /// Returns the number of restarts of `task` at which the attempt fails.
 ///
-/// The limit is 1 if the old task is already stopped and the dependencies were ready, because each further try
-/// prolongs the outage.
+/// The limit is 1 if the old task is already stopped and the dependencies were ready, because each
+/// further try prolongs the outage.
 fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 {
     let was_ready_before = |need: &ServiceDependency| {
         let Some(other) = view.service(&need.service).filter(|other| other.job.is_none()) else {
@@ -169,21 +174,24 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
 
 /// Returns whether `task` may be failing only because its dependency `need` was not ready in time.
 ///
-/// That is so if the same deploy starts the dependency, and `task` has not had a chance to start since the dependency
-/// became ready. If the dependency never becomes ready, its own failure ends the attempt.
+/// That is so if the same deploy starts the dependency, and `task` has not had a chance to start
+/// since the dependency became ready. If the dependency never becomes ready, its own failure ends
+/// the attempt.
 fn may_be_caused_by_dependency(view: &AppView, need: &ServiceDependency, task: &TaskView) -> bool {
     let is_starting = view.service(&need.service).is_some_and(|other| {
         other.job.is_none() && other.replicas > 0 && other.on_failure != FailureAction::Continue
     }) && view.needs_new_tasks(&need.service);
     is_starting
         && ready_for(view, &need.service).is_none_or(|lasted| {
-            // The delay before a restart is never longer than the time for which the task has been failing.
+            // The delay before a restart is never longer than the time for which the task has been
+            // failing.
             let head_start = task.age.saturating_sub(lasted);
             !head_start.is_zero() && lasted < head_start.min(RESTART_DELAY_MAX) + START_TIME
         })
 }
 
-/// Returns the longest time for which a current task of `service` has been ready, or `None` if no task is ready.
+/// Returns the longest time for which a current task of `service` has been ready, or `None` if no
+/// task is ready.
 fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
     let lasted = |task: &TaskView| match task.state {
         TaskState::Ready { lasted } => Some(lasted),
@@ -192,7 +200,8 @@ fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
     view.current_tasks(service).filter_map(lasted).max()
 }
 
-/// Explains why a changed service cannot run on the member that has its data. Returns `None` if it can.
+/// Explains why a changed service cannot run on the member that has its data. Returns `None` if it
+/// can.
 fn misplaced_data(
     view: &AppView,
     members: &MemberViews,

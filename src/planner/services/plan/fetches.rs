@@ -1,7 +1,9 @@
-//! Keeps a task running until the member of its successor has the image and the files (decision 49).
+//! Keeps a task running until the member of its successor has the image and the files (decision
+//! 49).
 //!
-//! A successor that starts first fetches them by itself. Every part of a plan that stops something *before* its
-//! successor starts must pass the [`FetchGate`]. So must a start on a stand-in; see [`super::stand_ins`].
+//! A successor that starts first fetches them by itself. Every part of a plan that stops
+//! something *before* its successor starts must pass the [`FetchGate`]. So must a start on a
+//! stand-in; see [`super::stand_ins`].
 
 use raptor_model::AttemptFailure;
 use std::collections::BTreeSet;
@@ -30,7 +32,8 @@ struct PendingFetch<'a> {
     state: Option<&'a FetchState>,
 }
 
-/// Delays stops and starts until the necessary images and files are fetched, and collects those fetches for one plan.
+/// Delays stops and starts until the necessary images and files are fetched, and collects those
+/// fetches for one plan.
 pub(super) struct FetchGate<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
@@ -88,15 +91,16 @@ impl<'a> FetchGate<'a> {
         is_fetched
     }
 
-    /// Returns true if a failed fetch blocks `service`, and the deploy goes on without that service.
+    /// Returns true if a failed fetch blocks `service`, and the deploy goes on without that
+    /// service.
     pub(super) fn is_stuck(&self, service: &str) -> bool {
         let mut own = self.awaited.iter().filter(|awaited| awaited.blocked == service);
         own.any(|awaited| matches!(awaited.state, Some(FetchState::Failed { .. })))
             && !self.fails_deploy(service)
     }
 
-    /// Adds the fetch steps and the reasons for waiting to `plan`. Returns a failure if a failed fetch
-    /// fails the deploy.
+    /// Adds the fetch steps and the reasons for waiting to `plan`. Returns a failure if a failed
+    /// fetch fails the deploy.
     pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<AttemptFailure> {
         let mut failure = None;
         for awaited in &self.awaited {
@@ -139,8 +143,8 @@ impl<'a> FetchGate<'a> {
         failure
     }
 
-    /// Returns true if the member of `successor` has its image and files. Otherwise records that the service
-    /// `blocked` waits for that fetch.
+    /// Returns true if the member of `successor` has its image and files. Otherwise records that
+    /// the service `blocked` waits for that fetch.
     fn require(&mut self, blocked: &'a str, successor: UnstartedTask<'a>) -> bool {
         let state = self.view.fetch_state(successor.service, successor.slot, successor.node);
         if state == Some(&FetchState::Done) {
@@ -154,8 +158,8 @@ impl<'a> FetchGate<'a> {
     /// Like [`Self::require`], for the first replica of `service`, which starts later in the
     /// update.
     ///
-    /// Returns true if nothing has to wait for that fetch. `fallback` is the member to assume if no placement can be
-    /// predicted.
+    /// Returns true if nothing has to wait for that fetch. `fallback` is the member to assume if no
+    /// placement can be predicted.
     fn require_service(
         &mut self,
         blocked: &'a str,
@@ -181,7 +185,8 @@ impl<'a> FetchGate<'a> {
 
     /// Returns the services that must start before the outage of `stopped` is over.
     ///
-    /// These are `stopped` itself, its unmet dependencies, such as migrations, and the services that share its network.
+    /// These are `stopped` itself, its unmet dependencies, such as migrations, and the services
+    /// that share its network.
     fn services_in_outage(&self, stopped: &'a str) -> BTreeSet<&'a str> {
         let mut found = BTreeSet::new();
         let mut queue = vec![stopped];

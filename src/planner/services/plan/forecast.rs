@@ -40,7 +40,8 @@ pub struct AppForecast {
     pub lose_copies: BTreeSet<String>,
 }
 
-/// The members on which a service runs once the survivors have taken over, before any new machine has joined.
+/// The members on which a service runs once the survivors have taken over, before any new machine
+/// has joined.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceForecast {
     /// The name of the app.
@@ -66,7 +67,8 @@ pub struct VolumeForecast {
     pub owner: Option<Name>,
     /// The newest copy that survives, or `None` if no copy does.
     pub copy: Option<SurvivingCopy>,
-    /// The standby that takes over automatically. If this is `None`, the volume waits for `raptor volume recover`.
+    /// The standby that takes over automatically. If this is `None`, the volume waits for
+    /// `raptor volume recover`.
     pub fails_over_to: Option<Name>,
     /// An explanation for the user, if a recovery alone would not bring the volume's services back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -85,7 +87,8 @@ pub struct SurvivingCopy {
 }
 
 impl Outage<'_> {
-    /// Predicts the effects of the outage, by running the planner without the dead members until it has nothing to do.
+    /// Predicts the effects of the outage, by running the planner without the dead members until it
+    /// has nothing to do.
     pub fn forecast(&self) -> AppForecast {
         let mut views = self.views.clone();
         for view in views.values_mut() {
@@ -159,7 +162,8 @@ impl Outage<'_> {
         volumes
     }
 
-    /// Explains why no survivor could run one of the `services` of `app`. Returns `None` if all of them could run.
+    /// Explains why no survivor could run one of the `services` of `app`. Returns `None` if all of
+    /// them could run.
     fn recovery_obstacle(&self, app: &str, services: &[String]) -> Option<String> {
         let view = self.views.get(app)?;
         let mut survivors = self.members.clone();
@@ -184,7 +188,8 @@ impl Outage<'_> {
         names
     }
 
-    /// Predicts the fate of an app's data on the dead members. Volumes that fail over get their new owner in `view`.
+    /// Predicts the fate of an app's data on the dead members. Volumes that fail over get their new
+    /// owner in `view`.
     fn volumes(
         &self,
         app: &str,
@@ -256,7 +261,8 @@ impl Outage<'_> {
         volumes
     }
 
-    /// Returns the standby that would take over automatically. That needs both the standby and the witness to survive.
+    /// Returns the standby that would take over automatically. That needs both the standby and the
+    /// witness to survive.
     fn successor(
         &self,
         record: &AppRecord,

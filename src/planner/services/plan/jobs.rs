@@ -1,8 +1,8 @@
 //! Plans the runs of jobs.
 //!
-//! The document, not a task, says whether a job has run. A trigger asks for one run, and the run is recorded with its
-//! member before its task starts. The earlier tasks of the slot are removed before that, so any task in that slot on
-//! that member belongs to the recorded run.
+//! The document, not a task, says whether a job has run. A trigger asks for one run, and the run is
+//! recorded with its member before its task starts. The earlier tasks of the slot are removed
+//! before that, so any task in that slot on that member belongs to the recorded run.
 
 use std::time::Duration;
 
@@ -19,10 +19,12 @@ use crate::services::plan::view::{
 };
 use crate::services::plan::{BlockedService, Progress, ServicePlan, Step};
 
-/// How long a job with `restart: on-failure` may keep failing, for example while its database starts.
+/// How long a job with `restart: on-failure` may keep failing, for example while its database
+/// starts.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// Returns when the job `service` was triggered, or `None` if it has no trigger for the target revision.
+/// Returns when the job `service` was triggered, or `None` if it has no trigger for the target
+/// revision.
 fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
     let trigger = view.job_triggers.get(service)?;
     if trigger.revision == *view.target_revision() { Some(trigger.at) } else { None }
@@ -49,12 +51,14 @@ fn task_of<'a>(view: &'a AppView, service: &str, slot: u32, run: &JobRun) -> Opt
     tasks.find(|task| task.service == service && task.slot == slot && task.node == run.node)
 }
 
-/// Returns whether `task` belongs to a job run that is in progress. Only a user may stop such a task.
+/// Returns whether `task` belongs to a job run that is in progress. Only a user may stop such a
+/// task.
 pub(super) fn is_active(view: &AppView, task: &TaskView) -> bool {
     run_of(view, task).is_some_and(|run| run.state.is_active())
 }
 
-/// Compares the recorded job runs with the tasks that members report, and returns the runs whose state has changed.
+/// Compares the recorded job runs with the tasks that members report, and returns the runs whose
+/// state has changed.
 pub(super) fn changed_runs(view: &AppView, members: &MemberViews) -> JobRuns {
     let mut changed = JobRuns::new();
     for (key @ (service, slot), run) in &view.job_runs {
@@ -73,13 +77,15 @@ fn next_state(
     slot: u32,
     run: &JobRun,
 ) -> JobState {
-    // Another coordinator may have removed the reported task, and then recorded a new run of the same job.
+    // Another coordinator may have removed the reported task, and then recorded a new run of the
+    // same job.
     if view.unconfirmed_reports.contains(&run.node) {
         return run.state;
     }
 
     let target = view.service(service);
-    // An outdated report may still show the task of the previous run, whose success says nothing about this run.
+    // An outdated report may still show the task of the previous run, whose success says nothing
+    // about this run.
     let task = task_of(view, service, slot, run).filter(|task| {
         !view.outdated_reports.contains(&run.node)
             || target.is_none_or(|target| target.fingerprint == task.fingerprint)
@@ -136,7 +142,8 @@ fn next_state(
 
 /// Returns whether a rollback or a later deploy has withdrawn a run before it was seen to begin.
 fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
-    // The trigger of a schedule is gone after a minute, and its run may still be fetching the image.
+    // The trigger of a schedule is gone after a minute, and its run may still be fetching the
+    // image.
     let is_scheduled =
         view.service(service).is_some_and(|target| target.job == Some(JobKind::Scheduled));
     run.state == JobState::Pending && !is_scheduled && run.trigger != trigger(view, service)
@@ -144,9 +151,9 @@ fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
 
 /// Asks members to cancel the tasks of withdrawn runs.
 ///
-/// The process may have started since the last report, and a migration must not be interrupted, so the member
-/// decides. The run stays active until the member reports [`ProgramState::Cancelled`]. Its task is then stopped like
-/// that of any finished run.
+/// The process may have started since the last report, and a migration must not be interrupted, so
+/// the member decides. The run stays active until the member reports [`ProgramState::Cancelled`].
+/// Its task is then stopped like that of any finished run.
 pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
     for ((service, slot), run) in &view.job_runs {
         if is_withdrawn(view, service, run)
@@ -158,8 +165,8 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
     }
 }
 
-/// Records a service as a job in `plan` if all its tasks have exited with status 0, although it was not
-/// declared as one.
+/// Records a service as a job in `plan` if all its tasks have exited with status 0, although it was
+/// not declared as one.
 pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
     let view = index.view;
     for (name, target) in view.revisions.values().flatten() {
@@ -177,7 +184,8 @@ pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePl
         plan.observed_jobs.insert(name.clone());
         for task in tasks {
             let run = JobRun {
-                // This may be the trigger of the last good revision. A rollback would otherwise run the job again.
+                // This may be the trigger of the last good revision. A rollback would otherwise run
+                // the job again.
                 trigger: view.job_triggers.get(name).map(|trigger| trigger.at),
                 node: task.node,
                 state: JobState::Succeeded,
@@ -192,7 +200,8 @@ pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePl
 
 /// Explains why the server `name` must wait for a running job. Returns `None` if it need not wait.
 ///
-/// The server waits if it was itself a job until now, or if its update would stop a task on which the job depends.
+/// The server waits if it was itself a job until now, or if its update would stop a task on which
+/// the job depends.
 pub(super) fn wait_reason(
     tasks: &TaskIndex<'_>,
     name: &str,
@@ -231,7 +240,8 @@ pub(super) fn is_dependency_met(view: &AppView, need: &ServiceDependency) -> boo
         || (runs.len() >= replicas as usize && runs.iter().all(is_enough))
 }
 
-/// Adds the steps that are due for a job to `plan`, and returns whether the deploy must still wait for the job.
+/// Adds the steps that are due for a job to `plan`, and returns whether the deploy must still wait
+/// for the job.
 pub(super) fn plan<'a>(
     job: &Rollout<'a>,
     kind: JobKind,
@@ -297,7 +307,8 @@ pub(super) fn plan<'a>(
             let task = task_of(view, name, place.slot, run);
             let must_start = run.state == JobState::Pending && !is_withdrawn(view, name, run);
             if must_start && task.is_none() && is_member_reachable(job.members, run) {
-                // The order has not arrived. It is repeated only to the same member, so that the job cannot run twice.
+                // The order has not arrived. It is repeated only to the same member, so that the
+                // job cannot run twice.
                 plan.steps.push(Step::Start {
                     service: name.to_owned(),
                     slot: place.slot,
@@ -307,7 +318,8 @@ pub(super) fn plan<'a>(
             }
             if trigger.is_some() && run.state != JobState::Succeeded {
                 has_failed |= !run.state.is_active();
-                // As with a server, a deploy waits for an observed job only until it has started successfully.
+                // As with a server, a deploy waits for an observed job only until it has started
+                // successfully.
                 let has_begun = |task: &TaskView| {
                     task.age >= job.target.monitor && run.state == JobState::Running
                 };
@@ -332,7 +344,8 @@ fn is_lost(view: &AppView, members: &MemberViews, run: &JobRun) -> bool {
     !is_member_reachable(members, run) && !view.outdated_reports.contains(&run.node)
 }
 
-/// Explains why the job `name` cannot succeed in this attempt, and returns the task that shows it, if there is one.
+/// Explains why the job `name` cannot succeed in this attempt, and returns the task that shows it,
+/// if there is one.
 pub(super) fn explain_failure<'a>(
     view: &'a AppView,
     members: &MemberViews,

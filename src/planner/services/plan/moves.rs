@@ -1,4 +1,5 @@
-//! Plans the moves of data between reachable members: which services must move together, and where they can go.
+//! Plans the moves of data between reachable members: which services must move together, and where
+//! they can go.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app,
 pub struct DataMove {
     /// The name of the app.
     pub app: String,
-    /// The app's deploy attempt when the move was planned. A later deploy may need other data, so it aborts the move.
+    /// The app's deploy attempt when the move was planned. A later deploy may need other data, so
+    /// it aborts the move.
     pub attempt: Attempt,
     /// The member that has the data now.
     pub source: NodeId,
@@ -37,7 +39,8 @@ pub struct DataMove {
 }
 
 impl DataMove {
-    /// Returns the volumes to transfer, or `None` if the app was deployed or its data has moved since the planning.
+    /// Returns the volumes to transfer, or `None` if the app was deployed or its data has moved
+    /// since the planning.
     pub fn current_volumes(&self, record: &AppRecord) -> Option<Vec<AppVolume>> {
         let is_owned = |key: &String| record.ownership.volumes.get(key) == Some(&self.source);
         if record.intent.desired != self.attempt || !self.keys.iter().all(is_owned) {
@@ -52,9 +55,11 @@ impl DataMove {
 pub struct MovePlan {
     /// The moves to perform.
     pub moves: Vec<DataMove>,
-    /// The services whose data cannot move, as `APP/SERVICE`, each with an explanation for the user.
+    /// The services whose data cannot move, as `APP/SERVICE`, each with an explanation for the
+    /// user.
     pub staying: BTreeMap<String, String>,
-    /// The services without data that a drain does not move. This is empty unless the plan is for a drain.
+    /// The services without data that a drain does not move. This is empty unless the plan is for a
+    /// drain.
     #[serde(flatten)]
     pub drain: DrainForecast,
 }
@@ -90,7 +95,8 @@ enum MoveError {
     NoDestination,
 }
 
-/// The reason why a member cannot be the destination of a move. The message follows the member's name.
+/// The reason why a member cannot be the destination of a move. The message follows the member's
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum DestinationError {
     #[error("is unreachable")]
@@ -197,7 +203,8 @@ impl<'a> MovePlanner<'a> {
         !names(one).is_disjoint(&names(other)) || follows(one, other) || follows(other, one)
     }
 
-    /// Adds the move of `unit` to `plan`, or the reason why its services stay. `wanted` is the user's destination.
+    /// Adds the move of `unit` to `plan`, or the reason why its services stay. `wanted` is the
+    /// user's destination.
     fn add(
         &self,
         unit: &MoveGroup<'_>,
@@ -383,7 +390,8 @@ mod tests {
         json!({"target": name, "source": source})
     }
 
-    /// Builds an app whose services mount the given data. All data is on member 1, whose standby is member 3.
+    /// Builds an app whose services mount the given data. All data is on member 1, whose standby is
+    /// member 3.
     fn app(name: &str, services: &[(&str, &[&str])]) -> AppRecord {
         let mounts = |data: &[&str]| data.iter().copied().map(mount).collect::<Vec<_>>();
         let specs: BTreeMap<_, _> =
@@ -416,7 +424,8 @@ mod tests {
         }
     }
 
-    /// Plans the moves of the first app, and returns a line for each move and for each service that stays.
+    /// Plans the moves of the first app, and returns a line for each move and for each service that
+    /// stays.
     fn planned(records: &[AppRecord], members: &MemberViews, service: Option<&str>) -> Vec<String> {
         let spec = |record: &AppRecord| record.current_specs().next().unwrap().clone();
         let apps = records.iter().map(|app| (spec(app).name, app.clone().into())).collect();

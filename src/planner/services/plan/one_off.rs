@@ -28,13 +28,14 @@ pub enum OneOffError {
 
 /// Chooses the member for a one-off task of `service`.
 ///
-/// That is the member with the service's data, or else a member that runs the service, or else the member that a new
-/// replica would get. The returned map has the data that gets its first owner, which must be recorded before the task
-/// starts.
+/// That is the member with the service's data, or else a member that runs the service, or else the
+/// member that a new replica would get. The returned map has the data that gets its first owner,
+/// which must be recorded before the task starts.
 ///
 /// # Errors
 ///
-/// Fails if the service does not exist, is exclusive and already running, or has no member that can run it now.
+/// Fails if the service does not exist, is exclusive and already running, or has no member that can
+/// run it now.
 pub fn place_one_off(
     view: &AppView,
     members: &MemberViews,

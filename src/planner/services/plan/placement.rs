@@ -25,10 +25,11 @@ pub struct MemberView {
     pub labels: Labels,
     /// Whether this is a full member or a worker.
     pub role: Role,
-    /// An id that is equal for all members on one host. See [`crate::computers::HostGroups::representative`].
+    /// An id that is equal for all members on one host. See
+    /// [`crate::computers::HostGroups::representative`].
     pub host: NodeId,
-    /// Whether a rule has created this member inside another member, for lack of a better compute type.
-    /// See [`raptor_model::Lifecycle::stand_in`].
+    /// Whether a rule has created this member inside another member, for lack of a better compute
+    /// type. See [`raptor_model::Lifecycle::stand_in`].
     pub is_stand_in: bool,
     /// Whether the member's own configuration sets `accept.tasks` to false.
     pub rejects_tasks: bool,
@@ -44,9 +45,11 @@ pub struct MemberView {
     pub has_docker: bool,
     /// The member's runtime plug-ins. This is empty until the member has reported.
     pub plugins: BTreeSet<Name>,
-    /// Whether the member's disk is full. It keeps its tasks, and gets only those that no other member can take.
+    /// Whether the member's disk is full. It keeps its tasks, and gets only those that no other
+    /// member can take.
     pub is_disk_full: bool,
-    /// The member's architecture as Docker names it, such as `amd64`. This is empty until the member has reported.
+    /// The member's architecture as Docker names it, such as `amd64`. This is empty until the
+    /// member has reported.
     pub architecture: String,
     /// The member's total memory, or 0 if that is unknown.
     pub memory_bytes: u64,
@@ -60,7 +63,8 @@ pub struct MemberView {
 pub type MemberViews = BTreeMap<NodeId, MemberView>;
 
 impl MemberView {
-    /// Returns whether the placement rules allow the service here, and the member has the runtime and paths it needs.
+    /// Returns whether the placement rules allow the service here, and the member has the runtime
+    /// and paths it needs.
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         (self.has_docker || !target.needs_docker)
             && self.has_plugin_for(target)
@@ -84,7 +88,8 @@ impl MemberView {
         !self.rejects_tasks && target.placement.allows(&member, &self.architecture)
     }
 
-    /// Returns whether the service's image exists for the member's architecture. An unknown architecture matches.
+    /// Returns whether the service's image exists for the member's architecture. An unknown
+    /// architecture matches.
     pub(super) fn supports_image_architecture(&self, target: &ServiceTarget) -> bool {
         let own = self.architecture.as_str();
         let wanted = &target.placement.architectures;
@@ -93,7 +98,8 @@ impl MemberView {
             || wanted.iter().any(|image| is_architecture_compatible(own, image))
     }
 
-    /// Returns whether the member would have the memory that a task reserves if nothing else ran there.
+    /// Returns whether the member would have the memory that a task reserves if nothing else ran
+    /// there.
     fn is_large_enough(&self, target: &ServiceTarget) -> bool {
         self.memory_bytes == 0 || target.reserved_memory_bytes <= self.memory_bytes
     }
@@ -103,7 +109,8 @@ impl MemberView {
     }
 }
 
-/// The number of a service's other replicas that would fail together with one replica. Lower is better.
+/// The number of a service's other replicas that would fail together with one replica. Lower is
+/// better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ColocatedReplicas {
     pub(super) on_host: usize,
@@ -115,16 +122,18 @@ pub(super) fn are_on_same_host(members: &MemberViews, one: NodeId, other: NodeId
     host_of(one) == host_of(other)
 }
 
-/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs its 32-bit form.
+/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs
+/// its 32-bit form.
 pub(crate) fn is_architecture_compatible(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
-/// The number of one app's tasks on a member at which new tasks prefer another member. Below this number, an app's
-/// tasks stay together, because they talk to each other.
+/// The number of one app's tasks on a member at which new tasks prefer another member. Below this
+/// number, an app's tasks stay together, because they talk to each other.
 const NEIGHBOURS_MAX: usize = 20;
 
-/// The members that are still eligible for a task, while the conditions are checked one after the other.
+/// The members that are still eligible for a task, while the conditions are checked one after the
+/// other.
 type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
 
 /// Keeps the candidates that meet a condition. Returns `error` if no candidate is left.
@@ -200,7 +209,8 @@ pub(super) fn able_members<'a>(
     Ok(able)
 }
 
-/// Returns why no member could run a service, or `None` if one could. This is a faster form of [`able_members`].
+/// Returns why no member could run a service, or `None` if one could. This is a faster form of
+/// [`able_members`].
 pub(super) fn why_no_member_is_able(
     members: &MemberViews,
     target: &ServiceTarget,
@@ -222,7 +232,8 @@ pub(super) fn first_active_task_member(view: &AppView, service: &str) -> Option<
 
 /// Returns the member that would run a service if all its current members died.
 ///
-/// Returns `None` if the service is global, is tied to its data or to another service, or fits on no other member.
+/// Returns `None` if the service is global, is tied to its data or to another service, or fits on
+/// no other member.
 pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
     let target = view.service(service)?;
     if target.is_pinned_to_member() || target.is_global || target.network_of.is_some() {
@@ -237,8 +248,8 @@ pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> 
 
 /// Returns the member of each replica of an app, by service and slot.
 ///
-/// A task and its successor count as one replica, so that an update needs no spare capacity. Tasks for which the
-/// revision has no slot are about to stop, and do not count.
+/// A task and its successor count as one replica, so that an update needs no spare capacity. Tasks
+/// for which the revision has no slot are about to stop, and do not count.
 pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
     let mut replicas = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
@@ -253,7 +264,8 @@ pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
     replicas
 }
 
-/// Chooses the members for the new tasks of one plan, and tracks the capacity that its choices use up.
+/// Chooses the members for the new tasks of one plan, and tracks the capacity that its choices use
+/// up.
 #[derive(Clone)]
 pub(super) struct Placer<'a> {
     view: &'a AppView,
@@ -262,11 +274,13 @@ pub(super) struct Placer<'a> {
     added: Vec<(NodeId, &'a str)>,
     /// The service and slot of the replicas on each member, including those that this plan adds.
     replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
-    /// For each service, the members that may have one of its replicas. This index saves a scan of all members.
+    /// For each service, the members that may have one of its replicas. This index saves a scan of
+    /// all members.
     hosts: BTreeMap<&'a str, BTreeSet<NodeId>>,
     /// How many live tasks of the app each member has, including those in `added`.
     task_counts: BTreeMap<NodeId, usize>,
-    /// The members that reserve memory and ports for replicas which are about to move, by service and slot.
+    /// The members that reserve memory and ports for replicas which are about to move, by service
+    /// and slot.
     pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
     /// The first changed service for which no member had capacity, with the reason.
     pub(super) shortage: Option<AttemptFailure>,
@@ -378,9 +392,11 @@ impl<'a> Placer<'a> {
         SuggestedMove { service, destination: self.name_of(destination) }
     }
 
-    /// Returns the member that [`Self::place`] would choose for the next task in a slot, without recording the choice.
+    /// Returns the member that [`Self::place`] would choose for the next task in a slot, without
+    /// recording the choice.
     ///
-    /// Returns `None` for a global service, or if no member has capacity before other tasks have stopped.
+    /// Returns `None` for a global service, or if no member has capacity before other tasks have
+    /// stopped.
     pub(super) fn predict(&self, service: &'a str, slot: u32) -> Option<NodeId> {
         let target = self.view.service(service).filter(|target| !target.is_global)?;
         let replaced: Vec<&TaskView> = self
@@ -399,7 +415,8 @@ impl<'a> Placer<'a> {
         self.reservations.insert(replica, node);
     }
 
-    /// Frees the capacity that a replica occupies or has reserved, before the replica gets a new task.
+    /// Frees the capacity that a replica occupies or has reserved, before the replica gets a new
+    /// task.
     fn release(&mut self, replica: (&'a str, u32)) {
         self.reservations.remove(&replica);
         for replicas in self.replicas.values_mut() {
@@ -429,7 +446,8 @@ impl<'a> Placer<'a> {
 
     /// Returns the members that have `resource`, or get it in this plan.
     ///
-    /// If the resource has no recorded owner itself, the owners of its parent and child directories count.
+    /// If the resource has no recorded owner itself, the owners of its parent and child directories
+    /// count.
     fn owners(&self, resource: &HostResource) -> Vec<NodeId> {
         match self.view.volumes.get(&resource.key()) {
             Some(node) => vec![*node],
@@ -463,7 +481,8 @@ impl<'a> Placer<'a> {
         related.iter().find_map(|resource| self.owners(resource).first().copied())
     }
 
-    /// Returns the member to which `replica` should move from `from`, if that would spread the service more evenly.
+    /// Returns the member to which `replica` should move from `from`, if that would spread the
+    /// service more evenly.
     pub(super) fn rebalance_destination(
         &self,
         replica: (&'a str, u32),
@@ -511,8 +530,8 @@ impl<'a> Placer<'a> {
             }
 
             if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
-                // A deploy fails for this reason, and a move then takes only the data of the last good
-                // revision along. The destination is therefore the member with the added data.
+                // A deploy fails for this reason, and a move then takes only the data of the last
+                // good revision along. The destination is therefore the member with the added data.
                 let good = self.view.last_good_service(service);
                 let is_movable = good.is_some_and(|good| {
                     good.pinning_resources_of(slot).any(|data| data == resource)
@@ -573,7 +592,8 @@ impl<'a> Placer<'a> {
             PlacementError::ReplicaLimit { max_per_member },
         )?;
 
-        // Compose's containers stop before a task starts on their member, but not before a task starts elsewhere.
+        // Compose's containers stop before a task starts on their member, but not before a task
+        // starts elsewhere.
         let preferred = self.view.takeover.or_else(|| self.place_of_related_data(service, target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
             (

@@ -1,7 +1,7 @@
 //! Decides when the move of a service without data is over.
 //!
-//! `service move` only records the destination, and the coordinator removes that record. So a command that is killed
-//! cannot leave the service pinned to one member.
+//! `service move` only records the destination, and the coordinator removes that record. So a
+//! command that is killed cannot leave the service pinned to one member.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use raptor_model::{Name, NodeId};
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, TaskView};
 
-/// The result of a `service move` of a service without data, which ends its entry in [`AppView::moves`].
+/// The result of a `service move` of a service without data, which ends its entry in
+/// [`AppView::moves`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveOutcome {
     /// All replicas serve on the destination.

@@ -1,5 +1,5 @@
-//! Plans the rolling update of one service: starts the missing tasks, and retires the others before or after that,
-//! depending on the update order.
+//! Plans the rolling update of one service: starts the missing tasks, and retires the others before
+//! or after that, depending on the update order.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,7 +30,8 @@ pub(super) struct Rollout<'a> {
     pub(super) tasks: Vec<&'a TaskView>,
     /// The tasks that occupy data or ports of this service, and must stop before it starts.
     pub(super) blocking_tasks: Vec<&'a TaskView>,
-    /// Whether new tasks may start: the dependencies are met, and no takeover is waiting for a fetch.
+    /// Whether new tasks may start: the dependencies are met, and no takeover is waiting for a
+    /// fetch.
     pub(super) can_start: bool,
     pub(super) view: &'a AppView,
     pub(super) members: &'a MemberViews,
@@ -58,7 +59,8 @@ struct Inventory<'a> {
     current: Vec<&'a TaskView>,
     /// The number of `current` tasks that can be relied on.
     working: usize,
-    /// The remaining tasks, which belong to another revision, run on the wrong member, or are surplus.
+    /// The remaining tasks, which belong to another revision, run on the wrong member, or are
+    /// surplus.
     outdated: Vec<&'a TaskView>,
     /// The places without a current task.
     missing: Vec<Place>,
@@ -85,7 +87,8 @@ pub(super) fn next_retirement_step(task: &TaskView) -> Option<Step> {
 }
 
 impl<'a> Rollout<'a> {
-    /// Adds the steps that are due to `plan`. Returns true if all tasks work and no outdated task takes requests.
+    /// Adds the steps that are due to `plan`. Returns true if all tasks work and no outdated task
+    /// takes requests.
     pub(super) fn plan(
         &self,
         placer: &mut Placer<'a>,
@@ -96,7 +99,8 @@ impl<'a> Rollout<'a> {
         let tasks = self.inventory(&leaving);
         plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
 
-        // A renamed service must wait for the data of its old name, whatever order its file asks for.
+        // A renamed service must wait for the data of its old name, whatever order its file asks
+        // for.
         let Replacements { starts, mut retired } =
             if self.target.is_stop_first || !self.blocking_tasks.is_empty() {
                 self.stop_first(&tasks, placer, gate)
@@ -115,8 +119,9 @@ impl<'a> Rollout<'a> {
         plan.steps.extend(retired.into_iter().filter_map(next_retirement_step));
         self.spread(&tasks, placer, gate, plan);
 
-        // During an update, an unhealthy task makes the attempt fail. Afterwards, such a task is stopped, and the next
-        // plan finds its place empty. A running task with data is kept, because it may be repairing that data.
+        // During an update, an unhealthy task makes the attempt fail. Afterwards, such a task is
+        // stopped, and the next plan finds its place empty. A running task with data is kept,
+        // because it may be repairing that data.
         if self.is_accepted() {
             for task in &tasks.current {
                 if let TaskState::Unready { lasted, was_ready: true, has_failed } = task.state
@@ -137,7 +142,8 @@ impl<'a> Rollout<'a> {
                 .any(|task| is_open_to_traffic(task) || task.traffic == DrainState::DrainPending)
     }
 
-    /// Moves one replica away from a host that has several, once the service has no other changes in progress.
+    /// Moves one replica away from a host that has several, once the service has no other changes
+    /// in progress.
     fn spread(
         &self,
         tasks: &Inventory<'a>,
@@ -162,7 +168,8 @@ impl<'a> Rollout<'a> {
         };
         plan.uneven.insert(self.name.to_owned());
 
-        // Ordering the fetch has ended the quiet period, and must not postpone the rest of the move.
+        // Ordering the fetch has ended the quiet period, and must not postpone the rest of the
+        // move.
         let has_begun = self.view.fetch_state(self.name, task.slot, node).is_some();
         if !(self.view.is_quiet || has_begun) || !self.can_start || self.view.is_deploying() {
             return;
@@ -170,7 +177,8 @@ impl<'a> Rollout<'a> {
 
         let place = Place { slot: task.slot, node: Some(node) };
         if !target.is_stop_first {
-            // The next plan finds two tasks in the slot, and keeps the task with fewer replicas beside it.
+            // The next plan finds two tasks in the slot, and keeps the task with fewer replicas
+            // beside it.
             self.plan_starts(&[place], &[], placer, gate, plan);
         } else if self.may_stop_before_successor(task, place, placer, gate)
             && let Some(step) = next_retirement_step(task)
@@ -179,7 +187,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Returns true if `old` may stop now, although the task that will fill `place` has not started.
+    /// Returns true if `old` may stop now, although the task that will fill `place` has not
+    /// started.
     pub(super) fn may_stop_before_successor(
         &self,
         old: &'a TaskView,
@@ -200,7 +209,8 @@ impl<'a> Rollout<'a> {
         gate.may_stop(old, UnstartedTask { service: self.name, slot: place.slot, node }, placer)
     }
 
-    /// Returns whether the data of `task` now belongs to another member, as after a recovery while its member was away.
+    /// Returns whether the data of `task` now belongs to another member, as after a recovery while
+    /// its member was away.
     ///
     /// This is false for a global service, which has separate data on each member.
     fn has_lost_data(&self, task: &TaskView) -> bool {
@@ -252,7 +262,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Returns whether the service runs the same as in the last good revision, so that it is not being updated.
+    /// Returns whether the service runs the same as in the last good revision, so that it is not
+    /// being updated.
     fn is_accepted(&self) -> bool {
         self.good_fingerprint == Some(&self.target.fingerprint)
     }
@@ -282,7 +293,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Returns the places to fill: one for each replica, or one on each eligible member for a global service.
+    /// Returns the places to fill: one for each replica, or one on each eligible member for a
+    /// global service.
     pub(super) fn places(&self) -> Vec<Place> {
         // A global service that a user has stopped has no replicas.
         if !self.target.is_global || self.target.replicas == 0 {
@@ -316,11 +328,12 @@ impl<'a> Rollout<'a> {
         places
     }
 
-    /// Returns the task of the target revision that keeps `place`, or `None` if there is no such task.
+    /// Returns the task of the target revision that keeps `place`, or `None` if there is no such
+    /// task.
     ///
-    /// A place has two tasks while a replica moves, or after a network partition. The task that a user has moved is
-    /// preferred, then the task with fewer replicas beside it, then the task whose member is not flapping, and finally
-    /// the task that has been ready for longer.
+    /// A place has two tasks while a replica moves, or after a network partition. The task that a
+    /// user has moved is preferred, then the task with fewer replicas beside it, then the task
+    /// whose member is not flapping, and finally the task that has been ready for longer.
     fn current_in(&self, place: Place, leaving: &[&TaskView]) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
@@ -343,7 +356,8 @@ impl<'a> Rollout<'a> {
             let may_work = !self.target.is_stop_first
                 && task.state != TaskState::Held
                 && !task.has_given_up(self.target);
-            // A member that was unreachable during a move returns with older tasks, which must not undo the move.
+            // A member that was unreachable during a move returns with older tasks, which must not
+            // undo the move.
             let has_arrived = self.target.moved_to == Some(task.node) && task.is_serving();
             let is_stable = self.members.get(&task.node).is_none_or(|member| !member.is_flapping);
             let placement =
@@ -381,7 +395,8 @@ impl<'a> Rollout<'a> {
             return false;
         }
 
-        // If the same revision has worked before, the member may be at fault. During an update, the revision is blamed.
+        // If the same revision has worked before, the member may be at fault. During an update, the
+        // revision is blamed.
         let fails_here = self.is_accepted() && task.is_failing();
         let may_stay = self
             .members
@@ -404,7 +419,8 @@ impl<'a> Rollout<'a> {
 
     /// Returns the tasks that should leave their member, and for which another member has capacity.
     ///
-    /// The capacity is reserved, because two tasks that stop first could otherwise count on the same memory or port.
+    /// The capacity is reserved, because two tasks that stop first could otherwise count on the
+    /// same memory or port.
     fn reserve_moves(&self, placer: &mut Placer<'a>) -> Vec<&'a TaskView> {
         let mut leaving = Vec::new();
         if !self.tasks.iter().any(|task| self.should_leave(task)) {
@@ -438,7 +454,8 @@ impl<'a> Rollout<'a> {
         leaving
     }
 
-    /// Returns whether `task` is free to move, and is on a drained member or would bring data to a stand-in.
+    /// Returns whether `task` is free to move, and is on a drained member or would bring data to a
+    /// stand-in.
     fn should_leave(&self, task: &TaskView) -> bool {
         let target = self.target;
         let is_wanted = task.fingerprint == target.fingerprint && task.slot <= target.replicas;
@@ -456,7 +473,8 @@ impl<'a> Rollout<'a> {
 
     /// Counts the `current` tasks that can be relied on, so that their predecessors may stop.
     fn count_working(&self, current: &[&TaskView]) -> usize {
-        // The first new task of an update must stay ready for `monitor`. A new service has no old tasks to protect.
+        // The first new task of an update must stay ready for `monitor`. A new service has no old
+        // tasks to protect.
         let is_proven = self.good_fingerprint.is_none()
             || self.is_accepted()
             || current.iter().any(|task| match task.state {
@@ -475,12 +493,14 @@ impl<'a> Rollout<'a> {
         working.count()
     }
 
-    /// Plans the update order `start-first`, in which an old task is retired only once its successor works.
+    /// Plans the update order `start-first`, in which an old task is retired only once its
+    /// successor works.
     fn start_first(&self, tasks: &Inventory<'a>) -> Replacements<'a> {
         let serving = tasks.outdated.iter().filter(|task| task.is_serving()).count();
         let mut starts = Vec::new();
         if self.can_start {
-            // `parallelism` protects the serving tasks. If there are none, all new tasks start at once.
+            // `parallelism` protects the serving tasks. If there are none, all new tasks start at
+            // once.
             let budget = if serving == 0 {
                 usize::MAX
             } else {
@@ -489,8 +509,8 @@ impl<'a> Rollout<'a> {
             starts.extend(tasks.missing.iter().take(budget));
         }
 
-        // Old tasks whose successor already serves are retired first, so that no slot is empty. The highest slots
-        // come next, because scaling down removes those.
+        // Old tasks whose successor already serves are retired first, so that no slot is empty. The
+        // highest slots come next, because scaling down removes those.
         let mut outdated = tasks.outdated.clone();
         outdated.sort_by_key(|old| {
             let has_successor =
@@ -513,15 +533,16 @@ impl<'a> Rollout<'a> {
                 || self.is_abandoned(task)
                 || tasks.working >= tasks.places
             {
-                // An unready task of the last good revision may recover, so it stays until it is replaced.
+                // An unready task of the last good revision may recover, so it stays until it is
+                // replaced.
                 retired.push(task);
             }
         }
         Replacements { starts, retired }
     }
 
-    /// Plans the update order `stop-first`, in which the old task of a place stops before the new task starts,
-    /// because both would use the same data or port.
+    /// Plans the update order `stop-first`, in which the old task of a place stops before the new
+    /// task starts, because both would use the same data or port.
     fn stop_first(
         &self,
         tasks: &Inventory<'a>,
@@ -539,7 +560,8 @@ impl<'a> Rollout<'a> {
             if holders.iter().all(|task| task.is_draining_or_stopping()) {
                 out_of_service += 1;
             }
-            // A stopping task still occupies its data. Its member reports it until none of its processes can run.
+            // A stopping task still occupies its data. Its member reports it until none of its
+            // processes can run.
             let is_free = holders.is_empty() && self.blocking_tasks.is_empty();
             // Without usable data, the attempt to start only reports why the service waits.
             if self.can_start && (is_free || !self.is_data_usable(placer, place.slot)) {
@@ -582,7 +604,8 @@ impl<'a> Rollout<'a> {
         Replacements { starts, retired }
     }
 
-    /// Returns how many more tasks `parallelism` allows to be replaced while `in_progress` replacements are running.
+    /// Returns how many more tasks `parallelism` allows to be replaced while `in_progress`
+    /// replacements are running.
     fn budget(&self, in_progress: usize) -> usize {
         let limit = match self.target.parallelism {
             0 => usize::MAX,
@@ -591,14 +614,15 @@ impl<'a> Rollout<'a> {
         limit.saturating_sub(in_progress)
     }
 
-    /// Returns whether an outdated task is neither ready nor needed for a rollback, like a task of a failed attempt.
+    /// Returns whether an outdated task is neither ready nor needed for a rollback, like a task of
+    /// a failed attempt.
     fn is_abandoned(&self, task: &TaskView) -> bool {
         !matches!(task.state, TaskState::Ready { .. })
             && self.good_fingerprint != Some(&task.fingerprint)
     }
 
-    /// Adds a start to `plan` for each of the `missing` places. Returns false if a place gets no member, or has to
-    /// wait for a fetch.
+    /// Adds a start to `plan` for each of the `missing` places. Returns false if a place gets no
+    /// member, or has to wait for a fetch.
     pub(super) fn plan_starts(
         &self,
         missing: &[Place],

@@ -22,7 +22,8 @@ pub struct RoundInput<'a> {
     pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
     /// The recent member failures and start orders, for the rate limit on rescheduling.
     pub reschedule_limit: RescheduleLimitInput,
-    /// The starts that were sent to a member that has not responded yet. `views` may lack their tasks.
+    /// The starts that were sent to a member that has not responded yet. `views` may lack their
+    /// tasks.
     pub starts_in_flight: Vec<TaskStart>,
 }
 
@@ -58,11 +59,11 @@ pub struct StepDispatch {
     pub app: String,
     /// The step that the member performs.
     pub step: Step,
-    /// Whether the round's changes must be in the document first, because they name the owner of a volume or the
-    /// slot of a worker.
+    /// Whether the round's changes must be in the document first, because they name the owner of a
+    /// volume or the slot of a worker.
     pub needs_write: bool,
-    /// The job run that this step starts, if any. The other members must know of the run first, because the next
-    /// coordinator could otherwise run the job again.
+    /// The job run that this step starts, if any. The other members must know of the run first,
+    /// because the next coordinator could otherwise run the job again.
     pub job: Option<ServiceSlot>,
 }
 
@@ -162,7 +163,8 @@ impl AppConditions<'_> {
     }
 }
 
-/// Returns the order for `step`, or `None` if the step is not for a member or must wait for a later round.
+/// Returns the order for `step`, or `None` if the step is not for a member or must wait for a later
+/// round.
 fn order_for(
     step: &Step,
     view: &AppView,
@@ -194,7 +196,8 @@ fn is_worker(members: &MemberViews, node: NodeId) -> bool {
 }
 
 fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
-    // The plan has no revision if the document lacks it, or if this version of raptor cannot read it.
+    // The plan has no revision if the document lacks it, or if this version of raptor cannot read
+    // it.
     !plan.revision.is_empty()
         && (!plan.steps.is_empty()
             || !plan.job_runs.is_empty()

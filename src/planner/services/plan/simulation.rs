@@ -1,4 +1,5 @@
-//! Runs the planner on simulated apps whose tasks, members and coordinator fail at random, and checks each step.
+//! Runs the planner on simulated apps whose tasks, members and coordinator fail at random, and
+//! checks each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -163,7 +164,8 @@ impl World {
         plan
     }
 
-    /// Performs the steps of `plan`. If `can_crash` is true, the coordinator may crash between any two steps.
+    /// Performs the steps of `plan`. If `can_crash` is true, the coordinator may crash between any
+    /// two steps.
     fn perform(&mut self, plan: ServicePlan, can_crash: bool) -> Result<(), String> {
         self.view.volumes.extend(plan.volumes);
         for step in plan.steps {
@@ -226,7 +228,8 @@ impl World {
         self.tasks.push(Task { view, ready_in, ends_in: None });
     }
 
-    /// Checks that `step` neither gives data a second user, nor leaves fewer serving tasks than the service needs.
+    /// Checks that `step` neither gives data a second user, nor leaves fewer serving tasks than the
+    /// service needs.
     fn check(&self, revision: &Revision, step: &Step) -> Result<(), String> {
         let alive = || self.tasks.iter().map(|task| &task.view).filter(|task| task.is_alive());
         match step {
@@ -299,7 +302,8 @@ impl World {
         }
     }
 
-    /// Injects random faults for some minutes, and then checks that the app settles in its desired state.
+    /// Injects random faults for some minutes, and then checks that the app settles in its desired
+    /// state.
     fn run(&mut self) -> Result<(), String> {
         for _ in 0..400 {
             self.disturb();

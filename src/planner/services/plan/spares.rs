@@ -1,7 +1,7 @@
 //! Starts the successor of a service's only task while its member is still suspected (decision 39).
 //!
-//! The member counts as failed only seconds later. If it responds again, the next plan finds two tasks in one
-//! slot and keeps the older task.
+//! The member counts as failed only seconds later. If it responds again, the next plan finds two
+//! tasks in one slot and keeps the older task.
 
 use std::collections::BTreeSet;
 
@@ -39,8 +39,8 @@ impl AppView {
         with_spares
     }
 
-    /// Removes the tasks of [`Self::services_with_spares`] on suspected members from the view, so that the next plan
-    /// replaces them.
+    /// Removes the tasks of [`Self::services_with_spares`] on suspected members from the view, so
+    /// that the next plan replaces them.
     pub fn ignore_suspects(&mut self, members: &MemberViews) {
         if members.values().any(|member| member.is_suspect) {
             let services = self.services_with_spares();

@@ -1,7 +1,7 @@
 //! Keeps data away from stand-ins, because a stand-in with data cannot be removed (decision 53).
 //!
-//! The `VOLUME` lines of an image are unknown until a member has that image. A stand-in therefore fetches the image
-//! before it gets the task, and reports whether the task would have volumes.
+//! The `VOLUME` lines of an image are unknown until a member has that image. A stand-in therefore
+//! fetches the image before it gets the task, and reports whether the task would have volumes.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,8 @@ impl AppView {
         named.any(|name| name == member.name.as_str()) || self.has_data_on(service, node)
     }
 
-    /// Returns whether a task of `service` would bring data to a stand-in that [`Self::allows_data`] forbids.
+    /// Returns whether a task of `service` would bring data to a stand-in that
+    /// [`Self::allows_data`] forbids.
     pub(super) fn would_pin_stand_in(
         &self,
         service: &str,
@@ -66,8 +67,8 @@ pub(super) fn obstacle_to_leaving(
     Placer::new(view, members).place(leader, 1, view.service(leader)?, &[]).err()
 }
 
-/// Sets [`super::ServiceTarget::has_data`] for the services in whose image a stand-in has found volumes. The document
-/// records those volumes only when a task has started elsewhere.
+/// Sets [`super::ServiceTarget::has_data`] for the services in whose image a stand-in has found
+/// volumes. The document records those volumes only when a task has started elsewhere.
 pub(super) fn mark_image_volumes_as_data(view: &mut Cow<'_, AppView>, members: &MemberViews) {
     let mut found = Vec::new();
     for fetch in view.fetches.iter().filter(|fetch| fetch.has_unnamed_volumes) {

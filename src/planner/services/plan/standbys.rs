@@ -14,11 +14,13 @@ pub(crate) const ZONE_LABEL: &str = "zone";
 
 /// Chooses the members that store the snapshots of `group`. `current` are its standbys so far.
 ///
-/// A standby is kept unless another member is clearly better, because a new standby needs all data again. `unfit` are
-/// the members that have been unreachable for long, lack free space, or cannot save a fork.
+/// A standby is kept unless another member is clearly better, because a new standby needs all data
+/// again. `unfit` are the members that have been unreachable for long, lack free space, or cannot
+/// save a fork.
 ///
-/// An owner without another suitable member is its own standby. A worker is never a standby, not even its own. A
-/// stand-in keeps no copies for others. Nothing changes while the owner is unreachable.
+/// An owner without another suitable member is its own standby. A worker is never a standby, not
+/// even its own. A stand-in keeps no copies for others. Nothing changes while the owner is
+/// unreachable.
 pub fn choose_standbys(
     (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
     view: &AppView,
@@ -32,7 +34,8 @@ pub fn choose_standbys(
     let targets = targets(group, view);
     let fits = |node: NodeId, member: &MemberView| can_run(&targets, node, member);
     let mut candidates: Vec<(&NodeId, &MemberView)> = members.iter().collect();
-    // A full member that the placement excludes is better than no standby, and may read all data anyway.
+    // A full member that the placement excludes is better than no standby, and may read all data
+    // anyway.
     candidates.retain(|(node, member)| {
         **node != group.owner
             && !member.rejects_tasks
@@ -49,7 +52,8 @@ pub fn choose_standbys(
             !member.has_docker && targets.iter().any(|target| target.needs_docker),
             member.architecture != owner.architecture,
             member.labels.get(ZONE_LABEL) == owner.labels.get(ZONE_LABEL),
-            // Preferring the next higher id spreads the copies of different owners over the members.
+            // Preferring the next higher id spreads the copies of different owners over the
+            // members.
             **node < group.owner,
         )
     });
@@ -82,9 +86,9 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
 
 /// Chooses the standby and the witness that grant the lease of the owner of `group`.
 ///
-/// The standby is one of `standbys` that can run the services, and the witness is a third, full member. Returns `None`
-/// if either is missing. `absent` are the members that have been unreachable for long. The `current` grantors are
-/// kept while the owner is unreachable.
+/// The standby is one of `standbys` that can run the services, and the witness is a third, full
+/// member. Returns `None` if either is missing. `absent` are the members that have been unreachable
+/// for long. The `current` grantors are kept while the owner is unreachable.
 pub fn choose_grantors(
     (group, standbys, current): (&VolumeGroup, &BTreeSet<NodeId>, Option<Grantors>),
     view: &AppView,
@@ -142,7 +146,8 @@ mod tests {
     use crate::services::copies::volume_groups;
     use crate::services::plan::placement::testing::{members, node};
 
-    /// Builds a cluster of `count` members in which member 1 has a volume. `change` is called for each member.
+    /// Builds a cluster of `count` members in which member 1 has a volume. `change` is called for
+    /// each member.
     fn cluster(
         count: u64,
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),

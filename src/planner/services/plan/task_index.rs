@@ -1,4 +1,5 @@
-//! Groups the tasks of an app once per plan, so that planning one service does not scan the tasks of all others.
+//! Groups the tasks of an app once per plan, so that planning one service does not scan the tasks
+//! of all others.
 
 use std::collections::BTreeMap;
 

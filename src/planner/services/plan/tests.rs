@@ -1,4 +1,5 @@
-//! Tests of rolling updates, rollbacks and dependencies, and the helpers that the other planner tests share.
+//! Tests of rolling updates, rollbacks and dependencies, and the helpers that the other planner
+//! tests share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,7 +50,8 @@ pub(super) fn starting(slot: u32, fingerprint: &str) -> TaskView {
     task(slot, fingerprint, state)
 }
 
-/// Returns an update of the service `web` from the last good revision `a` to the desired revision `b`.
+/// Returns an update of the service `web` from the last good revision `a` to the desired revision
+/// `b`.
 pub(super) fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
     let services = |target| BTreeMap::from([("web".to_owned(), target)]);
     AppView {

@@ -23,25 +23,29 @@ pub type JobRuns = BTreeMap<(String, u32), JobRun>;
 pub struct AppView {
     /// The name of the app.
     pub name: String,
-    /// The member to which the last deploy connected. Placement prefers it for tasks with directories, and in a tie.
+    /// The member to which the last deploy connected. Placement prefers it for tasks with
+    /// directories, and in a tie.
     pub home: Option<NodeId>,
     /// The owner of each volume, written path and exclusive service, by [`HostResource::key`].
     pub volumes: BTreeMap<String, NodeId>,
     /// The destination of each `service move` in progress, by service name.
     pub moves: BTreeMap<String, NodeId>,
-    /// Whether members were lost a moment ago. No attempt is declared failed then, because their absence may be why
-    /// a task does not become ready.
+    /// Whether members were lost a moment ago. No attempt is declared failed then, because their
+    /// absence may be why a task does not become ready.
     pub is_member_missing: bool,
     /// Whether some member has not yet reported if it can run containers.
     pub awaits_engine: bool,
-    /// The reachable members whose report has not arrived yet, or may lack a task because it is older than the
-    /// document or than an order.
+    /// The reachable members whose report has not arrived yet, or may lack a task because it is
+    /// older than the document or than an order.
     pub outdated_reports: BTreeSet<NodeId>,
-    /// The members whose report may predate another member's write, and so may show a task that was since removed.
+    /// The members whose report may predate another member's write, and so may show a task that was
+    /// since removed.
     pub unconfirmed_reports: BTreeSet<NodeId>,
-    /// Whether the members and the app's tasks have been unchanged for a while, so that replicas may be rebalanced.
+    /// Whether the members and the app's tasks have been unchanged for a while, so that replicas
+    /// may be rebalanced.
     pub is_quiet: bool,
-    /// The member whose Compose project the app takes over. This is set only until the first revision is ready.
+    /// The member whose Compose project the app takes over. This is set only until the first
+    /// revision is ready.
     pub takeover: Option<NodeId>,
     /// The services that a user has stopped.
     pub stopped: BTreeSet<String>,
@@ -81,7 +85,8 @@ impl AppView {
         }
     }
 
-    /// Returns the target revision, which must run: the desired revision, or the last good revision after a failure.
+    /// Returns the target revision, which must run: the desired revision, or the last good revision
+    /// after a failure.
     pub fn target_revision(&self) -> &Revision {
         let has_failed = self.failed.contains(&self.desired);
         match &self.last_good {
@@ -100,7 +105,8 @@ impl AppView {
         self.revisions.get(self.target_revision()).into_iter().flatten()
     }
 
-    /// Returns `service` and the services that share its network. All of them run on the same member.
+    /// Returns `service` and the services that share its network. All of them run on the same
+    /// member.
     pub(super) fn network_group<'a>(
         &'a self,
         service: &'a str,
@@ -125,7 +131,8 @@ impl AppView {
         })
     }
 
-    /// Returns the progress of the fetch on `node` for a replica of the target revision, or `None` if it has not begun.
+    /// Returns the progress of the fetch on `node` for a replica of the target revision, or `None`
+    /// if it has not begun.
     pub(super) fn fetch_state(
         &self,
         service: &str,
@@ -142,7 +149,8 @@ impl AppView {
         Some(&fetch.state)
     }
 
-    /// Records that `node` has fetched the image and files for a replica, as a dry run or a simulation assumes.
+    /// Records that `node` has fetched the image and files for a replica, as a dry run or a
+    /// simulation assumes.
     pub(super) fn assume_fetched(&mut self, service: &str, slot: u32, node: NodeId) {
         let Some(target) = self.service(service) else { return };
         let fingerprint = target.fingerprint.clone();
@@ -193,7 +201,8 @@ impl AppView {
             .filter(move |task| task.service == service && Some(&task.fingerprint) == fingerprint)
     }
 
-    /// Returns whether `service` keeps the tasks of a failed update, because it has `failure_action: pause`.
+    /// Returns whether `service` keeps the tasks of a failed update, because it has
+    /// `failure_action: pause`.
     pub(super) fn is_paused(&self, service: &str) -> bool {
         let desired =
             self.revisions.get(self.desired.revision()).and_then(|services| services.get(service));
@@ -208,7 +217,8 @@ impl AppView {
             && self.tasks.iter().any(is_new)
     }
 
-    /// Returns whether a deploy is in progress: the desired revision has neither become ready nor failed.
+    /// Returns whether a deploy is in progress: the desired revision has neither become ready nor
+    /// failed.
     pub(super) fn is_deploying(&self) -> bool {
         let is_good = self.last_good.as_ref() == Some(self.desired.revision());
         !is_good && !self.failed.contains(&self.desired)
@@ -219,7 +229,8 @@ impl AppView {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct ServiceTarget {
-    /// The number of tasks to run. For a global service, this only matters if it is 0, which stops the service.
+    /// The number of tasks to run. For a global service, this only matters if it is 0, which stops
+    /// the service.
     pub replicas: u32,
     /// Whether the service runs one task on every eligible member.
     pub is_global: bool,
@@ -227,7 +238,8 @@ pub struct ServiceTarget {
     pub needs_docker: bool,
     /// The runtime plug-in that a member must have to run the service, if any.
     pub plugin: Option<Name>,
-    /// Whether the tasks listen on a port. Such a task has failed if it exits, whatever its exit status.
+    /// Whether the tasks listen on a port. Such a task has failed if it exits, whatever its exit
+    /// status.
     pub has_ports: bool,
     /// The rules that select the members which may run the service.
     pub placement: Placement,
@@ -239,11 +251,13 @@ pub struct ServiceTarget {
     pub parallelism: u32,
     /// Whether an old task must stop before its replacement starts.
     pub is_stop_first: bool,
-    /// The data that the tasks write, and the host ports on which they listen. An old task must free these first.
+    /// The data that the tasks write, and the host ports on which they listen. An old task must
+    /// free these first.
     pub holds: BTreeSet<HostResource>,
     /// The resources that tie all tasks to one member. [`AppView::volumes`] has their owners.
     pub binds: BTreeSet<HostResource>,
-    /// The service whose network the tasks use, if any. The tasks must run on the member of that service.
+    /// The service whose network the tasks use, if any. The tasks must run on the member of that
+    /// service.
     pub network_of: Option<String>,
     /// The dependencies that must be met before a task starts.
     pub needs: Vec<ServiceDependency>,
@@ -263,7 +277,8 @@ pub struct ServiceTarget {
     pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
     /// The members that lack an absolute path which the service mounts.
     pub members_lacking_paths: BTreeSet<NodeId>,
-    /// The destination of the last `raptor service move` of this service. The next deploy clears it.
+    /// The destination of the last `raptor service move` of this service. The next deploy clears
+    /// it.
     pub moved_to: Option<NodeId>,
     /// The kind of job, or `None` for a long-running server.
     pub job: Option<JobKind>,
@@ -288,7 +303,8 @@ impl ServiceTarget {
     }
 }
 
-/// The reason why a service counts as a job, which runs to completion instead of being kept running.
+/// The reason why a service counts as a job, which runs to completion instead of being kept
+/// running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobKind {
     /// Another service waits for the job to succeed, and so does a deploy.
@@ -387,11 +403,13 @@ pub struct FetchView {
     pub slot: u32,
     /// The member that downloads.
     pub node: NodeId,
-    /// The fingerprint of the future task. The planner ignores a fetch for any other version of the service.
+    /// The fingerprint of the future task. The planner ignores a fetch for any other version of the
+    /// service.
     pub fingerprint: Fingerprint,
     /// The progress of the download.
     pub state: FetchState,
-    /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
+    /// Whether the task would get volumes that the Compose file does not name. This is false until
+    /// the fetch is done.
     pub has_unnamed_volumes: bool,
 }
 
@@ -430,7 +448,8 @@ pub struct TaskView {
     pub state: TaskState,
     /// Whether the task gets requests or is being drained.
     pub traffic: DrainState,
-    /// The number of times that the task's process has restarted since the task last stayed ready for a while.
+    /// The number of times that the task's process has restarted since the task last stayed ready
+    /// for a while.
     pub restarts: u32,
     /// The data and the host ports that the task occupies.
     pub holds: BTreeSet<HostResource>,
@@ -442,7 +461,8 @@ pub struct TaskView {
     pub age: Duration,
 }
 
-/// The state of a task's main process, which shows whether the task may already have had side effects.
+/// The state of a task's main process, which shows whether the task may already have had side
+/// effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProgramState {
@@ -481,7 +501,8 @@ impl TaskView {
             || self.restarts >= FAILING_RESTARTS
     }
 
-    /// Returns whether the task has exited, keeps failing, or has missed the deadline for becoming ready.
+    /// Returns whether the task has exited, keeps failing, or has missed the deadline for becoming
+    /// ready.
     pub(super) fn has_given_up(&self, target: &ServiceTarget) -> bool {
         match self.state {
             TaskState::Unready { lasted, .. } if lasted >= target.ready_timeout => true,
@@ -507,10 +528,12 @@ pub enum TaskState {
         lasted: Duration,
         /// Whether the task has been ready before.
         was_ready: bool,
-        /// Whether waiting is pointless, because the task cannot be started or its health check failed too often.
+        /// Whether waiting is pointless, because the task cannot be started or its health check
+        /// failed too often.
         has_failed: bool,
     },
-    /// The engine has left the task stopped, for example after a reboot. The task waits for [`super::Step::Resume`].
+    /// The engine has left the task stopped, for example after a reboot. The task waits for
+    /// [`super::Step::Resume`].
     Held,
     /// The task can take requests.
     Ready {

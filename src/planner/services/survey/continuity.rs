@@ -61,7 +61,8 @@ fn check_drivers(
     }
 }
 
-/// Returns the keys of the data that a service writes in the last good revision, and lacks in the new revision.
+/// Returns the keys of the data that a service writes in the last good revision, and lacks in the
+/// new revision.
 fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
     let DataPlanInput { spec, record, .. } = *input;
     let mut keys = Vec::new();
@@ -122,7 +123,8 @@ fn unmounted_kept_data(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> V
 
 /// Returns the service in `spec` that continues the service `name` of the last good revision.
 ///
-/// If the name is gone, an added service with the same image, or with a mount at `target`, counts as its renamed form.
+/// If the name is gone, an added service with the same image, or with a mount at `target`, counts
+/// as its renamed form.
 fn successor<'a>(
     spec: &'a AppSpec,
     good: &AppSpec,
@@ -157,7 +159,8 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
     }
 }
 
-/// Returns whether `service` mounts existing data at `target`, such as a volume that the user has restored.
+/// Returns whether `service` mounts existing data at `target`, such as a volume that the user has
+/// restored.
 fn mounts_existing_data(input: &DataPlanInput<'_>, service: &ServiceSpec, target: &str) -> bool {
     let data = mount_at(service, target).and_then(|mount| data_of(input.spec, service, mount));
     data.is_some_and(|(key, _)| is_found(input, &key))

@@ -1,7 +1,7 @@
 //! Checks how a member's firewall and container engine affect a deploy.
 //!
-//! Docker forwards a published port, so its packets pass the chain `FORWARD`. The gateway listens on the
-//! port, so its packets pass `INPUT`. A takeover therefore changes which rules apply.
+//! Docker forwards a published port, so its packets pass the chain `FORWARD`. The gateway listens
+//! on the port, so its packets pass `INPUT`. A takeover therefore changes which rules apply.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,8 +31,8 @@ pub struct HostFirewall {
 }
 
 impl HostFirewall {
-    /// Reads the output of `iptables -S`, followed by that of `nft list ruleset`. The rules of ufw and
-    /// firewalld appear in one of them.
+    /// Reads the output of `iptables -S`, followed by that of `nft list ruleset`. The rules of ufw
+    /// and firewalld appear in one of them.
     pub fn from_rules(listing: &str) -> Self {
         let mut firewall = Self::default();
         let mut is_skipped_table = false;
@@ -82,8 +82,8 @@ fn ignores_published_ports(target: &str) -> bool {
     ["DOCKER", "NETAVARK", "ufw"].iter().any(|prefix| target.starts_with(*prefix))
 }
 
-/// Warns if the firewall on `member` may treat the app's ports differently after a takeover, and adds that risk to
-/// the question that the user must confirm.
+/// Warns if the firewall on `member` may treat the app's ports differently after a takeover, and
+/// adds that risk to the question that the user must confirm.
 pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mut DataPlan) {
     let Some(inventory) = &member.inventory else { return };
     let ports = external_ports(spec);
@@ -189,8 +189,8 @@ impl fmt::Display for PortBinding {
     }
 }
 
-/// Warns if `spec` publishes other ports than Compose's containers did `before` a takeover, and adds the differences
-/// to the question that the user must confirm.
+/// Warns if `spec` publishes other ports than Compose's containers did `before` a takeover, and
+/// adds the differences to the question that the user must confirm.
 ///
 /// The containers may have been created with an override file or variables that this deploy lacks.
 pub(super) fn check_port_bindings(

@@ -1,4 +1,5 @@
-//! Decides for one volume or path which member has it, which members lack it, and whether it may be created.
+//! Decides for one volume or path which member has it, which members lack it, and whether it may be
+//! created.
 
 use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
@@ -29,7 +30,8 @@ struct DataLocator<'a> {
     best: Option<FoundContents>,
 }
 
-/// Adds the owner of the volume or path `key` to `plan`, with any warnings and reasons to reject the deploy.
+/// Adds the owner of the volume or path `key` to `plan`, with any warnings and reasons to reject
+/// the deploy.
 ///
 /// `taken` is the Compose project whose containers this deploy stops.
 pub(super) fn plan_data_owner(
@@ -64,8 +66,8 @@ pub(super) fn plan_data_owner(
 
 /// Returns whether `key` has a recorded owner that the deploy must respect.
 ///
-/// The owner of an absolute path is not binding if only failed deploys have written the path. The survey then decides
-/// again where the path is.
+/// The owner of an absolute path is not binding if only failed deploys have written the path. The
+/// survey then decides again where the path is.
 fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
     let writes = |spec: &AppSpec| {
         spec.services
@@ -94,7 +96,8 @@ fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
     record.ownership.volumes.contains_key(key) && !is_only_tried
 }
 
-/// Returns the member that has other data of the services which use `key`, or `None` if no such data has an owner.
+/// Returns the member that has other data of the services which use `key`, or `None` if no such
+/// data has an owner.
 fn bound_member(input: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
     let record = input.record;
     let mut related: Vec<String> = Vec::new();
@@ -146,7 +149,8 @@ impl<'a> DataLocator<'a> {
         Self { input, key, data_use, fixed, bound, candidates, unresponsive, best }
     }
 
-    /// Records the member that already has the data as its owner. Rejects the deploy if that member is ambiguous.
+    /// Records the member that already has the data as its owner. Rejects the deploy if that member
+    /// is ambiguous.
     fn choose_owner(&self, plan: &mut DataPlan) {
         let Self { input, key, data_use, best, .. } = *self;
         let mut holders = self.candidates.clone();
@@ -155,7 +159,8 @@ impl<'a> DataLocator<'a> {
             paths_overlap(other, key) && !has_settled_owner(input.record, other)
         });
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
-        // Any member with an empty directory will do, but the planner would follow the owner from a failed deploy.
+        // Any member with an empty directory will do, but the planner would follow the owner from a
+        // failed deploy.
         if best.is_none()
             || (data_use.kind == DataKind::HostPath && best == Some(FoundContents::Empty))
         {
@@ -210,8 +215,8 @@ impl<'a> DataLocator<'a> {
     /// Returns the members that have data from a removed app, which this deploy must continue to
     /// use.
     ///
-    /// That is the data of this app before its removal, or a volume of the same name that another app has left, for
-    /// example because the app was renamed.
+    /// That is the data of this app before its removal, or a volume of the same name that another
+    /// app has left, for example because the app was renamed.
     fn kept_owners(&self) -> Vec<NodeId> {
         let Self { input, key, data_use, .. } = *self;
         if let Some(owner) = input.record.ownership.volumes.get(key) {
@@ -311,7 +316,8 @@ impl<'a> DataLocator<'a> {
         }
     }
 
-    /// Rejects a deploy that would use the old volume of a former owner, whose data has since been moved or recovered.
+    /// Rejects a deploy that would use the old volume of a former owner, whose data has since been
+    /// moved or recovered.
     fn check_outdated(&self, plan: &mut DataPlan) {
         let Self { input, key, data_use, .. } = *self;
         let member = |node: NodeId| input.members.iter().find(|member| member.node == node);
@@ -355,15 +361,18 @@ impl<'a> DataLocator<'a> {
         format!("`raptor volume create {name} --node {node}{driver}`")
     }
 
-    /// Records which members lack an absolute path, and whether the path may be created as an empty directory.
+    /// Records which members lack an absolute path, and whether the path may be created as an empty
+    /// directory.
     fn record_path(&self, plan: &mut DataPlan) {
         let Self { input, key, data_use, best, .. } = *self;
         let mut path = input.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
-        // Each task of a global service has its own directory, including on a member that joins later.
+        // Each task of a global service has its own directory, including on a member that joins
+        // later.
         let is_global =
             data_use.services.iter().any(|service| service.replicas == Replicas::Global);
         let stays_new = path.is_new && (is_global || best < Some(FoundContents::Data));
-        // Data that the app once had and that is missing now is never replaced by an empty directory.
+        // Data that the app once had and that is missing now is never replaced by an empty
+        // directory.
         let is_unused = data_use.is_new && !has_settled_owner(input.record, key);
         let is_nowhere =
             best.is_none() && self.unresponsive.is_empty() && !self.candidates.is_empty();
@@ -373,7 +382,8 @@ impl<'a> DataLocator<'a> {
         let chosen = self.fixed.or(input.pending_takeover().map(|takeover| takeover.node));
         let lacks = |member: &&MemberInventory| {
             let lacked = path.lacking.contains(&member.node);
-            // An empty directory may be the mount point of a missing disk. That must not drive a running task away.
+            // An empty directory may be the mount point of a missing disk. That must not drive a
+            // running task away.
             let needs_data = !is_global && (data_use.is_new || lacked);
             let needed = if needs_data { best } else { best.min(Some(FoundContents::Empty)) };
             let is_lacking =
@@ -404,7 +414,8 @@ impl<'a> DataLocator<'a> {
         plan.host_paths.insert(key.to_owned(), path);
     }
 
-    /// Lists the names of the members that have the data according to the document, but have not responded.
+    /// Lists the names of the members that have the data according to the document, but have not
+    /// responded.
     fn unreachable_members(&self) -> String {
         let Self { input, key, data_use, .. } = *self;
         let name = data_name(&input.spec.name, key);
@@ -426,8 +437,8 @@ impl<'a> DataLocator<'a> {
         is_external && self.best.is_none() && !self.candidates.is_empty() && have_all_responded
     }
 
-    /// Rejects the deploy or warns if data that the app uses for the first time is missing, or may be on
-    /// another member.
+    /// Rejects the deploy or warns if data that the app uses for the first time is missing, or may
+    /// be on another member.
     fn check_responses(&self, plan: &mut DataPlan) {
         let Self { input, key, data_use, best, .. } = *self;
         let is_path = data_use.kind == DataKind::HostPath;
@@ -479,7 +490,8 @@ impl<'a> DataLocator<'a> {
         let holders = one_per_host(holders);
         let has_twins = holders.len() > 1 && !is_path;
         let holders = names(&holders);
-        // An old owner keeps its volumes after a recovery, and one of these may have chosen the member.
+        // An old owner keeps its volumes after a recovery, and one of these may have chosen the
+        // member.
         if self.bound.is_some() && best == Some(FoundContents::Data) && has_twins {
             let bound = names(&self.candidates);
             plan.warnings.push(format!(
@@ -498,7 +510,8 @@ impl<'a> DataLocator<'a> {
         }
     }
 
-    /// Rejects the deploy if a running container writes the data, unless the takeover of `taken` stops that container.
+    /// Rejects the deploy if a running container writes the data, unless the takeover of `taken`
+    /// stops that container.
     fn check_writers(&self, taken: Option<&ComposeProject>, plan: &mut DataPlan) {
         let key = self.key;
         let stopped = taken.map_or(&[][..], |project| &project.containers);

@@ -28,7 +28,8 @@ pub enum TakeoverError {
         .0[0], .0[1]
     )]
     Ambiguous(Box<[FoundProject; 2]>),
-    /// A worker reports a matching project, but could use the takeover to reach data that is not its own.
+    /// A worker reports a matching project, but could use the takeover to reach data that is not
+    /// its own.
     #[error(
         "the worker {worker} reports the Compose project {project} as this app. A takeover on a worker needs the \
          same name for both, and `x-machines: [{worker}]` in every service"
@@ -90,7 +91,8 @@ pub fn find_takeover(
         found.retain(|(_, project)| project.is_same_directory);
     }
 
-    // Among the members on one host, only the member that has stopped the containers knows their earlier state.
+    // Among the members on one host, only the member that has stopped the containers knows their
+    // earlier state.
     let earlier = record.intent.takeover.as_ref().map(|takeover| takeover.node);
     found.sort_by_key(|(member, project)| {
         let fits = spec.services.values().all(|service| member.may_run(service));
@@ -117,10 +119,11 @@ pub fn find_takeover(
     }))
 }
 
-/// Rejects a takeover on a worker, unless the project has the app's name and the app can run on no other member.
+/// Rejects a takeover on a worker, unless the project has the app's name and the app can run on no
+/// other member.
 ///
-/// The project's name and directory become the names of volumes and paths that the app mounts. A worker must
-/// not choose those for other members, or name the volumes of another app.
+/// The project's name and directory become the names of volumes and paths that the app mounts. A
+/// worker must not choose those for other members, or name the volumes of another app.
 fn check_takeover_on_worker(
     spec: &AppSpec,
     worker: &MemberInventory,
@@ -158,7 +161,8 @@ fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
     was_taken_over || is_same_directory || has_same_file || project.containers.iter().all(is_alike)
 }
 
-/// Returns whether `container` has the same image repository and the same mount targets as `service`.
+/// Returns whether `container` has the same image repository and the same mount targets as
+/// `service`.
 fn resembles(container: &Container, service: &ServiceSpec) -> bool {
     let Runtime::Docker { image, .. } = &service.runtime else { return false };
     let [ours, theirs] = [image, &container.image].map(|image| ImageReference::parse(image));
@@ -178,10 +182,11 @@ fn is_anonymous(mount: &ContainerMount) -> bool {
     name.len() == ANONYMOUS_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Changes `spec` to mount the existing volumes and written paths of the Compose project that is taken over.
+/// Changes `spec` to mount the existing volumes and written paths of the Compose project that is
+/// taken over.
 ///
-/// `exists_locally` says whether the user's project directory has a path. Returns the absolute paths on the member
-/// that now replace paths of the project directory.
+/// `exists_locally` says whether the user's project directory has a path. Returns the absolute
+/// paths on the member that now replace paths of the project directory.
 pub fn mount_existing_data(
     spec: &mut AppSpec,
     record: &AppRecord,
@@ -281,8 +286,8 @@ pub(super) fn plan<'a>(
     Some(project)
 }
 
-/// Records the anonymous volumes of `container`, and rejects the deploy if its service would lack any other data
-/// that the container writes.
+/// Records the anonymous volumes of `container`, and rejects the deploy if its service would lack
+/// any other data that the container writes.
 fn keep_data(
     spec: &AppSpec,
     member: &MemberInventory,
@@ -327,8 +332,8 @@ fn keep_data(
     }
 }
 
-/// Warns about Compose projects that have only the name in common with the app. Rejects the deploy if the app would
-/// use one of their volumes.
+/// Warns about Compose projects that have only the name in common with the app. Rejects the deploy
+/// if the app would use one of their volumes.
 pub(super) fn check_projects_with_same_name(
     input: &DataPlanInput<'_>,
     taken: Option<&ComposeProject>,

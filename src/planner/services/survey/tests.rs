@@ -121,7 +121,8 @@ impl Case {
         inventory.projects.last_mut().unwrap()
     }
 
-    /// Plans the deploy, and returns the adapted spec with the plan. The user has all project paths except `./certs`.
+    /// Plans the deploy, and returns the adapted spec with the plan. The user has all project paths
+    /// except `./certs`.
     fn deploy(&self) -> (AppSpec, DataPlan) {
         let mut spec = self.spec.clone();
         let record = &self.record;

@@ -1,4 +1,5 @@
-//! Tests that incremental updates of [`Records`] are cheap, and equal to parsing the whole document.
+//! Tests that incremental updates of [`Records`] are cheap, and equal to parsing the whole
+//! document.
 
 use proptest::prelude::*;
 use proptest::sample::select;

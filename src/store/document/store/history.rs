@@ -1,7 +1,9 @@
-//! Stores the document's change history in rotating files, with one line for each write, oldest first.
+//! Stores the document's change history in rotating files, with one line for each write, oldest
+//! first.
 //!
-//! A line consists of a CRC-32 in hexadecimal, a space, and the [`HistoryEntry`] as JSON that the checksum covers.
-//! Nothing waits for these files to reach the disk, and the document never depends on them.
+//! A line consists of a CRC-32 in hexadecimal, a space, and the [`HistoryEntry`] as JSON that the
+//! checksum covers. Nothing waits for these files to reach the disk, and the document never depends
+//! on them.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
@@ -43,7 +45,8 @@ pub struct HistoryWriter {
 }
 
 impl HistoryWriter {
-    /// Creates a writer that continues the history in `directory`. The directory need not exist yet.
+    /// Creates a writer that continues the history in `directory`. The directory need not exist
+    /// yet.
     pub fn new(directory: &Path, limits: HistoryLimits) -> Self {
         let number = numbers(directory).last().copied().unwrap_or(1);
         Self { directory: directory.to_owned(), limits, number, file: None, length: 0 }
@@ -70,8 +73,8 @@ impl HistoryWriter {
         Ok(())
     }
 
-    /// Opens the newest file for appending, or starts the next file if the newest is full. Also removes outdated
-    /// files.
+    /// Opens the newest file for appending, or starts the next file if the newest is full. Also
+    /// removes outdated files.
     fn open(&mut self, now: Timestamp) -> Result<File, FileError> {
         create_directory(&self.directory)?;
         let length = |path: &Path| fs::metadata(path).map_or(0, |found| found.len());
@@ -119,8 +122,8 @@ pub fn read_history(
     entries
 }
 
-/// Returns the history entry whose id starts with `id`. Returns `None` if `id` is empty, or if no write or several
-/// writes match.
+/// Returns the history entry whose id starts with `id`. Returns `None` if `id` is empty, or if no
+/// write or several writes match.
 pub fn find_entry(directory: &Path, id: &str) -> Option<HistoryEntry> {
     if id.is_empty() {
         return None;

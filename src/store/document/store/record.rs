@@ -1,8 +1,9 @@
-//! The checksummed records that make up the files of the document and of the journal. Damage to one record loses
-//! only that record.
+//! The checksummed records that make up the files of the document and of the journal. Damage to one
+//! record loses only that record.
 //!
-//! Layout, little-endian: `length u32 | length with all bits inverted u32 | crc32 u32 | kind u8 | content`. The
-//! length counts only the content, and the checksum covers the kind and the content. The inverted length
+//! Layout, little-endian:
+//! `length u32 | length with all bits inverted u32 | crc32 u32 | kind u8 | content`. The length
+//! counts only the content, and the checksum covers the kind and the content. The inverted length
 //! distinguishes a damaged record from a record whose write was interrupted.
 
 use crate::document::batch::{BATCH_SIZE_MAX, Batch, Reader};
@@ -11,7 +12,8 @@ use crate::document::clock::Hlc;
 
 /// The number of bytes that precede a record's content.
 pub(crate) const RECORD_HEADER_SIZE: usize = 13;
-/// The maximum length of a record's content, which is enough for one batch or for about 20,000 authors.
+/// The maximum length of a record's content, which is enough for one batch or for about 20,000
+/// authors.
 const LENGTH_MAX: usize = BATCH_SIZE_MAX;
 
 /// The kind of a record that has the times of each author's newest batch.
@@ -73,7 +75,8 @@ pub(crate) enum ScannedRecord<'b> {
     Damaged,
 }
 
-/// Reads all records from the offset `start` on. After a damaged record, it continues with the next intact record.
+/// Reads all records from the offset `start` on. After a damaged record, it continues with the next
+/// intact record.
 pub(super) fn scan(bytes: &[u8], start: usize) -> FileScan {
     let mut scan = FileScan { length: start, ..FileScan::default() };
     let mut offset = start;
@@ -102,7 +105,8 @@ pub(super) fn scan(bytes: &[u8], start: usize) -> FileScan {
 }
 
 impl FileScan {
-    /// Adds the content of one record to the scan. Returns false if the kind is unknown or the batch is invalid.
+    /// Adds the content of one record to the scan. Returns false if the kind is unknown or the
+    /// batch is invalid.
     fn add(&mut self, kind: u8, content: &[u8]) -> bool {
         match kind {
             BATCH | LAST_BATCH => {

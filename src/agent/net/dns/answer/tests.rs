@@ -19,7 +19,8 @@ fn ask(name: &str, kind: RecordType) -> Message {
     message
 }
 
-/// Returns the response code, the answer records as text, and whether there is an SOA record for negative caching.
+/// Returns the response code, the answer records as text, and whether there is an SOA record for
+/// negative caching.
 fn resolve(name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, bool) {
     let asked = ask(name, kind);
     let verdict = answer(&zone(), &asked.to_vec().unwrap(), Transport::Udp);

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns a fleet of five whose last member has been failed for `seconds`, although its driver lists it as
-/// running. The view is that of the member that is assigned to probe it.
+/// Returns a fleet of five whose last member has been failed for `seconds`, although its driver
+/// lists it as running. The view is that of the member that is assigned to probe it.
 fn with_unreachable_member(seconds: u64) -> FleetScenario {
     let scenario = |by: u8| {
         let scenario = FleetScenario::of(5).rule("default", 5, Some(5));
@@ -51,8 +51,8 @@ fn machine_that_responds_to_a_probe_is_replaced_only_after_a_long_delay() {
     let expected = "waiting: local-5 responds to a direct check, but is unreachable in the mesh; replacing it in 57 \
          s unless it reconnects (rule default)";
     assert!(responded(90, 3).lines().contains(&expected.to_owned()));
-    // The machine is replaced if its response is too old, the recorded time is far in the future, it is stopped, or
-    // it has been probed for long enough.
+    // The machine is replaced if its response is too old, the recorded time is far in the future,
+    // it is stopped, or it has been probed for long enough.
     assert_eq!(requested(&responded(90, 61)), 1);
     let mut scenario = responded(90, 3);
     scenario.record(5).lifecycle.answered_at = Some(NOW.after(SECOND * 7_200));
@@ -63,7 +63,8 @@ fn machine_that_responds_to_a_probe_is_replaced_only_after_a_long_delay() {
     assert_eq!(requested(&responded(600, 3)), 1);
 }
 
-/// Returns a fleet in which a rule's machine was created and its claim released, but this member has never seen it.
+/// Returns a fleet in which a rule's machine was created and its claim released, but this member
+/// has never seen it.
 fn unheard_of(seconds: u64) -> FleetScenario {
     let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4));
     scenario.add(4);
@@ -94,7 +95,8 @@ fn created_machine_that_never_responds_is_taken_over_by_one_member() {
 
 #[test]
 fn stopped_machine_that_was_never_seen_as_a_member_is_replaced() {
-    // It does not matter who created the machine: this member has just restarted, and the other has died since.
+    // It does not matter who created the machine: this member has just restarted, and the other has
+    // died since.
     let scenario = |by: u8, seconds| {
         let mut scenario = unheard_of(seconds).seen_by(by);
         scenario.record(4).lifecycle.rule = None;

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns a fleet with three of four wanted machines, in which each member has just requested the fourth.
+/// Returns a fleet with three of four wanted machines, in which each member has just requested the
+/// fourth.
 fn requested_by_all(by: u8, known_for: Duration) -> FleetScenario {
     let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4));
     for claimant in 1..=3 {

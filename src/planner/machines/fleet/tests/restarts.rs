@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns a fleet of three whose last member announced a restart and has been unreachable for `seconds`.
+/// Returns a fleet of three whose last member announced a restart and has been unreachable for
+/// `seconds`.
 fn rebooting(seconds: u64) -> FleetScenario {
     let mut scenario =
         FleetScenario::of(3).rule("default", 3, Some(3)).status(3, Status::Failed, seconds);

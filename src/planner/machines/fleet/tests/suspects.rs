@@ -1,9 +1,10 @@
-//! Tests that the driver of a suspected member is queried at once, and decides whether to wait for the member.
+//! Tests that the driver of a suspected member is queried at once, and decides whether to wait for
+//! the member.
 
 use super::*;
 
-/// Returns each other member's view of a fleet of five whose last member has been suspected for two seconds. `age`
-/// is the age of the driver's listing.
+/// Returns each other member's view of a fleet of five whose last member has been suspected for two
+/// seconds. `age` is the age of the driver's listing.
 fn suspected(age: Duration) -> impl Iterator<Item = FleetScenario> {
     (1..=4).map(move |by| {
         let scenario = FleetScenario::of(5).rule("default", 5, Some(5));

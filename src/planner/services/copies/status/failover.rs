@@ -70,7 +70,8 @@ impl Assessment<'_> {
         Some(FailoverOutlook::Expected { standby: grantors.standby, at: since.after(after) })
     }
 
-    /// Returns why a group with a reachable owner could not fail over. Obstacles that pass in a moment are ignored.
+    /// Returns why a group with a reachable owner could not fail over. Obstacles that pass in a
+    /// moment are ignored.
     fn obstacle(&self, group: &VolumeGroup, lease: &LeaseReport) -> Option<Obstacle> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {

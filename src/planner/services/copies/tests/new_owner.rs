@@ -1,4 +1,5 @@
-//! Tests of how a volume is protected after `shop_db` has moved from member 1 to its standby, member 2.
+//! Tests of how a volume is protected after `shop_db` has moved from member 1 to its standby,
+//! member 2.
 
 use super::*;
 use crate::services::volumes::{UnusedData, classify_unused_volume};

@@ -3,7 +3,8 @@
 use super::*;
 use raptor_model::AppIntent;
 
-/// Returns an app whose path `./a` starts on member 1, and `./b` on member 2. If `has_moved`, member 2 now has both.
+/// Returns an app whose path `./a` starts on member 1, and `./b` on member 2. If `has_moved`,
+/// member 2 now has both.
 fn project(has_moved: bool) -> AppRecords {
     let mounts = ["./a", "./b"].map(|path| {
         json!({"target": path, "source": {"type": "project", "path": path, "is_written": true}})

@@ -44,8 +44,8 @@ impl World {
         world
     }
 
-    /// Returns a world in which the job of a second deploy is starting on a member that has lost Docker.
-    /// `program` is the state that the member last reported for the job's process.
+    /// Returns a world in which the job of a second deploy is starting on a member that has lost
+    /// Docker. `program` is the state that the member last reported for the job's process.
     fn starting_without_docker(program: ProgramState) -> Self {
         let mut world = Self::accepted();
         world.deploy();
@@ -358,7 +358,8 @@ fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
                 1 => member.is_alive = false,
                 2..=4 => member.is_alive = true,
                 5 => member.is_drained = !member.is_drained,
-                // A job could run twice if its task vanished before its first report. That known gap lasts one round.
+                // A job could run twice if its task vanished before its first report. That known
+                // gap lasts one round.
                 6 if world.view.job_runs.values().all(|run| run.state != JobState::Pending) => {
                     world.tasks.retain(|task| task.node != node);
                 }

@@ -6,7 +6,8 @@ use std::fmt;
 use raptor_model::Name;
 use raptor_model::shell::quote_for_hint;
 
-/// The first placement condition that no member meets. Each message continues a sentence about the service.
+/// The first placement condition that no member meets. Each message continues a sentence about the
+/// service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     /// Every member is unreachable.
@@ -96,7 +97,8 @@ pub enum PlacementError {
         /// The service that provides the network.
         leader: String,
     },
-    /// The service uses the network of another service, which must first leave a stand-in because of their data.
+    /// The service uses the network of another service, which must first leave a stand-in because
+    /// of their data.
     #[error("waits until {leader} has left the stand-in {member}")]
     LeaderOnStandIn {
         /// The service that provides the network.

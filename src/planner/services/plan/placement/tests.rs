@@ -367,7 +367,8 @@ fn replicas_that_an_operator_has_moved_stay_together() {
     assert_eq!(plan(&view, &members(3)).steps, []);
 }
 
-/// Returns an app in which member 2 has recovered `db`, while a deploy on member 1 has added the volume `added`.
+/// Returns an app in which member 2 has recovered `db`, while a deploy on member 1 has added the
+/// volume `added`.
 fn view_with_split_data(added: &str) -> AppView {
     let binds = &volume("db") | &volume(added);
     let mut view = view(&[("db", ServiceTarget { binds, is_stop_first: true, ..target(1) })]);
