@@ -16,7 +16,7 @@ use raptor_model::{
     FleetLimits, Lifecycle, MachineRecord, NodeId, RequestId, Role, ScalingRule, SecretKey, Status,
     Timestamp,
 };
-use raptor_planner::computers::HostGroups;
+use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};

@@ -7,7 +7,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
-use raptor_planner::computers::HostGroups;
+use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};

@@ -5,7 +5,6 @@
 
 mod bans;
 mod commands;
-mod computers;
 mod contacts;
 mod diagnostics;
 mod document;
@@ -13,6 +12,7 @@ pub(crate) mod endpoints;
 pub(crate) mod event_loop;
 mod eviction_notice;
 mod fleet;
+mod host_groups;
 mod initial_sync;
 mod ipv4;
 pub mod join;

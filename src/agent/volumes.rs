@@ -17,7 +17,7 @@ mod omissions;
 pub(crate) mod owner;
 pub(crate) mod project_restore;
 pub(crate) mod recovery;
-pub(crate) mod refusal;
+pub(crate) mod rejection;
 mod repositories;
 pub(crate) mod restore;
 mod session;

@@ -15,7 +15,7 @@ use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
     SecretOwner, SecretRecord, Selector, Timestamp, Tombstones,
 };
-use raptor_planner::computers::GUESTS_KEY;
+use raptor_planner::host_groups::GUESTS_KEY;
 use raptor_planner::services::volumes::MODULE_DATA_KEY;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{

@@ -14,7 +14,7 @@ use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp};
-use raptor_planner::computers::HostGroups;
+use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::evacuation::EvacuationPlan;

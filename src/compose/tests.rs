@@ -7,5 +7,5 @@ mod kinds;
 mod project;
 mod project_paths;
 mod published;
-mod refusals;
+mod rejections;
 mod schema;

@@ -19,7 +19,7 @@
 
 pub mod alerts;
 pub mod certificates;
-pub mod computers;
+pub mod host_groups;
 pub mod machines;
 pub mod secret_recipients;
 pub mod services;

@@ -9,7 +9,7 @@ use raptor_machines::config::AcceptConfig;
 use raptor_model::{
     ClusterId, Event, MachineRecords, Name, NodeId, Role, Status, Timestamp, Tombstones,
 };
-use raptor_planner::computers::HostGroups;
+use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::SeenMember;
 use raptor_planner::upgrade::UpgradeView;
 use raptor_store::bans::ProtectedAddresses;

@@ -314,7 +314,7 @@ pub(crate) mod tests {
     use raptor_store::document::MemberRecord;
     use serde_json::json;
 
-    use raptor_planner::computers::HostGroups;
+    use raptor_planner::host_groups::HostGroups;
 
     use super::*;
     use crate::cluster::observations::PauseHistory;

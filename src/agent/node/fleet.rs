@@ -28,7 +28,7 @@ use crate::cluster::not_synced_error;
 use crate::cluster::observations::{self, FleetObservation};
 use crate::fleet::observer::seen_member;
 use crate::node::Core;
-use crate::node::computers::root_fact;
+use crate::node::host_groups::root_fact;
 use crate::node::membership::AGENT_INSTANCE_KEY;
 use crate::node::versions::is_switching_binary;
 use crate::node::workers::accept_config_of;

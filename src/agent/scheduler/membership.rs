@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::MemberReport;
 use raptor_model::{Labels, Name, NodeId, Role, Status};
-use raptor_planner::computers::HostGroups;
+use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 

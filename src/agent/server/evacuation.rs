@@ -27,7 +27,7 @@ use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 use crate::volumes::local::engine_id;
 use crate::volumes::recovery::list_all_repositories;
-use crate::volumes::refusal::{REJECTION_DURATION, reject_data};
+use crate::volumes::rejection::{REJECTION_DURATION, reject_data};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 

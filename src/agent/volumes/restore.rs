@@ -45,7 +45,7 @@ use crate::volumes::moves::drain_and_stop;
 use crate::volumes::offsite::download::BackedUpRepository;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
-use crate::volumes::refusal::check_accepts_data;
+use crate::volumes::rejection::check_accepts_data;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable, write_json};
 

@@ -9,7 +9,7 @@ use raptor_model::{
     ScalingRule, Status, Timestamp,
 };
 
-use crate::computers::HostGroups;
+use crate::host_groups::HostGroups;
 use crate::machines::fleet::plan::FleetPlan;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};

@@ -12,7 +12,7 @@ use raptor_model::{
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
 };
 
-use crate::computers::HostGroups;
+use crate::host_groups::HostGroups;
 use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 

@@ -8,7 +8,7 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot, VolumeProtectionStatus}
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
-use crate::computers::HostGroups;
+use crate::host_groups::HostGroups;
 use crate::services::copies::{
     MemberWithCopyReport, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
 };

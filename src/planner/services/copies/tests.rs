@@ -16,7 +16,7 @@ use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
 use super::*;
-use crate::computers::HostGroups;
+use crate::host_groups::HostGroups;
 use crate::services::forks::is_fork_restored;
 
 mod new_owner;

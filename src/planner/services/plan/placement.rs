@@ -26,7 +26,7 @@ pub struct MemberView {
     /// Whether this is a full member or a worker.
     pub role: Role,
     /// An id that is equal for all members on one host. See
-    /// [`crate::computers::HostGroups::representative`].
+    /// [`crate::host_groups::HostGroups::representative`].
     pub host: NodeId,
     /// Whether a rule has created this member inside another member, for lack of a better compute
     /// type. See [`raptor_model::Lifecycle::stand_in`].

@@ -107,8 +107,9 @@ fn typing_mistakes_get_advice() {
         ("deploy: {resources: {limits: {cpus: 500m}}}", "a number of CPUs"),
         ("deploy: {placement: {constraints: [node.hostname = a]}}", "Write `==` or `!=`"),
     ] {
-        let found = rejections(&format!("services: {{web: {{image: x, {key}}}}}"));
-        assert!(found.iter().any(|found| found.contains(advice)), "{key}: {found:?}");
+        let errors = read_text(&format!("services: {{web: {{image: x, {key}}}}}")).errors;
+        let message = format!("{}. {}", errors[0].reason, errors[0].advice);
+        assert!(message.contains(advice), "{key}: {message}");
     }
 }
 

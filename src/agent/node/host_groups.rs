@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use raptor_model::NodeId;
-use raptor_planner::computers::{DriverSite, HostEvidence, HostGroups, recorded_guests};
+use raptor_planner::host_groups::{DriverSite, HostEvidence, HostGroups, recorded_guests};
 use raptor_sys::files::file_id;
 use serde_json::{Value, json};
 
