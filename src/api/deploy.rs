@@ -326,7 +326,7 @@ pub fn removal_changes(
 /// so that no rule destroys the machine.
 ///
 /// Returns `None` if the member has no machine record. Rules never destroy such a member.
-pub fn leftover_data_change(
+pub fn change_to_record_leftover_data(
     machines: &MachineRecords,
     node: NodeId,
     name: &str,

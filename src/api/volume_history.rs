@@ -270,7 +270,7 @@ pub fn restore_changes(
     for volume in &restore.volumes {
         if restore.mode == RestoreMode::Create {
             // A removal must know of the new volume even while its member is unreachable.
-            changes.extend(deploy::leftover_data_change(
+            changes.extend(deploy::change_to_record_leftover_data(
                 machines,
                 restore.node,
                 &volume.name,

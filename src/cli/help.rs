@@ -394,6 +394,15 @@ fn general_tip(error: &clap::Error, command: &Command, words: &[OsString]) -> Op
     if !words[..position].iter().any(|word| word == option.as_str()) {
         return None;
     }
+    let subcommand = command.find_subcommand(&words[position])?;
+    let has_option = subcommand.get_arguments().any(|argument| {
+        argument.get_long().is_some_and(|long| *option == format!("--{long}"))
+            || argument.get_short().is_some_and(|short| *option == format!("-{short}"))
+    });
+    if !has_option {
+        return None;
+    }
+
     let name = words[position].to_string_lossy();
     Some(format!("write the options of a command after its name: `raptor {name} {option} ...`"))
 }
@@ -430,6 +439,7 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
     let is_extra_word = error.kind() == ErrorKind::UnknownArgument
         && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if !word.starts_with('-'));
     let is_about = |wanted: &str| matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if word == wanted);
+    let is_ssh_option = matches!(error.get(ContextKind::InvalidValue), Some(ContextValue::String(value)) if value.contains('='));
 
     let tip = match name {
         "run" if is_extra_word && has("-v") => {
@@ -447,7 +457,7 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
         {
             "the name comes before the URL: `raptor notify add NAME URL`"
         }
-        "slave" | "add" | "join" | "ssh" if is_about("--output <FORMAT>") => {
+        "slave" | "add" | "join" | "ssh" if is_about("--output <FORMAT>") && is_ssh_option => {
             "`-o` is raptor's output format; put options for ssh into ~/.ssh/config"
         }
         "upgrade" if is_extra_word => {
@@ -705,6 +715,12 @@ mod tests {
             let text = message(&format!("raptor {words}"));
             assert!(text.contains(tip) && !text.contains("as a value"), "{text}");
         }
+    }
+
+    #[test]
+    fn tips_are_not_given_for_other_mistakes() {
+        assert!(!message("raptor --verbos status").contains("after its name"));
+        assert!(!message("raptor slave -o jsn root@web-1").contains("~/.ssh/config"));
     }
 
     #[test]

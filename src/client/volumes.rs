@@ -13,7 +13,7 @@ pub mod snapshots;
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{all_app_records, deployed_app_records, leftover_data_change};
+use raptor_api::deploy::{all_app_records, change_to_record_leftover_data, deployed_app_records};
 use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryChangeBuilder};
 use raptor_api::{
@@ -177,7 +177,7 @@ pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldCh
 /// Returns the change that records that `app` has left the data `name` on the machine of `node`.
 /// Returns `None` for a member without a machine record, because no rule removes such a member.
 fn record_left_data(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
-    leftover_data_change(&machines(document), node, name, app)
+    change_to_record_leftover_data(&machines(document), node, name, app)
 }
 
 /// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's

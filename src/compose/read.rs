@@ -207,7 +207,7 @@ impl Reader<'_> {
             }
             known_profiles.extend(wanted);
         }
-        self.warn_of_unknown_profiles(&known_profiles, node.location);
+        self.warn_of_unknown_profiles(profiles, &known_profiles, node.location);
         if self.reading.app.services.is_empty() {
             let reason = "all services have a profile that is not active";
             self.diagnostics.reject(node.location, reason, INACTIVE_PROFILE_ADVICE);
@@ -229,17 +229,22 @@ impl Reader<'_> {
         differences::warn_of_unsupported_keys(self);
     }
 
-    /// Warns of each `--profile` that no service has, because a deploy removes the services of
+    /// Warns of each active profile that no service has, because a deploy removes the services of
     /// inactive profiles.
-    fn warn_of_unknown_profiles(&mut self, known: &BTreeSet<String>, location: Location) {
+    fn warn_of_unknown_profiles(
+        &mut self,
+        active: &BTreeSet<String>,
+        known: &BTreeSet<String>,
+        location: Location,
+    ) {
         let names: Vec<&str> = known.iter().map(String::as_str).collect();
-        for profile in &self.request.profiles {
+        for profile in active {
             if profile == "*" || known.contains(profile) {
                 continue;
             }
             let advice = match fields::closest_match(profile, &names) {
                 Some(meant) => format!("Did you mean `{meant}`?"),
-                None => "Correct or remove `--profile`".to_owned(),
+                None => "Check `--profile` and COMPOSE_PROFILES".to_owned(),
             };
             self.diagnostics.warn(
                 location,

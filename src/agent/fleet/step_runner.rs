@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::deploy::leftover_data_change;
+use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::request::Evict;
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
@@ -215,7 +215,9 @@ impl StepRunner {
         for loss in losses {
             if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()
             {
-                changes.extend(leftover_data_change(&records, member.id, &loss.data, NO_APP));
+                changes.extend(change_to_record_leftover_data(
+                    &records, member.id, &loss.data, NO_APP,
+                ));
             }
         }
         if changes.is_empty() {

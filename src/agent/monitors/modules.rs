@@ -21,7 +21,7 @@ const AGE_MAX: Duration = Duration::from_secs(90);
 
 const FILE_SIZE_MAX: u64 = 64 * 1024;
 
-const FILE_COUNT_MAX: usize = 32;
+const REPORT_FILES_MAX: usize = 32;
 
 /// The most bytes that all module reports may take in the facts that a member announces.
 const SUMMARY_SIZE_MAX: usize = 2048;
@@ -85,7 +85,7 @@ impl Controller for ModuleHealthAnnouncer {
 /// read.
 fn read_reports(directory: &Path) -> Vec<(String, Option<String>)> {
     let mut reports = Vec::new();
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(FILE_COUNT_MAX) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(REPORT_FILES_MAX) {
         let module = entry.file_name().to_string_lossy().into_owned();
         // A name with a dot belongs to a report that is still being written.
         if module.contains('.') {

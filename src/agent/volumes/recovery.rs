@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::leftover_data_change;
+use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
     ListOwnSnapshots, RecoverVolume, RestoreMode, RestoreSnapshots, SnapshotList,
@@ -340,7 +340,7 @@ fn ownership_changes(
             changes.push(history.add_generation(key, plan.owner, origin));
         }
         if changes_owner && !keeps_files {
-            changes.extend(leftover_data_change(
+            changes.extend(change_to_record_leftover_data(
                 &seen.machines,
                 plan.previous_owner,
                 &volume.name,

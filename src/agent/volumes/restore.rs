@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raptor_api::deploy::leftover_data_change;
+use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, SessionOutcome, VolumeRestore, VolumeRestoreResult,
 };
@@ -546,7 +546,8 @@ async fn record_kept_volume(
     name: &str,
 ) -> Result<(), AgentError> {
     let machines = agent.cluster.document().machines.clone();
-    let Some(change) = leftover_data_change(&machines, agent.cluster.me(), name, app) else {
+    let Some(change) = change_to_record_leftover_data(&machines, agent.cluster.me(), name, app)
+    else {
         return Ok(());
     };
 

@@ -12,7 +12,7 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeo
 use raptor_planner::services::survey::{
     DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, mount_existing_data, plan_data,
 };
-use raptor_planner::services::volumes::data_outside_app;
+use raptor_planner::services::volumes::other_apps_and_leftover_data;
 use raptor_sys::files::{file_id, sha256};
 use tokio::time::sleep;
 
@@ -67,7 +67,7 @@ pub(crate) async fn locate_and_adopt_data(
         spec,
         record: &record,
         apps,
-        other_data: &data_outside_app(&spec.name, apps, machines),
+        other_data: &other_apps_and_leftover_data(&spec.name, apps, machines),
         members: &members,
         takeover: takeover.as_ref(),
         in_place: &in_place,

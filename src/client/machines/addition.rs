@@ -557,8 +557,8 @@ fn set_ssh_destination(world: &mut ClusterState, node: NodeId, target: &SlaveTar
     }
 }
 
-/// Saves the endpoints of the new members in the contexts, so that later commands can connect to
-/// any of them.
+/// Saves the endpoints and SSH host keys of the new members, so that later commands can connect to
+/// them. Workers are left out, because commands must not connect to a worker.
 fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let connected = connected.map(|connection| &connection.endpoint);

@@ -55,21 +55,21 @@ pub enum TicketSource {
 ///
 /// # Errors
 ///
-/// Fails if the ticket is malformed or was altered.
+/// Fails if the ticket is malformed, was altered or has expired.
 pub async fn plan(session: &Session, options: &TicketSource) -> Result<Plan, CommandError> {
     let mut plan = Plan::default();
-    let ticket_cluster = match options {
-        TicketSource::Ticket(text) => {
-            let ticket: Ticket = text.parse().map_err(|error| invalid_ticket(&error))?;
-            Some(ticket.genesis.cluster_id())
-        }
+    let ticket: Option<Ticket> = match options {
+        TicketSource::Ticket(text) => Some(text.parse().map_err(|error| invalid_ticket(&error))?),
         TicketSource::Host(_) => None,
     };
     if let Some((id, cluster)) = membership(&Home::new(&session.home)).await
-        && ticket_cluster.is_none_or(|wanted| wanted == id)
+        && ticket.as_ref().is_none_or(|ticket| ticket.genesis.cluster_id() == id)
     {
         session.note(&format!("this machine is already a member of cluster {cluster}"));
         return Ok(plan);
+    }
+    if let Some(ticket) = &ticket {
+        ticket.check_not_expired(wall_clock()).map_err(|error| invalid_ticket(&error))?;
     }
 
     let action = PlanAction::Slave {

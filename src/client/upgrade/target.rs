@@ -102,8 +102,10 @@ pub struct BinarySearch<'a> {
 }
 
 impl BinarySearch<'_> {
-    /// Finds a binary for each architecture. Fails unless there is one for every full member that
-    /// will upgrade, even if that member is unreachable.
+    /// Finds a binary for each architecture of the members that will upgrade. Unreachable members
+    /// count too, if their version is known.
+    ///
+    /// Fails if a binary is missing, unless only workers need it.
     pub async fn find(&self, source: &BinarySource) -> Result<TargetBinaries, CommandError> {
         let mut target = match (source, &self.view.upgrade) {
             (BinarySource::Files(files), _) => read_files(self.session, files)?,

@@ -136,6 +136,17 @@ fn profile_that_no_service_has_gets_a_warning() {
 
     assert_eq!(advice_for("debgu"), ["Did you mean `debug`?"]);
     assert!(advice_for("debug").is_empty() && advice_for("*").is_empty());
+
+    let files = [("compose.yaml", text), (".env", "COMPOSE_PROFILES=debgu")];
+    assert_eq!(Project::new(&files).read().warnings[0].advice, "Did you mean `debug`?");
+}
+
+#[test]
+fn empty_cpu_limit_is_no_limit() {
+    for key in ["cpus: ''", "deploy: {resources: {limits: {cpus: ''}}}"] {
+        let found = rejections(&format!("services: {{web: {{image: x, {key}}}}}"));
+        assert!(found.is_empty(), "{key}: {found:?}");
+    }
 }
 
 #[test]

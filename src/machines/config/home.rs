@@ -128,7 +128,8 @@ impl Home {
         Self::new(outermost_home(&self.root)).machines_directory()
     }
 
-    /// Returns this home, and then the homes of the `local` machines inside it.
+    /// Returns this home directory, followed by every home directory below it, at any depth. Each
+    /// machine of the compute type `local` has its own home directory there.
     ///
     /// # Errors
     ///

@@ -42,7 +42,8 @@ pub(super) enum GossipPacket {
     },
 }
 
-/// A decoded packet of foca. Updates about unknown members can be removed from it.
+/// A packet of the SWIM membership protocol, which the `foca` crate implements. raptor decodes the
+/// packet in order to drop updates about unknown members before foca sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SwimPacket {
     pub(super) header: Header<MemberIdentity>,

@@ -129,7 +129,7 @@ impl ClusterState {
 
     /// Returns the host of the stand-in `subject`, unless that host is down or its name is
     /// ambiguous.
-    pub(super) fn stand_in_host(&self, subject: &MachineRef) -> Option<MachineRef> {
+    pub(super) fn live_host_of_stand_in(&self, subject: &MachineRef) -> Option<MachineRef> {
         let name = self.members.get(&subject.node?)?.stand_in_host.as_ref()?;
         let host = self.resolve(name.as_str()).ok()?;
         self.members.get(&host.node?)?.is_alive().then_some(host)

@@ -73,7 +73,7 @@ pub fn plan_destroy(
     for subject in &cluster.machine_refs() {
         if named.contains(subject) {
             cluster.plan_removal(&mut plan, subject, "destroy requested", true);
-        } else if let Some(host) = cluster.stand_in_host(subject)
+        } else if let Some(host) = cluster.live_host_of_stand_in(subject)
             && named.contains(&host)
         {
             // No other member could remove it later.

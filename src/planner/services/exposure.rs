@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts, PortConsent, Scope, is_public};
-use raptor_model::service::{PublishedPort, Replicas};
+use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppSpec, NodeId};
 
 use crate::certificates::is_private_host;
@@ -186,18 +186,14 @@ pub struct DuplicatePort<'a> {
     pub services: [&'a str; 2],
 }
 
-/// Finds a port that two services of `spec` publish. A service with `replicas: 0` does not count,
-/// as under Compose.
+/// Finds a port that two services of `spec` publish. A service with `replicas: 0` counts too,
+/// because the gateway keeps its ports open.
 pub fn find_duplicate_port(spec: &AppSpec) -> Option<DuplicatePort<'_>> {
     // Only ports with the same number are compared, because a service may publish thousands of
     // ports.
     let mut by_number: BTreeMap<u16, Vec<(&str, &PublishedPort)>> = BTreeMap::new();
     for (service, port) in ports(spec) {
         let Some(number) = port.published else { continue };
-        if spec.services[service].replicas == Replicas::Count(0) {
-            continue;
-        }
-
         let earlier = by_number.entry(number).or_default();
         for (other_service, other_port) in earlier.iter() {
             if *other_service != service && needs_same_socket(port, other_port) {

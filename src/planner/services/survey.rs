@@ -303,7 +303,7 @@ pub struct DataPlanInput<'a> {
     /// All apps, including removed apps.
     pub apps: &'a AppRecords,
     /// The members and names of the data outside this app's record. See
-    /// [`crate::services::volumes::data_outside_app`].
+    /// [`crate::services::volumes::other_apps_and_leftover_data`].
     pub other_data: &'a BTreeSet<(NodeId, String)>,
     /// The members with their responses. Of several members on one host, the first is chosen for
     /// that host's data.

@@ -312,7 +312,7 @@ fn left_data(machines: &MachineRecords) -> impl Iterator<Item = RemovedAppData<'
 }
 
 /// Returns the member and the name of all data that the document lists outside the record of `app`.
-pub fn data_outside_app(
+pub fn other_apps_and_leftover_data(
     app: &str,
     apps: &AppRecords,
     machines: &MachineRecords,

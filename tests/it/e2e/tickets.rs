@@ -156,6 +156,8 @@ fn altered_incomplete_and_expired_tickets_are_rejected() {
     let late = join(&sandbox, &home, &text(&short["ticket"])).run().status(1);
     // The message contains the clock's time, because the clock may be wrong.
     late.stderr_contains(&expired).stderr_contains("this machine's clock shows 20");
+    let dry_run = join(&sandbox, &home, &text(&short["ticket"])).arg("--dry-run").run();
+    dry_run.status(1).stderr_contains(&expired);
     assert_eq!(ticket_ids(&sandbox).len(), 1, "only the first ticket is valid");
     let run = join(&sandbox, &home, "hello").run().status(2);
     run.stderr_contains("error: the input is not a ticket\n  hint: run `raptor ticket create` on a member to get one\n");

@@ -74,7 +74,7 @@ impl Wording {
     }
 
     /// Returns the wording of a `text` that is the whole message.
-    fn sentence(reason: Reason, text: String) -> Self {
+    fn from_whole_message(reason: Reason, text: String) -> Self {
         Self { names_members: true, ..Self::on_members(reason, text) }
     }
 
@@ -129,26 +129,28 @@ impl Fault {
     fn wording(&self, names: &str) -> Wording {
         match self {
             Self::Bans(fault) => {
-                Wording::sentence(fault.reason(), format!("bans on {names}: {fault}"))
+                Wording::from_whole_message(fault.reason(), format!("bans on {names}: {fault}"))
                     .remedy(fault.remedy().unwrap_or("run `raptor net ban ls` to list the bans"))
                     .warning_if(*fault == BanFault::SharesComputer)
             }
             Self::JournalIncomplete => {
                 let text = format!("the journal of {names} may lack events");
-                Wording::sentence(Reason::JournalIncomplete, text)
+                Wording::from_whole_message(Reason::JournalIncomplete, text)
                     .remedy("check the disk there, and restart the agent if the problem remains")
             }
             Self::ChangesNotSaved { cause } => {
                 let text = format!("the latest changes are not on disk on {names}: {cause}");
-                Wording::sentence(Reason::ChangesNotSaved, text).remedy(FREE_SPACE)
+                Wording::from_whole_message(Reason::ChangesNotSaved, text).remedy(FREE_SPACE)
             }
             Self::DiskFull(disk) => {
                 let text = format!("the disk of {names} is full ({disk})");
-                Wording::sentence(Reason::DiskFull, text).remedy(FREE_SPACE)
+                Wording::from_whole_message(Reason::DiskFull, text).remedy(FREE_SPACE)
             }
             Self::DiskNearlyFull(disk) => {
                 let text = format!("the disk of {names} is nearly full ({disk})");
-                Wording::sentence(Reason::DiskNearlyFull, text).remedy(FREE_SPACE).warning_if(true)
+                Wording::from_whole_message(Reason::DiskNearlyFull, text)
+                    .remedy(FREE_SPACE)
+                    .warning_if(true)
             }
             Self::RecordUnreadable { record, cause } => {
                 let text = format!(
@@ -156,7 +158,7 @@ impl Fault {
                 );
                 let remedy =
                     Remedy::Command { command: "upgrade", effect: "installs a newer version" };
-                Wording { remedy, ..Wording::sentence(Reason::RecordUnreadable, text) }
+                Wording { remedy, ..Wording::from_whole_message(Reason::RecordUnreadable, text) }
             }
 
             Self::TunMissing => {
@@ -305,7 +307,7 @@ impl Fault {
 
             Self::NotificationFails { target, cause } => {
                 let text = format!("{names} cannot notify {target}: {cause}");
-                Wording::sentence(Reason::NotificationFails, text)
+                Wording::from_whole_message(Reason::NotificationFails, text)
                     .remedy(CHECK_TARGET)
                     .about(SubjectKind::NotifyTarget, target)
                     .warning_if(true)
@@ -318,7 +320,7 @@ impl Fault {
                 } else {
                     (Reason::AgentPanicked, "restarted after a panic")
                 };
-                Wording::sentence(
+                Wording::from_whole_message(
                     reason,
                     format!("the agent of {names} {what} at {at} in {location}"),
                 )
@@ -327,19 +329,21 @@ impl Fault {
             }
             Self::Flapping => {
                 let text = format!("{names} repeatedly lost contact with the other members");
-                Wording::sentence(Reason::MemberFlapping, text).remedy(CHECK_LOAD).warning_if(true)
+                Wording::from_whole_message(Reason::MemberFlapping, text)
+                    .remedy(CHECK_LOAD)
+                    .warning_if(true)
             }
 
             Self::ClockSkewed => {
                 let text =
                     format!("the clock of {names} differs from its neighbours' by over a minute");
-                Wording::sentence(Reason::ClockSkewed, text).remedy(SET_CLOCK)
+                Wording::from_whole_message(Reason::ClockSkewed, text).remedy(SET_CLOCK)
             }
             Self::KeyCopied => {
                 let text = format!(
                     "another machine has used the key of {names}, probably on a copy of its disk"
                 );
-                Wording::sentence(Reason::MemberCopied, text).remedy(DUPLICATE_KEY_REMEDY)
+                Wording::from_whole_message(Reason::MemberCopied, text).remedy(DUPLICATE_KEY_REMEDY)
             }
             Self::ParentUnusable { cause } => {
                 Wording::on_members(Reason::ParentUnusable, cause.clone()).remedy(

@@ -140,15 +140,15 @@ impl PathSelection {
     /// For the restored paths, copies the record of which files came from a deploy. The next deploy
     /// needs that record to tell those files from the files that a service has changed.
     fn transfer_state(&self, from: MergeBase, to: &mut MergeBase) {
-        self.transfer(from.entries, &mut to.entries);
-        self.transfer(from.digests, &mut to.digests);
-        self.transfer(from.pending, &mut to.pending);
+        self.replace_selected_entries(from.entries, &mut to.entries);
+        self.replace_selected_entries(from.digests, &mut to.digests);
+        self.replace_selected_entries(from.pending, &mut to.pending);
         to.written.extend(
             from.written.into_iter().filter(|path| self.takes(path_in_app_directory(path))),
         );
     }
 
-    fn transfer<T>(&self, from: BTreeMap<String, T>, to: &mut BTreeMap<String, T>) {
+    fn replace_selected_entries<T>(&self, from: BTreeMap<String, T>, to: &mut BTreeMap<String, T>) {
         to.retain(|entry, _| !self.takes(entry));
         to.extend(from.into_iter().filter(|(entry, _)| self.takes(entry)));
     }

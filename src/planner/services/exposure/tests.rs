@@ -2,6 +2,7 @@
 
 use raptor_model::ServiceSpec;
 use raptor_model::identity::testing::key;
+use raptor_model::service::Replicas;
 use serde_json::{Value, json};
 
 use super::*;
@@ -212,7 +213,7 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
 
             second.replicas = Replicas::Count(0);
             both.services.insert("second".to_owned(), second);
-            assert_eq!(find_duplicate_port(&both), None);
+            assert_eq!(find_duplicate_port(&both).is_some(), is_taken, "{one} {other}");
         }
     }
 }

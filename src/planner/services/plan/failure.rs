@@ -17,7 +17,7 @@ const RESTARTS_MAX: u32 = 3;
 
 /// An app's first deploy fails if a task restarts this many times before it is ready. This limit is
 /// higher than for an update, because services often wait for each other by exiting and restarting.
-const FIRST_RESTARTS_MAX: u32 = 5;
+const FIRST_DEPLOY_RESTARTS_MAX: u32 = 5;
 
 /// The longest delay before Docker restarts a container.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -161,7 +161,7 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
     };
     let is_down = target.is_stop_first && view.last_good_service(&task.service).is_some();
     if view.last_good.is_none() {
-        FIRST_RESTARTS_MAX
+        FIRST_DEPLOY_RESTARTS_MAX
     } else if is_down
         && target.on_failure == FailureAction::Rollback
         && target.needs.iter().all(was_ready_before)
