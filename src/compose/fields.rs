@@ -442,7 +442,7 @@ impl Diagnostics {
                 continue;
             }
             let advice = match closest_match(key, known) {
-                _ if known == SERVICE_KEYS && deploy::KEYS.contains(&key.as_str()) => {
+                _ if known.contains(&"deploy") && deploy::KEYS.contains(&key.as_str()) => {
                     "Move it below `deploy`".to_owned()
                 }
                 Some(known) => format!("Did you mean `{known}`?"),

@@ -202,8 +202,8 @@ impl BackupBackend for DirectoryBackend {
             Ok(Err(error)) if error.source.kind() == ErrorKind::NotFound => Ok(None),
             Ok(Err(error)) if error.source.kind() == ErrorKind::NotADirectory => {
                 Err(fail(format!(
-                    "the path leads through a file; give a directory, or an archive whose name ends with \
-                 {ARCHIVE_SUFFIX}"
+                    "the path leads through a file; give a directory (a file is only restored if \
+                     its name ends with {ARCHIVE_SUFFIX})"
                 )))
             }
             Ok(Err(error)) => Err(fail(error.source.to_string())),

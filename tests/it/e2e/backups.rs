@@ -77,7 +77,7 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     fs::write(&taken, "x").unwrap();
     let blocked = taken.join("below");
     let partial = sandbox.raptor(["backup", target, blocked.to_str().unwrap()]).run().status(3);
-    partial.stderr_contains("error: ").stderr_contains("Not a directory");
+    partial.stderr_contains("error: ").stderr_contains("leads through a file");
 
     let key = sandbox.raptor(["secret", "recovery"]).success().stdout.trim().to_owned();
     let kept = sandbox.path().join("kept.key");
