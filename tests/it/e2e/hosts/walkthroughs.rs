@@ -152,7 +152,15 @@ fn swarm_example_keeps_the_volume() {
     let servers = Servers::start(3, SWARM_TOOLS);
     let mut walkthrough = Walkthrough::of_example(&servers.site.sandbox, "swarm");
     servers.apply_addresses(&mut walkthrough);
-    walkthrough.replace("nginx:stable", &tagged_image("nginx", NGINX));
+    let image = tagged_image("nginx", NGINX);
+    walkthrough.replace("nginx:stable", &image);
 
-    walkthrough.follow(|action| panic!("unknown action: {action}"));
+    walkthrough.follow(|action| match action {
+        "tags the image on web-1, because its servers cannot reach a registry." => {
+            // raptor has copied the image to the server, but under a tag of its own.
+            let id = docker(&["image", "inspect", "--format", "{{.Id}}", &image]);
+            servers.hosts[0].sh(&format!("docker tag {} {image}", id.trim()));
+        }
+        _ => panic!("unknown action: {action}"),
+    });
 }
