@@ -1,7 +1,7 @@
 //! How features read and write the state of the cluster (decision 64).
 //!
-//! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read
-//! that view without waiting, and send their own writes through [`Cluster`].
+//! The event loop publishes a `ClusterView` after each write that reaches the disk. Features read
+//! that view without waiting, and send their own writes through `Cluster`.
 
 pub(crate) mod backups;
 pub mod configuration_problems;

@@ -35,7 +35,7 @@ const POOL_HOSTS: &str = "/compute_types/pool/hosts";
 /// Returns the merged and validated configuration that a command may act on.
 ///
 /// `document` is the whole replicated document, or `None` if no cluster was reached. Its untrusted
-/// settings are left out. Use [`trust::confirmed`] to ask the user to trust them.
+/// settings are left out. [`trust::confirm_and_load_config`] asks the user to trust them.
 ///
 /// # Errors
 ///

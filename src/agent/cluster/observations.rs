@@ -38,11 +38,11 @@ pub struct FleetObservation {
     pub refutation_time: Duration,
     /// The members whose tasks must move to other members.
     pub drained: BTreeSet<NodeId>,
-    /// The members that run tasks. See [`FleetView::members_with_tasks`].
+    /// The members that run tasks. See `FleetView::members_with_tasks`.
     pub serving: BTreeSet<NodeId>,
     /// The members on which a job is running or about to start.
     pub running_jobs: BTreeSet<NodeId>,
-    /// A description of the service data on each member that has any. See [`FleetView::data`].
+    /// A description of the service data on each member that has any. See `FleetView::data`.
     pub data: BTreeMap<NodeId, String>,
     /// The members that may have run while all reachable members were down.
     pub unobserved: BTreeSet<NodeId>,
