@@ -205,13 +205,11 @@ impl ServiceSelector {
         // Swarm calls a service `shop_web`, and Compose calls its container `shop-web-1`.
         let stem = self.first.trim_end_matches("-1");
         for app in apps {
-            let rest =
-                stem.strip_prefix(app.app.as_str()).and_then(|rest| rest.strip_prefix(['_', '-']));
-            if let Some(service) =
-                app.services.iter().find(|service| Some(service.service.as_str()) == rest)
-            {
+            let Some(rest) = stem.strip_prefix(app.app.as_str()) else { continue };
+            let Some(name) = rest.strip_prefix(['_', '-']) else { continue };
+            if app.services.iter().any(|service| service.service == name) {
                 return CommandError::user(format!("there is no app {:?}", self.first))
-                    .with_hint(format!("write {}/{}", app.app, service.service));
+                    .with_hint(format!("write {}/{name}", app.app));
             }
         }
 

@@ -255,8 +255,7 @@ fn read_resources(node: &Node, spec: &mut ServiceSpec, diagnostics: &mut Diagnos
     if let Some(limits) =
         map.get("limits").and_then(|node| diagnostics.parse_section(node, &limits))
     {
-        // An empty value, such as that of an unset variable, means no limit.
-        let cpus = limits.get("cpus").filter(|node| !node.is_null() && node.text() != Some(""));
+        let cpus = limits.get("cpus").filter(|node| node.is_set());
         let cpus = cpus.and_then(|node| diagnostics.parse_cpu_count(node));
         let memory = limits.get("memory").and_then(|node| diagnostics.parse_byte_size(node));
         let pids = limits.get("pids").and_then(|node| diagnostics.parse_text(node));

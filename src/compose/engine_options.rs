@@ -94,9 +94,7 @@ pub(super) fn pass_through_keys() -> impl Iterator<Item = &'static str> {
 pub(super) fn read_docker_run_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut flags = Vec::new();
     for (key, flag, syntax) in FLAGS {
-        // Compose treats an empty string as unset.
-        let is_set = |node: &&Node| !node.is_null() && node.text() != Some("");
-        let Some(node) = service.get(*key).filter(is_set) else { continue };
+        let Some(node) = service.get(*key).filter(|node| node.is_set()) else { continue };
         if *syntax == FlagSyntax::Switch {
             if diagnostics.parse_bool(node) == Some(true) {
                 flags.push(format!("--{flag}"));

@@ -95,6 +95,12 @@ impl Node {
         self.value == Value::Null
     }
 
+    /// Returns whether the node has a value. Compose treats null and the empty string, which an
+    /// unset variable expands to, as a missing key.
+    pub(super) fn is_set(&self) -> bool {
+        !self.is_null() && self.text() != Some("")
+    }
+
     /// Returns the items of a list. Null counts as an empty list, and any other value as a list of
     /// one item.
     pub(super) fn items(&self) -> &[Self] {

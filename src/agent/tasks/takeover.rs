@@ -232,7 +232,7 @@ impl Takeovers {
     }
 
     /// Saves the state of the project's containers, and stops them in reverse dependency order.
-    /// Calling this again is harmless, and finishes what a crash has interrupted.
+    /// This is idempotent: after a crash, a second call stops the remaining containers.
     async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), TakeoverError> {
         let before = read_saved_takeovers(&self.directory)?.remove(&app.name);
         let mut note = SavedTakeover {

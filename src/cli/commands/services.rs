@@ -314,6 +314,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         app: app.app.clone(),
         service: service.map(|service| service.service.clone()),
         // The only value that is not a number is `all`.
+        // clap has checked the value, so only `all` is not a number.
         tail: arguments.tail.parse().ok(),
         since_ms: arguments.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
         follow: arguments.follow,

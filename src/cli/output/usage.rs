@@ -20,7 +20,7 @@ const PAST_HEADINGS: [&str; 8] =
 pub struct CurrentUsage {
     #[serde(flatten)]
     pub usage: ClusterUsage,
-    /// Whether the text has the table of members. The JSON always lists them.
+    /// Whether the text output includes the table of members. The JSON output always lists them.
     #[serde(skip)]
     pub shows_members: bool,
 }
@@ -105,7 +105,7 @@ impl Report for CurrentUsage {
 pub struct PastUsage {
     #[serde(flatten)]
     pub history: ClusterHistory,
-    /// Whether the text has the table of members. See [`CurrentUsage::shows_members`].
+    /// Whether the text output includes the table of members. The JSON output always lists them.
     #[serde(skip)]
     pub shows_members: bool,
 }

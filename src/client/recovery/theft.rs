@@ -367,7 +367,7 @@ impl<'g> Lockout<'g> {
     }
 
     /// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`.
-    /// Evictions come first.
+    /// Members to evict are returned before entries to remove.
     fn next_removal(&self, asked: &BTreeSet<String>) -> Option<Finding> {
         self.findings()
             .into_iter()

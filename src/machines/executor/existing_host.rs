@@ -238,7 +238,7 @@ struct JoiningMachine<'a> {
     is_relayed: &'a AtomicBool,
 }
 
-/// The member that a joining machine has become, with the details that a rollback needs.
+/// A machine's membership after it has joined, with the details needed to undo a failed join.
 #[derive(Debug, Clone)]
 pub(super) struct Membership {
     pub(super) node: NodeId,

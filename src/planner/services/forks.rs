@@ -123,8 +123,8 @@ fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
 }
 
 /// Returns the names of the old volumes on `member` that may have the only copy of some writes.
-/// Either they have not been saved as a fork yet, or the member that stores the fork is
-/// unreachable.
+/// Either those writes have not been saved as a separate snapshot (a fork) yet, or the member that
+/// stores that snapshot is unreachable.
 pub fn volumes_needing_fork(
     app: &str,
     record: &AppRecord,

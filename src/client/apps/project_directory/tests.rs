@@ -189,10 +189,10 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         symlink(project.path(target), project.path(link)).unwrap();
     }
     let directory = project.path("repo/app").display().to_string();
-    let rejections = |(service, rest): (&str, &str), env_files: &[String]| {
+    let rejections = |service: &str, top_level: &str, env_files: &[String]| {
         project.write(
             "repo/app/compose.yaml",
-            &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
+            &format!("services: {{a: {{image: x, {service}}}}}\n{top_level}"),
         );
         let request = ReadRequest {
             directory: directory.clone(),
@@ -201,7 +201,7 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         };
         format!("{:?}", raptor_compose::read(&request, &LocalProjectFiles).errors)
     };
-    for case in [
+    for (service, top_level) in [
         ("env_file: key", ""),
         ("env_file: [{path: out/key, required: false}]", ""),
         ("env_file: ../key", ""),
@@ -216,22 +216,19 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         ("build: {ssh: [b=key]}", ""),
         ("build: {secrets: [s]}", "secrets: {s: {file: key}}"),
     ] {
-        assert!(
-            rejections(case, &[]).contains("points outside"),
-            "{case:?}: {}",
-            rejections(case, &[])
-        );
+        let found = rejections(service, top_level, &[]);
+        assert!(found.contains("points outside"), "{service} {top_level}: {found}");
     }
     for service in ["build: in", "env_file: ../../private/key", "env_file: ../../own"] {
-        assert_eq!(rejections((service, ""), &[]), "[]");
+        assert_eq!(rejections(service, "", &[]), "[]");
     }
     for link in ["repo/app/Dockerfile", "repo/app/.env"] {
         symlink(project.path("private/key"), project.path(link)).unwrap();
     }
-    assert!(rejections(("", ""), &[]).contains("points outside"));
+    assert!(rejections("", "", &[]).contains("points outside"));
     let named = [format!("{directory}/.env")];
-    assert_eq!(rejections(("", ""), &named), "[]");
-    assert!(rejections(("build: .", ""), &named).contains("points outside"));
+    assert_eq!(rejections("", "", &named), "[]");
+    assert!(rejections("build: .", "", &named).contains("points outside"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(5);
 const SUSPECT_LIST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the record of a reachable member may say "stopped" before the record counts as wrong.
-/// The member that wrote it may know of a suspicion that has not arrived here yet.
+/// The writer of the record may have seen the member fail before gossip reports that here.
 const GOSSIP_DELAY: Duration = Duration::from_secs(5);
 
 /// How often a machine that responds to a direct probe is probed again.
