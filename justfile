@@ -6,7 +6,7 @@ default:
     @just --list
 
 # run all checks that must pass before a change is merged
-ci: lint
+ci:
     .ci/run
 
 # run the tests that CI runs; `just test -1` runs only the quick ones, and `just test --all` runs everything

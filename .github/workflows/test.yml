@@ -10,17 +10,6 @@ permissions:
   contents: read
 
 jobs:
-  lint:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    env:
-      # Lints are enforced only with this version. See LINT_RUST in .ci/lint.
-      RUSTUP_TOOLCHAIN: "1.95"
-    steps:
-      - uses: actions/checkout@v6
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: .ci/lint
-
   # Proves that `cargo test` needs only Rust and a C compiler, and neither root nor a network.
   minimal:
     strategy:
@@ -40,10 +29,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:
+      # The lints are kept under this version. See LINT_RUST in .ci/lint.
       RUSTUP_TOOLCHAIN: "1.95"
     steps:
       - uses: actions/checkout@v6
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
