@@ -82,6 +82,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
             labels: record.labels.clone(),
             driver_scopes: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
             capacity: MachineHostingCapacity::default(),
+            has_engine: false,
             is_restarting: false,
         };
         machines.insert(RequestId::from_bytes(bytes), record);
@@ -110,6 +111,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         running_jobs: BTreeSet::new(),
         machines,
         tombstones: BTreeMap::new(),
+        vacancies: BTreeMap::new(),
         members,
         claim_known_for: BTreeMap::new(),
         mark_known_for: BTreeMap::new(),

@@ -103,6 +103,7 @@ impl World {
                 labels: BTreeMap::new(),
                 driver_scopes: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
                 capacity: MachineHostingCapacity::default(),
+                has_engine: false,
                 is_restarting: false,
             };
             (node, seen)
@@ -126,6 +127,7 @@ impl World {
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
+            vacancies: BTreeMap::new(),
             members: members.collect(),
             claim_known_for: BTreeMap::new(),
             mark_known_for: BTreeMap::new(),

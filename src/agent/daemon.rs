@@ -34,6 +34,7 @@ use crate::alerts::AlertController;
 use crate::backups::scheduler::BackupScheduler;
 use crate::blobs::artefact_fetcher::ArtefactFetcher;
 use crate::blobs::images::ImageCleaner;
+use crate::blobs::images::keeper::ImageKeeper;
 use crate::blobs::project_fetcher::ProjectFetcher;
 use crate::cluster::Cluster;
 use crate::cluster::handle::EventLoopHandle;
@@ -46,6 +47,7 @@ use crate::ingress::certificates::delivery::{self, CertificateDelivery};
 use crate::ingress::certificates::orders::CertificateOrderController;
 use crate::journal::hooks::EventHooks;
 use crate::monitors::disks::DiskMonitor;
+use crate::monitors::engine::EngineMonitor;
 use crate::monitors::modules::ModuleHealthAnnouncer;
 use crate::net::dns::{DnsHandle, DnsService, DnsSettings};
 use crate::net::interface::{Interface, InterfaceSettings};
@@ -345,6 +347,8 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
         driver.run(event_hooks),
         driver.run(TickWatcher::new(agent.ring_context())),
         driver.run(ImageCleaner::new(images.clone())),
+        driver.run(ImageKeeper::new(cluster.clone(), images.clone(), agent.tasks().accept)),
+        driver.run(EngineMonitor::new(cluster.clone(), images.clone())),
         driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
         driver.run(ModuleHealthAnnouncer::new(cluster.clone(), home.health_directory())),
         driver.run(CertificateOrderController::new(

@@ -14,6 +14,7 @@ mod eviction_notice;
 mod fleet;
 mod host_groups;
 mod initial_sync;
+mod introduction;
 mod ipv4;
 pub mod join;
 mod journal;
@@ -23,6 +24,7 @@ mod packet_dispatch;
 mod problems;
 mod secret_recipients;
 pub(crate) mod storage;
+mod succession;
 mod suspension;
 mod theft;
 mod versions;
@@ -67,9 +69,11 @@ use crate::node::contacts::LostContacts;
 use crate::node::document::{PendingWrite, UnsentUpdates};
 use crate::node::endpoints::EndpointTracker;
 use crate::node::initial_sync::InitialSync;
+use crate::node::introduction::{Introduced, VerifiedProofs};
 use crate::node::join::JoinResponse;
 use crate::node::membership::{AgentInstance, LeaveState};
 use crate::node::storage::{Storage, StorageError};
+use crate::node::succession::OwnEngine;
 use crate::node::suspension::{ClockReading, SuspensionDetector};
 use crate::peers::client::{PeerClient, SyncResult};
 use crate::peers::table::PeerTable;
@@ -193,9 +197,9 @@ pub(crate) struct Core {
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// The recipients of secrets that have no member record in the document.
     unknown_recipients: UnknownRecipients,
-    /// The members that are trusted although the document does not list them yet, each with the
-    /// time when that trust expires.
-    introduced: BTreeMap<NodeId, Moment>,
+    /// The members that are trusted although the document does not list them yet.
+    introduced: BTreeMap<NodeId, Introduced>,
+    verified_proofs: VerifiedProofs,
     /// A member that does not accept this member's latest changes yet, because this machine's clock
     /// is ahead.
     clock_ahead_of: Option<NodeId>,
@@ -226,6 +230,7 @@ pub(crate) struct Core {
     /// machines it sees. `None` before the first check.
     driver_scopes: Option<BTreeMap<String, String>>,
     capacity: MachineHostingCapacity,
+    engine: OwnEngine,
     /// The members that are restarting for an upgrade. They count as suspect, although gossip has
     /// declared them dead.
     awaited_restarts: BTreeSet<NodeId>,
@@ -311,6 +316,7 @@ impl Core {
             recently_evicted: BTreeMap::new(),
             unknown_recipients: UnknownRecipients::default(),
             introduced: BTreeMap::new(),
+            verified_proofs: VerifiedProofs::default(),
             leaving: None,
             clock_ahead_of: None,
             notices: VecDeque::new(),
@@ -328,6 +334,7 @@ impl Core {
             authorized: None,
             driver_scopes: None,
             capacity: fleet::initial_capacity(),
+            engine: OwnEngine::NotSeen,
             upgrade_progress: crate::upgrade::stored_progress(&parts.home),
             awaited_restarts: BTreeSet::new(),
             os: raptor_machines::machine_facts::os_name(),

@@ -15,6 +15,10 @@ pub struct AppImage {
     pub apps: Vec<String>,
     /// The members that have the image.
     pub nodes: Vec<Name>,
+    /// Whether no registry and only one full member has the image, although another member is able
+    /// to keep a copy.
+    #[serde(default)]
+    pub lacks_second_copy: bool,
     /// The image's size on disk, including layers that other images share. `None` if no member has
     /// the image.
     pub size_bytes: Option<u64>,
@@ -40,6 +44,9 @@ pub struct ImageReport {
     pub size_bytes: u64,
     /// The diff IDs (SHA-256 of the uncompressed content) of the image's layers, base layer first.
     pub layers: Vec<String>,
+    /// Whether the member keeps the image as files, instead of in its engine.
+    #[serde(default)]
+    pub is_archived: bool,
 }
 
 /// Resolves an image reference to a digest, so that all members run the same image.
@@ -145,9 +152,6 @@ pub struct LoadReport {
     /// The SHA-256 of each blob that the caller must upload first. If this is empty, the image has
     /// been loaded.
     pub missing: Vec<String>,
-    /// Whether the missing blobs may be uploaded with compression. Older agents omit this field.
-    #[serde(default)]
-    pub accepts_compressed: bool,
 }
 
 /// Asks a member how many of an image's layers it already has.

@@ -12,6 +12,7 @@ mod effects;
 mod exposure;
 mod failover;
 pub mod history;
+mod image_copies;
 pub mod images;
 mod jobs;
 pub mod moves;

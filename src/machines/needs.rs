@@ -21,6 +21,9 @@ use crate::initialise;
 /// that they would miss.
 pub const BASIC_MODULE: &str = "headless";
 
+/// The name of the provisioning module that installs a Docker engine.
+pub(crate) const ENGINE_MODULE: &str = "docker";
+
 /// Returns the modules of a server type and those that they require, in order. The list is empty if
 /// the server type or a module is unknown, which is reported elsewhere.
 pub fn modules_of<'m>(
@@ -159,11 +162,19 @@ impl MachineExecutor {
         record: &MachineRecord,
         cluster: ClusterId,
     ) -> Result<MachineCapabilities> {
-        let rule = record.lifecycle.rule.as_ref().and_then(|name| self.config().rules.get(name));
-        if !record.role.is_worker() && rule.is_some_and(ScalingRule::allows_privileged) {
-            return rights_for(driver, self.config(), self.modules(), &record.server_type).await;
+        let mut rights =
+            rights_for(driver, self.config(), self.modules(), &record.server_type).await?;
+        if record.lifecycle.needs_engine && driver.makes_containers().await {
+            rights.insert(MachineCapability::Nesting);
         }
-        self.grant(driver, &record.server_type, cluster).await
+
+        let rule = record.lifecycle.rule.as_ref().and_then(|name| self.config().rules.get(name));
+        let is_allowed =
+            !record.role.is_worker() && rule.is_some_and(ScalingRule::allows_privileged);
+        if rights.contains(&MachineCapability::Nesting) && !is_allowed {
+            self.check_nesting_consent(cluster)?;
+        }
+        Ok(rights)
     }
 
     /// Returns whether this member may create privileged containers for `cluster`, even if the
@@ -184,32 +195,25 @@ impl MachineExecutor {
         self.home().root().join("nesting")
     }
 
-    /// Returns the capabilities that a new machine of `server_type` needs. A container that runs
-    /// containers itself has root access to its host, so that capability needs consent.
+    /// Checks the consent for a container that runs containers itself, and so has root access to
+    /// its host.
     ///
     /// A command has already asked its user, so it records the consent in a file. A member fails
     /// without that file, unless raptor has created the member's machine.
-    async fn grant(
-        &self,
-        driver: &dyn Driver,
-        server_type: &str,
-        cluster: ClusterId,
-    ) -> Result<MachineCapabilities> {
+    fn check_nesting_consent(&self, cluster: ClusterId) -> Result<()> {
         const STEP: &str = "give it the rights to run containers";
-        let rights = rights_for(driver, self.config(), self.modules(), server_type).await?;
-
         let directory = self.consents_directory();
         let consent = directory.join(cluster.to_string());
-        if !rights.contains(&MachineCapability::Nesting) || consent.exists() {
-            return Ok(rights);
+        if consent.exists() {
+            return Ok(());
         }
         if self.settings().member.is_none() {
             create_directory(&directory).context(STEP)?;
             open_or_create(&consent).context(STEP)?;
-            return Ok(rights);
+            return Ok(());
         }
         if self.allows_privileged_containers(cluster) {
-            return Ok(rights);
+            return Ok(());
         }
 
         Err(anyhow!(

@@ -391,7 +391,7 @@ impl Mesh {
                 if let Some(attempt) = join_client.dial.attempt_mut() {
                     let datagram = attempt.datagram.clone();
                     let failures = join_client.dial.failures();
-                    self.transmit_wave(wave, &datagram, failures);
+                    self.transmit_wave(&wave, &datagram, failures);
                 }
                 return;
             }
@@ -423,7 +423,7 @@ impl Mesh {
         let (first, before) = join_client.dial.begin(now, attempt, waves, &self.settings);
         self.indices.release(before);
         self.indices.insert(index, SessionIndexOwner::Joining);
-        self.transmit_wave(first, &datagram, failures);
+        self.transmit_wave(&first, &datagram, failures);
     }
 }
 

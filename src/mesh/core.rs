@@ -77,6 +77,8 @@ pub struct Mesh {
     pub(super) join_client: Option<JoinClient>,
     /// The notice that each evicted machine gets when it dials this machine.
     pub(super) eviction_notices: BTreeMap<NodeId, Vec<u8>>,
+    /// The parts of the proof of this machine's admission.
+    pub(super) introduction: Vec<Vec<u8>>,
     pub(super) peer_sessions: PeerSessions,
     pub(super) plane: Arc<DataPlane>,
     pub(super) echoes: Echoes,
@@ -131,6 +133,7 @@ impl Mesh {
             join_server: JoinServer::default(),
             join_client: None,
             eviction_notices: BTreeMap::new(),
+            introduction: Vec::new(),
             peer_sessions: PeerSessions::new(&key, cluster, settings.suites, now),
             plane: Arc::new(DataPlane::new(own, settings.rekey_after, settings.reject_after)),
             echoes: Echoes::new(now),

@@ -24,6 +24,8 @@ pub struct DialAttempt {
     pub initiated: InitiatorState,
     /// The encoded initiation.
     pub datagram: Vec<u8>,
+    /// The datagrams of this machine's introduction, which precede the initiation.
+    pub introduction: Vec<Vec<u8>>,
     /// The number of cookies accepted during this attempt.
     pub challenges: u8,
     /// The endpoints still to try, in waves. The endpoints of a wave are tried at the same time.
@@ -162,7 +164,14 @@ impl DialState {
 
 impl DialAttempt {
     pub fn new(index: u32, initiated: InitiatorState, datagram: Vec<u8>) -> Self {
-        Self { index, initiated, datagram, challenges: 0, remaining: VecDeque::new() }
+        Self {
+            index,
+            initiated,
+            datagram,
+            introduction: Vec::new(),
+            challenges: 0,
+            remaining: VecDeque::new(),
+        }
     }
 }
 

@@ -44,6 +44,8 @@ pub enum HandshakePurpose {
     Join = 2,
     /// An end-to-end session between two members.
     Session = 3,
+    /// No session: the initiation only carries a part of the initiator's introduction.
+    Introduction = 4,
 }
 
 /// The payload of a handshake initiation.
@@ -99,6 +101,8 @@ pub struct InitiatorState {
 pub struct ResponderState {
     state: Box<HandshakeState>,
     pub hello: InitiationPayload,
+    /// The bytes that follow [`Self::hello`] in the initiation.
+    pub attachment: Vec<u8>,
     /// The X25519 key that the initiator has proved to own.
     pub remote_static: [u8; 32],
     suite: Suite,
@@ -132,16 +136,41 @@ impl Handshaker {
         boot: u64,
         seed: [u8; 32],
     ) -> Option<(InitiatorState, Vec<u8>)> {
-        let mut state =
-            self.builder(seed)?.remote_public_key(remote).ok()?.build_initiator().ok()?;
+        self.initiate_with_payload(remote, &self.payload(purpose, timestamp, boot), seed)
+    }
 
+    /// Returns an initiation that carries `part` of an introduction to the owner of the X25519 key
+    /// `remote`. It gets no response.
+    pub(crate) fn introduce(
+        &self,
+        remote: &[u8; 32],
+        part: &[u8],
+        seed: [u8; 32],
+    ) -> Option<Vec<u8>> {
+        let mut payload = self.payload(HandshakePurpose::Introduction, 0, 0);
+        payload.extend_from_slice(part);
+        let (_, message) = self.initiate_with_payload(remote, &payload, seed)?;
+        Some(message)
+    }
+
+    fn payload(&self, purpose: HandshakePurpose, timestamp: u64, boot: u64) -> Vec<u8> {
         let mut payload = vec![purpose as u8];
         payload.extend_from_slice(self.id.as_bytes());
         payload.extend_from_slice(&timestamp.to_be_bytes());
         payload.extend_from_slice(&boot.to_be_bytes());
         payload.push(self.suites.to_byte());
+        payload
+    }
 
-        let message = write(&mut state, &payload)?;
+    fn initiate_with_payload(
+        &self,
+        remote: &[u8; 32],
+        payload: &[u8],
+        seed: [u8; 32],
+    ) -> Option<(InitiatorState, Vec<u8>)> {
+        let mut state =
+            self.builder(seed)?.remote_public_key(remote).ok()?.build_initiator().ok()?;
+        let message = write(&mut state, payload)?;
         Some((InitiatorState { state: Box::new(state), offered: self.suites }, message))
     }
 
@@ -157,6 +186,7 @@ impl Handshaker {
             1 => HandshakePurpose::Link,
             2 => HandshakePurpose::Join,
             3 => HandshakePurpose::Session,
+            4 => HandshakePurpose::Introduction,
             _ => return None,
         };
         let hello = InitiationPayload {
@@ -168,7 +198,8 @@ impl Handshaker {
         };
 
         let suite = self.suites.choose(hello.suites)?;
-        Some(ResponderState { state: Box::new(state), hello, remote_static, suite })
+        let attachment = reader.rest().to_vec();
+        Some(ResponderState { state: Box::new(state), hello, attachment, remote_static, suite })
     }
 
     fn builder(&self, seed: [u8; 32]) -> Option<Builder<'_>> {
@@ -184,6 +215,12 @@ impl Handshaker {
 }
 
 impl ResponderState {
+    /// Returns the initiator's id, or `None` if the initiator has proved another key than it names.
+    pub(crate) fn initiator(&self) -> Option<NodeId> {
+        let node = NodeId::from_bytes(&self.hello.id).ok()?;
+        if node.to_x25519() == self.remote_static { Some(node) } else { None }
+    }
+
     /// Returns a handshake response that carries only an eviction notice. No keys are derived.
     pub fn reject(mut self, notice: &[u8]) -> Option<Vec<u8>> {
         write(&mut self.state, &[&EVICTION_PREFIX, notice].concat())

@@ -102,6 +102,17 @@ pub enum MeshOutput {
         /// [`Mesh::set_eviction_notices`](crate::Mesh::set_eviction_notices).
         notice: Vec<u8>,
     },
+    /// A machine that is not a known member has sent a part of its introduction. The caller decides
+    /// whether that proves the machine's admission.
+    Introduced {
+        /// The authenticated sender. The message itself may be a replay.
+        sender: NodeId,
+        /// The UDP address that the message came from.
+        source: SocketAddr,
+        /// A part that the sender has set with
+        /// [`Mesh::set_introduction`](crate::Mesh::set_introduction).
+        part: Vec<u8>,
+    },
     /// A direct link to this member has been established.
     LinkUp(NodeId),
     /// The direct link to this member has been closed or has timed out.

@@ -3,7 +3,7 @@
 use std::net::Ipv6Addr;
 
 use bytes::Bytes;
-use raptor_model::{Moment, NodeId};
+use raptor_model::Moment;
 
 use crate::core::{Mesh, SessionIndexOwner, output_datagram};
 use crate::data_plane::{PacketAction, PayloadType};
@@ -106,6 +106,7 @@ impl Mesh {
         match accepted.hello.purpose {
             HandshakePurpose::Link => self.accept_link(now, source, sender, accepted),
             HandshakePurpose::Join => self.accept_joiner(now, source, sender, accepted),
+            HandshakePurpose::Introduction => self.receive_introduction(source, accepted),
             HandshakePurpose::Session => {}
         }
     }
@@ -149,11 +150,8 @@ impl Mesh {
     /// Responds to an initiator that has proved an evicted key. No session or other state is
     /// created.
     fn notify_if_evicted(&mut self, source: Endpoint, sender: u32, accepted: ResponderState) {
-        let Ok(node) = NodeId::from_bytes(&accepted.hello.id) else { return };
+        let Some(node) = accepted.initiator() else { return };
         let Some(notice) = self.eviction_notices.get(&node) else { return };
-        if node.to_x25519() != accepted.remote_static {
-            return;
-        }
 
         let Some(message) = accepted.reject(notice) else { return };
         let datagram = write_response(0, sender, &message);

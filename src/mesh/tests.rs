@@ -77,6 +77,24 @@ fn evicted_machine_gets_its_notice_but_no_link_and_a_stranger_gets_nothing() {
 }
 
 #[test]
+fn introduction_reaches_only_a_member_that_does_not_know_its_sender_and_opens_no_link() {
+    let mut sim = NetworkSimulation::running(3, 1);
+    let parts = vec![vec![1; crate::INTRODUCTION_PART_MAX], vec![2]];
+    sim.with_mesh(1, |mesh| mesh.set_introduction(parts.clone()));
+    sim.set_peers(0, Vec::new());
+    sim.run(seconds(30));
+
+    let sender = sim.machines[1].id;
+    let source = sim.machines[1].endpoint;
+    for part in parts {
+        assert!(sim.machines[0].outputs.contains(&MeshOutput::Introduced { sender, source, part }));
+    }
+    assert_eq!(sim.count_outputs(2, |output| matches!(output, MeshOutput::Introduced { .. })), 0);
+    assert_eq!(sim.link_count(0), 0);
+    assert_eq!(sim.mesh(0).indices.len(), 0);
+}
+
+#[test]
 fn members_without_a_direct_link_reach_each_other_through_a_relay() {
     let mut sim = NetworkSimulation::running(3, 2);
     sim.cut(0, 2);

@@ -239,11 +239,7 @@ impl Mesh {
             DialStep::Wait => {}
             DialStep::Begin => self.dial(now, peer),
             DialStep::Try(wave) => {
-                let failures = link.dial.failures();
-                if let Some(attempt) = link.dial.attempt_mut() {
-                    let datagram = attempt.datagram.clone();
-                    self.transmit_wave(wave, &datagram, failures);
-                }
+                self.transmit_attempt(now, peer, &wave);
                 self.request_hole_punch(now, peer);
             }
             DialStep::Failed => {
@@ -268,6 +264,7 @@ impl Mesh {
         let has_failed = self.links.get(&peer).is_some_and(|link| link.dial.failures() > 0);
         let is_lost = has_failed && !self.routes.contains_key(&peer);
         let elsewhere = if is_lost { self.swapped_address_candidates(peer) } else { Vec::new() };
+        let introduction = self.introduction_datagrams(peer);
 
         let (Some(link), Some(handshaker)) = (self.links.get_mut(&peer), &self.handshaker) else {
             return;
@@ -280,7 +277,8 @@ impl Mesh {
         };
 
         let datagram = write_initiation(index, &message, &link.mac_key);
-        let attempt = DialAttempt::new(index, initiated, datagram.clone());
+        let mut attempt = DialAttempt::new(index, initiated, datagram);
+        attempt.introduction = introduction;
         let candidates = link.dial_candidates(now);
         let is_punching = link.punch.is_active(now);
         let mut waves =
@@ -289,17 +287,32 @@ impl Mesh {
             waves.insert(waves.len().min(1), elsewhere);
         }
 
-        let failures = link.dial.failures();
         let (first, before) = link.dial.begin(now, attempt, waves, &self.settings);
         self.indices.release(before);
         self.indices.insert(index, SessionIndexOwner::Link(peer));
-        self.transmit_wave(first, &datagram, failures);
+        self.transmit_attempt(now, peer, &first);
+    }
+
+    /// Sends the datagrams of the current attempt to dial `peer` to all endpoints in `wave`.
+    fn transmit_attempt(&mut self, now: Moment, peer: Ipv6Addr, wave: &[SocketAddr]) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let failures = link.dial.failures();
+        let is_dialling_back = link.is_dialling_back(now);
+        let Some(attempt) = link.dial.attempt_mut() else { return };
+
+        // An unverified address must not get more bytes than it has sent.
+        let mut datagrams =
+            if is_dialling_back { Vec::new() } else { attempt.introduction.clone() };
+        datagrams.push(attempt.datagram.clone());
+        for datagram in datagrams {
+            self.transmit_wave(wave, &datagram, failures);
+        }
     }
 
     /// Sends an initiation to all endpoints in `wave`. After failed attempts, other local addresses
     /// are used as the source, because the peer's firewall may allow only one of them.
-    pub(super) fn transmit_wave(&mut self, wave: Vec<SocketAddr>, datagram: &[u8], failures: u32) {
-        for remote in wave {
+    pub(super) fn transmit_wave(&mut self, wave: &[SocketAddr], datagram: &[u8], failures: u32) {
+        for &remote in wave {
             // Another machine's address may also exist here: container software creates the same
             // networks everywhere.
             if self.addresses.local().contains(&remote) {

@@ -275,6 +275,8 @@ pub enum SigningDomain {
     RingToken,
     /// The notice that tells a member of its eviction.
     Eviction,
+    /// The proof of its admission, with which a member introduces itself to a member that was away.
+    Introduction,
 }
 
 impl SigningDomain {
@@ -291,6 +293,7 @@ impl SigningDomain {
             Self::Journal => b"raptor/1 journal\0",
             Self::RingToken => b"raptor/1 ring token\0",
             Self::Eviction => b"raptor/1 eviction\0",
+            Self::Introduction => b"raptor/1 introduction\0",
         };
         [prefix, message].concat()
     }

@@ -261,6 +261,13 @@ pub struct Lifecycle {
     /// better compute type was available.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stand_in: bool,
+    /// The member in whose place a scaling rule has requested this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<NodeId>,
+    /// Whether the machine gets a Docker engine in addition to its server type, because the member
+    /// that it replaces had an engine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_engine: bool,
     /// The claim of the member that is creating the machine. `None` once the machine has joined.
     #[serde(
         default,

@@ -22,6 +22,7 @@ pub use fleet::executor::{
 };
 pub use fleet::plan::{BlockReason, BlockedAction, FleetPlan};
 pub use fleet::sources::{GuestKind, MachineHostingCapacity, SourceSettings};
+pub use fleet::succession::Vacancy;
 pub use fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use raptor_agent::server::context::AgentContext;
 use raptor_api::deploy::deployed_app_records;
 use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
 use raptor_api::{ApiClient, ClientError};
+use raptor_machines::executor::machine_records::machines;
 use raptor_model::AppRecords;
 use raptor_sys::task::spawn;
 use tokio::sync::{mpsc, oneshot};
@@ -105,6 +106,10 @@ async fn sample_document(
         let Ok(document) = api.document().await else { continue };
 
         machine.state().secret_keys.extend(secret_keys(&document));
+        let mut records = machines(&document).into_values();
+        if records.any(|record| record.node == Some(agent.me()) && record.lifecycle.needs_engine) {
+            machine.state().has_engine = true;
+        }
         for (id, member) in document["members"].as_object().into_iter().flatten() {
             if member["eviction_proof"][0] == agent.me().to_string() {
                 machine.state().evicted_members.insert(id.parse().unwrap());

@@ -11,6 +11,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::history::History;
+use crate::succession;
 use crate::workload::App;
 
 // A name that appears several times is more likely.
@@ -65,6 +66,13 @@ struct Generator {
 }
 
 pub fn generate(seed: u64) -> History {
+    if seed % 16 == 3 {
+        return succession::replacements(seed);
+    }
+    if seed % 16 == 4 {
+        return succession::late_return(seed);
+    }
+
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let app_count = if rng.random_ratio(1, 5) { 2 } else { 1 };
     let weighted =

@@ -110,6 +110,10 @@ pub enum Step {
     CrashTasks {
         machine: usize,
     },
+    /// Records that a member has a container engine, as its agent would on a real machine.
+    InstallEngine {
+        machine: usize,
+    },
 }
 
 /// Something that is wrong with one machine for a while.
@@ -211,6 +215,7 @@ impl Step {
             }
             ["restart-agent", machine] => Self::RestartAgent { machine: find(machine) },
             ["crash-tasks", machine] => Self::CrashTasks { machine: find(machine) },
+            ["install-engine", machine] => Self::InstallEngine { machine: find(machine) },
             [name, machine, ref arguments @ .., "for", duration] => {
                 let fault = match (name, arguments) {
                     ("kill-agent", []) => Fault::KillAgent,

@@ -88,6 +88,8 @@ pub struct Stall {
 
 pub struct State {
     pub stage: Stage,
+    /// Whether a history has installed a container engine, or a rule has requested one.
+    pub has_engine: bool,
     /// A pending stall. It is only set while the agent's process is being polled.
     pub stall: Option<Stall>,
     /// The true time since the start of the history.
@@ -129,6 +131,7 @@ impl Machine {
             clock_speed: rng.random_range(98..=103),
             state: Mutex::new(State {
                 stage: Stage::Blank,
+                has_engine: false,
                 stall: None,
                 now: Duration::ZERO,
                 booted_at: Duration::ZERO,

@@ -22,6 +22,7 @@ mod process;
 mod run;
 mod scale;
 mod selectors;
+mod succession;
 mod timeline;
 mod workload;
 mod world;

@@ -14,10 +14,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use raptor::cli::embedded::{self, EmbeddedEnvironment, Output};
 use raptor_agent::daemon::AgentFailure;
 use raptor_agent::host::HostEvent;
-use raptor_api::{AdmitRequest, ApiClient};
+use raptor_api::{AdmitRequest, ApiClient, WriteRequest, fields};
 use raptor_machines::initialise::{adopt, initialise, load_key_and_machine_file};
 use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
-use raptor_model::{NodeId, Role, TaskSpec};
+use raptor_model::{FieldChange, NodeId, Role, TaskSpec};
 use raptor_sys::simulation::run_with;
 
 use crate::agent::Agent;
@@ -216,6 +216,18 @@ impl World {
                 self.inject(machine, Fault::RestartAgent, 3 * RESTART_DELAY);
             }
             Step::CrashTasks { machine } => self.machines[machine].engine().kill_if(|_| true),
+            Step::InstallEngine { machine } => self.install_engine(machine)?,
+        }
+        Ok(())
+    }
+
+    fn install_engine(&mut self, index: usize) -> Verdict {
+        self.machines[index].state().has_engine = true;
+        let path = fields::member(self.id(index)).path().join("has_engine");
+        let changes = vec![FieldChange::Set { path, value: true.into() }];
+        let request = WriteRequest { note: "note a container engine".to_owned(), changes };
+        if let Err(error) = self.ask(index, async move |api| api.write_document(&request).await)? {
+            self.miss(format!("the engine is not recorded: {error}"));
         }
         Ok(())
     }

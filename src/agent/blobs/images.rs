@@ -7,6 +7,11 @@
 //!
 //! If no registry provides an image, only its missing layers are copied from other members. A
 //! member without a Docker engine forwards the images that a user sends to it.
+//!
+//! Every full member has the images that exist only in the cluster: see [`keeper`].
+
+mod archive;
+pub(crate) mod keeper;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -48,6 +53,7 @@ use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 use crate::blobs::fetch::{Blob, Blobs, DownloadError};
+use crate::blobs::images::archive::ImageArchive;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
@@ -100,6 +106,7 @@ struct Shared {
     artefacts: ArtefactDirectory,
     blobs: Blobs,
     fetched: FetchedImages,
+    archive: ImageArchive,
     client: PeerClient,
     cluster: Cluster,
     vault: Arc<Vault>,
@@ -207,6 +214,12 @@ fn pin_without_registry(request: &PinImage) -> PinnedImage {
     }
 }
 
+/// Returns whether a disk with `free` of `size` bytes can take `incoming` more bytes without
+/// becoming short of space.
+fn leaves_reserve(free: u64, size: u64, incoming: u64) -> bool {
+    free.saturating_sub(incoming) >= LOW_SPACE_BYTES.min(size / 5)
+}
+
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
     AgentError::Unavailable(format_error_chain(error))
 }
@@ -231,6 +244,7 @@ impl Images {
             docker: DockerImages::new(docker_binary),
             docker_root: OnceLock::new(),
             fetched: FetchedImages::read(artefacts.directory()),
+            archive: ImageArchive::open(artefacts.clone()),
             artefacts,
             blobs,
             client,
@@ -252,6 +266,11 @@ impl Images {
     pub fn docker_runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
         let source = Arc::new(self.clone());
         DockerRuntime::with_images(settings, self.shared.docker.clone(), Some(source))
+    }
+
+    /// Returns whether a container engine that raptor can use responds.
+    pub(crate) async fn has_engine(&self) -> bool {
+        self.shared.docker.architecture().await.is_ok()
     }
 
     /// Returns Docker's data directory, or `None` while the engine is unavailable.
@@ -277,8 +296,7 @@ impl Images {
             let Some(root) = self.docker_root().await else { return };
             // A disk that the agent's sandbox hides counts as short.
             if let Some((free, size)) = disk_space::free_and_total_bytes(&root).await
-                && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_SPACE_FACTOR))
-                    >= LOW_SPACE_BYTES.min(size / 5)
+                && leaves_reserve(free, size, incoming_bytes.saturating_mul(LOAD_SPACE_FACTOR))
             {
                 return;
             }
@@ -293,26 +311,29 @@ impl Images {
         }
     }
 
-    /// Deletes the exported layers that are older than `age`, except for those in `kept`. Docker
-    /// keeps its own copies. Does nothing while a transfer is in progress.
+    /// Deletes the exported layers that are older than `age`, except for those in `kept` and those
+    /// of archived images. Docker keeps its own copies. Does nothing while a transfer is in progress.
     pub(crate) fn delete_exported_layers(&self, kept: &[&str], age: Duration) {
+        let archived = self.shared.archive.digests();
+        let kept = archived.iter().map(String::as_str).chain(kept.iter().copied()).collect();
         if let Ok(_lock) = self.shared.transfers.try_write()
-            && let Err(error) = self
-                .shared
-                .artefacts
-                .prune(&kept.iter().copied().collect(), before(wall_clock(), age))
+            && let Err(error) = self.shared.artefacts.prune(&kept, before(wall_clock(), age))
         {
             tracing::warn!(%error, "keeping copies of image layers although disk space is low");
         }
     }
 
+    /// Returns the size of the files of an image that this member lacks.
+    fn missing_bytes(&self, content: &ImageContent) -> u64 {
+        let artefacts = &self.shared.artefacts;
+        let missing = content.blobs().filter(|blob| artefacts.find(&blob.sha256).is_none());
+        missing.map(|blob| blob.bytes).fold(0, u64::saturating_add)
+    }
+
     /// Frees disk space for the missing files of an image. Fails if they still do not fit.
     async fn ensure_space(&self, content: &ImageContent) -> Result<(), LoadError> {
         let artefacts = &self.shared.artefacts;
-        let mut needed = 0_u64;
-        for blob in content.blobs().filter(|blob| artefacts.find(&blob.sha256).is_none()) {
-            needed = needed.saturating_add(blob.bytes);
-        }
+        let needed = self.missing_bytes(content);
         self.free_images(needed).await;
 
         let Some(home) = artefacts.directory().parent() else { return Ok(()) };
@@ -331,7 +352,7 @@ impl Images {
         Err(LoadError::NoSpaceForLayers { member, megabytes: needed.div_ceil(1_000_000) })
     }
 
-    /// Returns a report for each of `images` that this member has.
+    /// Returns a report for each of `images` that this member has, in its engine or its archive.
     pub async fn find(&self, images: &[String]) -> Vec<ImageReport> {
         let mut found = Vec::new();
         for image in images {
@@ -341,6 +362,8 @@ impl Images {
                 // stay.
                 self.shared.fetched.reserve(&local.name, wall_clock());
                 found.push(report(image, &local));
+            } else if let Some(archived) = self.shared.archive.find(image) {
+                found.push(archived.report);
             }
         }
         found
@@ -433,8 +456,13 @@ impl Images {
     /// Exports the configuration and the requested layers of an image, so that other members can
     /// download them.
     pub async fn export(&self, request: &ExportImage) -> Result<ImageContent, AgentError> {
-        let image = self.shared.docker.find(&request.image).await.map_err(engine_error)?;
-        let image = image.ok_or_else(|| {
+        let image = self.shared.docker.find(&request.image).await;
+        if !matches!(image, Ok(Some(_)))
+            && let Some(archived) = self.shared.archive.find(&request.image)
+        {
+            return Ok(archived.content_with(&request.layers));
+        }
+        let image = image.map_err(engine_error)?.ok_or_else(|| {
             AgentError::NotFound(format!("this member does not have the image {}", request.image))
         })?;
         let _lock = self.shared.locks.lock(&image.id).await;
@@ -451,6 +479,11 @@ impl Images {
 
     /// Returns whether the file with the digest `sha256` is an exported part of `image`.
     pub(crate) async fn is_file_of(&self, image: &str, sha256: &str) -> bool {
+        let archived = self.shared.archive.find(image);
+        if archived.is_some_and(|image| image.content.blobs().any(|blob| blob.sha256 == sha256)) {
+            return true;
+        }
+
         let Ok(Some(image)) = self.shared.docker.find(image).await else { return false };
         lock(&self.shared.exports).get(&image.id).is_some_and(|export| {
             export.layers.values().chain([&export.config]).any(|blob| blob.sha256 == sha256)
@@ -514,7 +547,7 @@ impl Images {
         let config = if missing.is_empty() { artefacts.find(&content.config.sha256) } else { None };
         let Some(config) = config else {
             self.ensure_space(content).await?;
-            return Ok(LoadReport { missing, accepts_compressed: true });
+            return Ok(LoadReport { missing });
         };
 
         let _transfer = self.shared.transfers.read().await;
@@ -566,26 +599,38 @@ impl Images {
         }
         all.extend(others);
 
+        let local = never_pulled_images(&apps);
+        let accepts = self.shared.cluster.observe_fleet().await?.accepts;
+        let keeps_images = |member: &Member| {
+            !member.role.is_worker() && accepts.get(&member.id).is_some_and(|accept| accept.tasks)
+        };
+        let keepers = all.iter().filter(|(member, _)| keeps_images(member)).count();
+
         let mut list = Vec::new();
         for (image, apps) in needed {
             let mut nodes = Vec::new();
+            let mut copies = 0;
             let mut size_bytes = None;
             for (member, reports) in &all {
                 if let Some(report) = reports.iter().find(|report| report.image == image) {
                     nodes.push(member.name.clone());
+                    copies += usize::from(keeps_images(member));
                     size_bytes = size_bytes.max(Some(report.size_bytes));
                 }
             }
-            list.push(AppImage { apps, nodes, size_bytes, image });
+            let lacks_second_copy = copies == 1 && keepers > 1 && local.contains(&image);
+            list.push(AppImage { image, apps, nodes, lacks_second_copy, size_bytes });
         }
         Ok(list)
     }
 
     async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
-        let Shared { artefacts, fetched, docker, cluster, .. } = &*self.shared;
+        let Shared { artefacts, archive, fetched, docker, cluster, .. } = &*self.shared;
+        let archived = archive.digests();
+        let kept = archived.iter().map(String::as_str).collect();
         artefacts
-            .prune(&BTreeSet::new(), before(now, LAYER_RETENTION))
-            .and_then(|()| artefacts.shrink_to(EXPORTED_BYTES_MAX, before(now, IN_USE_FOR)))
+            .prune(&kept, before(now, LAYER_RETENTION))
+            .and_then(|()| artefacts.shrink_to(EXPORTED_BYTES_MAX, &kept, before(now, IN_USE_FOR)))
             .map_err(|error| unavailable(&error))?;
 
         if fetched.is_empty() {
@@ -651,6 +696,7 @@ fn report(image: &str, local: &Image) -> ImageReport {
         architecture: local.architecture.clone(),
         size_bytes: local.size,
         layers: local.layers(),
+        is_archived: false,
     }
 }
 
@@ -867,6 +913,10 @@ const DOWNLOAD_ATTEMPTS: u32 = 5;
 /// The delay between two attempts to download an image file.
 const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+fn no_holder() -> AgentError {
+    AgentError::NotFound("no reachable full member has it".to_owned())
+}
+
 impl Images {
     /// Returns the members from which an image may be copied. The list is empty until the document
     /// has arrived.
@@ -915,24 +965,47 @@ impl Images {
         image: &str,
         known: &BTreeMap<String, ImageBlob>,
     ) -> Result<ImageContent, AgentError> {
-        let names = [image.to_owned()];
-        let mut found = self.find(&names).await.pop().map(|report| (self.shared.me, report));
-        if found.is_none() {
-            let mut others = self.reports(&names).await.into_iter();
-            found = others.find_map(|(member, mut reports)| Some((member.id, reports.pop()?)));
-        }
-        let lost = || AgentError::NotFound("no reachable full member has it".to_owned());
-        let (node, ImageReport { mut layers, .. }) = found.ok_or_else(lost)?;
-        layers.retain(|layer| !known.contains_key(layer));
-
-        let request = ExportImage { image: image.to_owned(), layers };
-        let mut content = if node == self.shared.me {
-            self.export(&request).await?
-        } else {
-            self.shared.client.api(node).call(&request).await?
-        };
+        let holders = self.holders(image).await;
+        let (node, report) = holders.first().ok_or_else(no_holder)?;
+        let content = self.export_on(*node, report, known).await?;
 
         self.ensure_space(&content).await?;
+        self.download_all(*node, content, known).await
+    }
+
+    /// Returns the full members that have `image`, with their reports. This member is first if it
+    /// is among them.
+    async fn holders(&self, image: &str) -> Vec<(NodeId, ImageReport)> {
+        let names = [image.to_owned()];
+        let (mut own, others) = tokio::join!(self.find(&names), self.reports(&names));
+        let others = others.into_iter();
+        let others = others.filter_map(|(member, mut reports)| Some((member.id, reports.pop()?)));
+        own.pop().map(|report| (self.shared.me, report)).into_iter().chain(others).collect()
+    }
+
+    /// Makes `node` export the image of its `report`, without the layers in `known`.
+    async fn export_on(
+        &self,
+        node: NodeId,
+        report: &ImageReport,
+        known: &BTreeMap<String, ImageBlob>,
+    ) -> Result<ImageContent, AgentError> {
+        let layers = report.layers.iter().filter(|layer| !known.contains_key(*layer));
+        let request =
+            ExportImage { image: report.image.clone(), layers: layers.cloned().collect() };
+        if node == self.shared.me {
+            return self.export(&request).await;
+        }
+        Ok(self.shared.client.api(node).call(&request).await?)
+    }
+
+    /// Downloads the files of `content` from `node`, and completes it with the layers in `known`.
+    async fn download_all(
+        &self,
+        node: NodeId,
+        mut content: ImageContent,
+        known: &BTreeMap<String, ImageBlob>,
+    ) -> Result<ImageContent, AgentError> {
         for blob in content.blobs() {
             self.download(node, blob).await?;
         }
@@ -948,6 +1021,12 @@ impl Images {
         image: &str,
         stage: ProgressCallback<'_>,
     ) -> Result<(), LoadError> {
+        if node == self.shared.me {
+            let archived = self.shared.archive.find(image).ok_or_else(no_holder)?;
+            stage("loading the image from this member's archive");
+            return self.load_files(&archived.content).await.map(drop);
+        }
+
         let request = FindImages { images: vec![image.to_owned()] };
         let found: Vec<ImageReport> = self.shared.client.api(node).call(&request).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
@@ -1015,11 +1094,13 @@ impl ImageSource for Images {
             Some(platform) => platform.split('/').nth(1).unwrap_or(platform).to_owned(),
             None => self.shared.docker.architecture().await.unwrap_or_default(),
         };
-        let reports = self.reports(&[request.image.to_owned()]).await;
-        let has_it =
-            |reports: &[ImageReport]| reports.iter().any(|report| report.architecture == wanted);
-        let members = reports.into_iter().filter(|(_, reports)| has_it(reports));
-        members.map(|(member, _)| member.id).collect()
+        let mut holders = self.holders(request.image).await;
+        holders.retain(|(_, report)| report.architecture == wanted);
+        // The tag of an unpinned image may have moved since the image was archived.
+        if ImageReference::parse(request.image).digest.is_none() {
+            holders.sort_by_key(|(_, report)| report.is_archived);
+        }
+        holders.into_iter().map(|(node, _)| node).collect()
     }
 
     async fn copy(

@@ -30,6 +30,10 @@ use crate::cluster::faults::Fault;
 /// The key of the configuration that holds the user's own values.
 const USER_VALUES: &str = "user";
 
+/// The key, in a member's facts and in its record, that is set once a container engine has
+/// responded there. The record keeps it, because an engine may fail just before its machine does.
+pub(crate) const HAS_ENGINE: &str = "has_engine";
+
 /// One state of the document. Successive states share their unchanged parts, so they are cheap to
 /// clone and to compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -87,6 +91,13 @@ pub(crate) struct DocumentMembers {
     pub(crate) members: BTreeMap<NodeId, MemberRecord>,
     pub(crate) evicted: BTreeMap<NodeId, MemberRecord>,
     pub(crate) ipv4: Ipv4Assignments,
+}
+
+impl DocumentMembers {
+    /// Returns whether a container engine has ever responded on the member `node`.
+    pub(crate) fn had_engine(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.rest.contains_key(HAS_ENGINE))
+    }
 }
 
 /// The attributes by which rules and placements select a member.

@@ -31,6 +31,8 @@ pub enum Fact {
         name: String,
         state: Option<SpareState>,
     },
+    /// A container engine has responded on this machine.
+    HasEngine,
     /// The current faults of a subsystem, which replace its earlier faults.
     Faults(Subsystem, Vec<Fault>),
     ModuleReports(Vec<ModuleReport>),

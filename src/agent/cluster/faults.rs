@@ -60,6 +60,8 @@ pub enum Subsystem {
     Takeover,
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
+    /// The member lacks its copy of an image that exists only in the cluster.
+    Images,
     /// The directory with the snapshot repositories cannot be read.
     Repositories,
     /// The document has a record that this version cannot read.
@@ -180,6 +182,10 @@ pub enum Fault {
         volumes: Vec<String>,
     },
     RepositoriesUnreadable {
+        cause: String,
+    },
+    ImageNotKept {
+        image: String,
         cause: String,
     },
 

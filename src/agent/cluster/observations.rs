@@ -10,7 +10,7 @@ use raptor_model::{
     ClusterId, Event, MachineRecords, Name, NodeId, Role, Status, Timestamp, Tombstones,
 };
 use raptor_planner::host_groups::HostGroups;
-use raptor_planner::machines::SeenMember;
+use raptor_planner::machines::{SeenMember, Vacancy};
 use raptor_planner::upgrade::UpgradeView;
 use raptor_store::bans::ProtectedAddresses;
 use raptor_store::journal::{AuthorKey, SignedEvent};
@@ -26,6 +26,7 @@ pub struct FleetObservation {
     pub me: NodeId,
     pub machines: Arc<MachineRecords>,
     pub tombstones: Arc<Tombstones>,
+    pub vacancies: BTreeMap<NodeId, Vacancy>,
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,
     /// The reason why this member's document may be too old to act on, or `None` once it is in

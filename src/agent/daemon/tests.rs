@@ -18,6 +18,7 @@ use crate::node::join::{Ticket, check_ticket, join_with_ticket};
 use crate::server::routes;
 
 mod eviction;
+mod introduction;
 mod overload;
 mod peer_requests;
 mod view;

@@ -112,6 +112,7 @@ mod tests {
                 server_type: String::new(),
                 labels: BTreeMap::new(),
                 driver_scopes: None,
+                has_engine: false,
                 is_restarting: false,
                 capacity: raptor_planner::machines::MachineHostingCapacity::default(),
             };

@@ -52,6 +52,7 @@ pub fn seen_member(
         labels: Labels::new(),
         driver_scopes: None,
         capacity: MachineHostingCapacity::default(),
+        has_engine: false,
         is_restarting: false,
     }
 }
@@ -202,6 +203,7 @@ impl FleetObserver {
             time_left: self.ttl.time_left(now, clock, &inputs.machines),
             machines: Arc::unwrap_or_clone(inputs.machines),
             tombstones: Arc::unwrap_or_clone(inputs.tombstones),
+            vacancies: inputs.vacancies,
             settled_for: settled.unwrap_or_default(),
             managed_for: Duration::ZERO,
             members: inputs.members,
@@ -346,6 +348,7 @@ pub(crate) mod tests {
             me: key(1).node_id(),
             machines: Arc::default(),
             tombstones: Arc::default(),
+            vacancies: BTreeMap::new(),
             members: BTreeMap::new(),
             config: Arc::new(config),
             not_synced_reason: None,

@@ -90,6 +90,7 @@ impl Core {
                         self.set_lacks_consent(compute_type, lacks);
                     }
                     Fact::SpareHost { name, state } => self.set_spare_state(name, state),
+                    Fact::HasEngine => self.set_has_engine(),
                     Fact::Faults(subsystem, faults) => self.set_faults(subsystem, faults),
                     Fact::ModuleReports(reports) => self.set_module_reports(reports),
                     Fact::Upgrade(progress) => self.set_upgrade_progress(progress),

@@ -133,8 +133,10 @@ impl Core {
     /// otherwise re-add itself. Until this machine has the member list, it also accepts the peers
     /// that were named when it joined.
     fn check_source(&self, source: NodeId) -> Result<(), AgentError> {
-        let DocumentMembers { members, evicted, .. } = self.document_members();
-        let is_introduced = self.introduced.contains_key(&source) && !evicted.contains_key(&source);
+        let document = self.document_members();
+        let members = &document.members;
+        let introduced = self.introduced.get(&source);
+        let is_introduced = introduced.is_some_and(|trust| !trust.is_evicted(source, document));
         if members.contains_key(&source) || is_introduced || !members.contains_key(&self.me()) {
             return Ok(());
         }

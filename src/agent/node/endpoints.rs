@@ -46,9 +46,6 @@ pub(super) const BOOTSTRAP_PEERS_MAX: usize = 100;
 /// The maximum number of peers in the response to a join request, which must fit into one packet.
 pub(super) const JOIN_PEERS_MAX: usize = 5;
 
-/// How long introduced members are trusted before the document lists them.
-const INTRODUCED_FOR: Duration = Duration::from_secs(60);
-
 /// The delay before changed endpoints are saved, because many machines may join at once.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 
@@ -253,18 +250,8 @@ impl Core {
         }
 
         let me = self.me();
-        let until = self.now() + INTRODUCED_FOR;
         for peer in bootstrap.peers.iter().filter(|peer| peer.id != me).take(BOOTSTRAP_PEERS_MAX) {
-            let known = &mut self.parts.file.peers;
-            known.retain(|known| known.id != peer.id);
-            known.push(peer.clone());
-            self.introduced.insert(peer.id, until);
-        }
-
-        let surplus = self.parts.file.peers.len().saturating_sub(BOOTSTRAP_PEERS_MAX);
-        self.parts.file.peers.drain(..surplus);
-        while self.introduced.len() > BOOTSTRAP_PEERS_MAX {
-            self.introduced.pop_first();
+            self.trust_for_a_while(peer.clone(), None);
         }
         self.refresh_members();
         let _ = reply.send(Ok(()));

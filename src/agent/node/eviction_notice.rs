@@ -25,15 +25,32 @@ pub(crate) struct Admission {
     pub(crate) added_at: Timestamp,
 }
 
-impl Admission {
-    /// Returns the value of [`EVICTION_PROOF_FIELD`]. It is an array, so that no merge mixes two
-    /// proofs.
-    pub(crate) fn sign_eviction(&self, key: &SecretKey) -> Value {
-        let signature = key.sign(SigningDomain::Eviction, &self.signed_bytes());
-        json!([key.node_id(), signature.to_text()])
+/// A signature in a member's record. It is stored as an array, so that no merge mixes two
+/// signatures.
+pub(super) struct RecordedSignature {
+    pub(super) signer: NodeId,
+    pub(super) signature: Signature,
+}
+
+impl RecordedSignature {
+    pub(super) fn sign(key: &SecretKey, domain: SigningDomain, message: &[u8]) -> Value {
+        json!([key.node_id(), key.sign(domain, message).to_text()])
     }
 
-    fn signed_bytes(&self) -> Vec<u8> {
+    pub(super) fn read(value: &Value) -> Option<Self> {
+        let signer = value[0].as_str()?.parse().ok()?;
+        let signature = Signature::from_text(value[1].as_str()?)?;
+        Some(Self { signer, signature })
+    }
+}
+
+impl Admission {
+    /// Returns the value of [`EVICTION_PROOF_FIELD`].
+    pub(crate) fn sign_eviction(&self, key: &SecretKey) -> Value {
+        RecordedSignature::sign(key, SigningDomain::Eviction, &self.signed_bytes())
+    }
+
+    pub(super) fn signed_bytes(&self) -> Vec<u8> {
         let added_at = self.added_at.as_millis().to_be_bytes();
         [&self.cluster.as_bytes()[..], self.node.as_bytes(), &added_at].concat()
     }
@@ -70,10 +87,7 @@ impl Admission {
 /// time.
 fn encode_notice(added_at: Timestamp, proof: Option<&Value>) -> Vec<u8> {
     let mut notice = added_at.as_millis().to_be_bytes().to_vec();
-    if let Some(proof) = proof
-        && let Some(Ok(signer)) = proof[0].as_str().map(str::parse::<NodeId>)
-        && let Some(signature) = proof[1].as_str().and_then(Signature::from_text)
-    {
+    if let Some(RecordedSignature { signer, signature }) = proof.and_then(RecordedSignature::read) {
         notice.extend_from_slice(signer.as_bytes());
         notice.extend_from_slice(&signature.to_bytes());
     }

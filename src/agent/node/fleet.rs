@@ -30,6 +30,7 @@ use crate::fleet::observer::seen_member;
 use crate::node::Core;
 use crate::node::host_groups::root_fact;
 use crate::node::membership::AGENT_INSTANCE_KEY;
+use crate::node::succession::{reports_engine, vacancies};
 use crate::node::versions::is_switching_binary;
 use crate::node::workers::accept_config_of;
 
@@ -77,7 +78,7 @@ fn with_last_copies(
 impl Core {
     /// Describes each member of the committed document, from its record, its facts and its gossip
     /// status.
-    fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
+    pub(super) fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
         let now = self.now();
         let me = self.me();
         let statuses = self.member_statuses();
@@ -97,6 +98,8 @@ impl Core {
             let seen = SeenMember {
                 compute_type: description.compute_type,
                 server_type: description.server_type,
+                has_engine: self.committed.admissions.had_engine(*node)
+                    || facts.is_some_and(reports_engine),
                 labels: description.labels,
                 driver_scopes: if admission.role.is_worker() {
                     None
@@ -178,6 +181,7 @@ impl Core {
             me,
             machines: Arc::clone(&records.machines),
             tombstones: Arc::clone(&records.tombstones),
+            vacancies: vacancies(&records.admissions.evicted),
             members,
             config: Arc::clone(&records.config),
             not_synced_reason: not_synced,
@@ -369,8 +373,12 @@ impl Core {
             facts.insert(FAULTS_KEY.to_owned(), faults);
         }
 
-        let optional_facts =
-            [self.module_facts(), self.missing_ip_family_facts(), self.accept_facts()];
+        let optional_facts = [
+            self.engine_fact(),
+            self.module_facts(),
+            self.missing_ip_family_facts(),
+            self.accept_facts(),
+        ];
         facts.extend(optional_facts.into_iter().flatten());
         facts.insert(AGENT_INSTANCE_KEY.to_owned(), json!(self.instance));
         facts.extend([root_fact(), self.upgrade_facts()]);

@@ -27,8 +27,11 @@ use crate::cluster::document::{DocumentMembers, MemberSelectionAttributes};
 use crate::cluster::faults::Subsystem;
 use crate::cluster::handle::ReplySender;
 use crate::node::endpoints::JOIN_PEERS_MAX;
-use crate::node::eviction_notice::{self, EVICTION_PROOF_FIELD};
+use crate::node::eviction_notice::{self, Admission, EVICTION_PROOF_FIELD};
 use crate::node::fleet::is_restarting;
+use crate::node::introduction::{
+    ADMISSION_PROOF_FIELD, Introduced, own_introduction, sign_admission,
+};
 use crate::node::join::{JoinRejection, JoinRequest, JoinResponse, TicketCheck};
 use crate::node::{Core, CoreEvent, StopReason};
 
@@ -80,9 +83,10 @@ impl Core {
             .iter()
             .map(|(node, admission)| (*node, admission.endpoints.clone()))
             .collect();
-        let is_evicted = |node: &&NodeId| document.evicted.contains_key(*node);
-        let evicted: BTreeSet<NodeId> =
-            self.introduced.keys().filter(is_evicted).copied().collect();
+        let evicted =
+            self.introduced.iter().filter(|(node, trust)| trust.is_evicted(**node, document));
+        let evicted: BTreeSet<NodeId> = evicted.map(|(node, _)| *node).collect();
+        let introduction = own_introduction(me, document);
         let invitations = self.invitations();
         if !admissions.contains_key(&me) {
             // Without the document, or without our own admission in it, the only known members are
@@ -95,8 +99,8 @@ impl Core {
             roles.insert(me, Role::Full);
         }
 
-        self.introduced.retain(|node, until| *until > now && !evicted.contains(node));
-        for (node, until) in &self.introduced {
+        self.introduced.retain(|node, trust| trust.until > now && !evicted.contains(node));
+        for (node, Introduced { until, .. }) in &self.introduced {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
@@ -130,6 +134,7 @@ impl Core {
         self.parts.mesh.set_parent(now, self.leaf_parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
+        self.parts.mesh.set_introduction(introduction);
         let notices = eviction_notice::notices(&self.committed.admissions.evicted);
         self.parts.mesh.set_eviction_notices(notices);
         self.publish_workers();
@@ -144,6 +149,7 @@ impl Core {
         self.correct_ipv4_addresses();
         self.refresh_secrets();
         self.record_module_data();
+        self.record_engines();
         self.record_upgrade_restarts();
         self.drain_outputs();
     }
@@ -386,12 +392,15 @@ impl Core {
             if let Some(earlier) = self.document_members().evicted.get(&request.node) {
                 added_at = added_at.max(earlier.added_at.after(Duration::from_millis(1)));
             }
+            let cluster = self.parts.genesis.cluster_id();
+            let admitted = Admission { cluster, node: request.node, added_at };
             let mut admission = json!({
                 "name": name,
                 "role": request.role,
                 "added_at": added_at,
                 "added_by": self.me(),
                 "endpoints": request.endpoints,
+                ADMISSION_PROOF_FIELD: sign_admission(admitted, request.role, &self.parts.key),
             });
             if let Some(address) = self.document_members().ipv4.free_address(request.node) {
                 admission["ipv4"] = json!(address);
@@ -521,6 +530,7 @@ impl Core {
             changes.push(fields::machine(machine).guests().set(&guests));
         }
         changes.extend(self.unknown_data_marks(&member));
+        changes.extend(self.vacancy_change(member.id));
 
         let note = format!("evict {}", member.name);
         self.write_document(

@@ -161,6 +161,9 @@ impl Core {
                 MeshOutput::Evicted { sender, notice } => {
                     self.receive_eviction_notice(Some(sender), &notice);
                 }
+                MeshOutput::Introduced { sender, source, part } => {
+                    self.receive_introduction(sender, source, &part);
+                }
                 MeshOutput::LinkUp(node) => self.link_up(node),
                 MeshOutput::LinkDown(node) => {
                     tracing::info!(node = %node.short(), "link down");

@@ -63,7 +63,8 @@ fn machine_line(machine: &CreatedMachine) -> String {
         None if machine.stand_in => format!("creates a {compute_type} stand-in inside itself"),
         None => format!("creates a {compute_type} machine"),
     };
-    format!("{by} {action} (rule {rule}, server type {server_type})")
+    let engine = if machine.needs_engine { " with Docker" } else { "" };
+    format!("{by} {action} (rule {rule}, server type {server_type}{engine})")
 }
 
 fn service_line(forecast: &ServiceForecast) -> String {

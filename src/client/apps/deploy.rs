@@ -33,6 +33,7 @@ use crate::apps::copies::{self, PreDeploySnapshot};
 use crate::apps::effects::ObservedEffects;
 use crate::apps::exposure::{self, MemberNetworks};
 use crate::apps::failover::require_witness;
+use crate::apps::image_copies::wait_for_second_copies;
 use crate::apps::images::{LocalImage, pin_images, push_image};
 use crate::apps::jobs::{RequestedJobs, unknown_outcome_warnings, wait_for_jobs};
 use crate::apps::project_directory::{FileChanges, MountedFiles};
@@ -531,6 +532,10 @@ impl PreparedDeploy {
         if is_given_up {
             deployed.may_have_written = effects.possible_data_writers();
         } else {
+            tokio::select! {
+                () = wait_for_second_copies(session, client, &self.spec) => {}
+                () = stop.raised() => {}
+            }
             // The deploy has succeeded, even if the connection fails now.
             deployed.copies = copies::describe_new_replication(client, app, self.record.as_ref())
                 .await

@@ -328,12 +328,12 @@ impl SavedImage {
         let blobs: BTreeMap<String, ImageBlob> = blobs.collect();
         let layer_ids = local.image.layers();
         let content = ImageContent::new(&local.reference, config.into(), layer_ids, &blobs);
-        let LoadReport { missing, accepts_compressed } = client.call(&content).await?;
+        let LoadReport { missing } = client.call(&content).await?;
         if missing.is_empty() {
             return Ok(0);
         }
 
-        let compressed = accepts_compressed && !matches!(endpoint, Endpoint::Unix(_));
+        let compressed = !matches!(endpoint, Endpoint::Unix(_));
         let files: Vec<_> =
             layers.values().chain([config]).filter(|file| missing.contains(&file.sha256)).collect();
         let total: u64 = files.iter().map(|file| file.bytes).sum();

@@ -296,6 +296,7 @@ mod tests {
             is_resumption: false,
         };
         let image = |image: &str, app: &str, nodes| AppImage {
+            lacks_second_copy: false,
             image: format!("{image}@sha256:0a"),
             apps: vec![app.to_owned()],
             nodes,

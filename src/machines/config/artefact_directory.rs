@@ -204,13 +204,20 @@ impl ArtefactDirectory {
     }
 
     /// Removes the oldest files until the rest takes at most `bytes_max` bytes. Files that were
-    /// modified after `before` are always kept.
+    /// modified after `before` are always kept. The files in `wanted` are kept, and do not count.
     ///
     /// # Errors
     ///
     /// Fails if a file cannot be removed.
-    pub fn shrink_to(&self, bytes_max: u64, before: Timestamp) -> Result<(), FileError> {
+    pub fn shrink_to(
+        &self,
+        bytes_max: u64,
+        wanted: &BTreeSet<&str>,
+        before: Timestamp,
+    ) -> Result<(), FileError> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let entries =
+            entries.filter(|entry| !wanted.contains(&*entry.file_name().to_string_lossy()));
         let mut files: Vec<_> =
             entries.filter_map(|entry| StoredFile::from_entry(&entry)).collect();
         files.sort_unstable();
@@ -394,11 +401,13 @@ mod tests {
         let file = File::open(artefacts.find(&old).unwrap()).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let found = || [&old, &new].map(|digest| artefacts.find(digest).is_some());
-        artefacts.shrink_to(6, Timestamp::from_millis(u64::MAX)).unwrap();
+        let nothing = BTreeSet::new();
+        artefacts.shrink_to(6, &nothing, Timestamp::from_millis(u64::MAX)).unwrap();
+        artefacts.shrink_to(3, &[old.as_str()].into(), Timestamp::from_millis(u64::MAX)).unwrap();
         assert_eq!(found(), [true, true]);
-        artefacts.shrink_to(5, Timestamp::from_millis(u64::MAX)).unwrap();
+        artefacts.shrink_to(5, &nothing, Timestamp::from_millis(u64::MAX)).unwrap();
         assert_eq!(found(), [false, true]);
-        artefacts.shrink_to(0, Timestamp::from_millis(1)).unwrap();
+        artefacts.shrink_to(0, &nothing, Timestamp::from_millis(1)).unwrap();
         assert_eq!(found(), [false, true]);
     }
 }

@@ -176,7 +176,7 @@ impl BatchContext {
         };
 
         let modules = if job.provision {
-            self.executor.module_inputs(&job.record.server_type)?
+            self.executor.machine_module_inputs(&job.record)?
         } else {
             Vec::new()
         };

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_model::RELEASE_VERSION;
+use raptor_model::{MachineRecord, RELEASE_VERSION};
 use raptor_sys::files::{OWN_BINARY, sha256};
 
 use crate::config::module::resolve_dependency_order;
@@ -15,6 +15,7 @@ use crate::config::module::variable::VariableError;
 use crate::config::module::variable::render_template;
 use crate::config::{ModuleStep, PlacedFile, ProvisioningModule, Script};
 use crate::executor::{MachineExecutor, WithHint};
+use crate::needs::ENGINE_MODULE;
 use crate::provision::{FileSpec, ModuleInput, RaptorBinary, StepSpec};
 
 const STEP: &str = "read the server type";
@@ -31,6 +32,20 @@ impl MachineExecutor {
     /// Fails if the server type or a module is unknown, if a variable has no valid value, or if a
     /// script or template is invalid.
     pub fn module_inputs(&self, server_type: &str) -> Result<Vec<ModuleInput>> {
+        self.module_inputs_with(server_type, None)
+    }
+
+    /// Like [`Self::module_inputs`], for the server type of `record` and the engine that it needs.
+    pub(crate) fn machine_module_inputs(&self, record: &MachineRecord) -> Result<Vec<ModuleInput>> {
+        let engine = if record.lifecycle.needs_engine { Some(ENGINE_MODULE) } else { None };
+        self.module_inputs_with(&record.server_type, engine)
+    }
+
+    fn module_inputs_with(
+        &self,
+        server_type: &str,
+        extra_module: Option<&str>,
+    ) -> Result<Vec<ModuleInput>> {
         let types = &self.config().server_types;
         let entry = types.get(server_type).ok_or_else(|| {
             let known: Vec<&str> = types.keys().map(String::as_str).collect();
@@ -38,7 +53,9 @@ impl MachineExecutor {
                 .context(STEP)
                 .with_hint(format!("choose one of {}", known.join(", ")))
         })?;
-        let modules = resolve_dependency_order(self.modules(), &entry.modules).context(STEP)?;
+        let mut names = entry.modules.clone();
+        names.extend(extra_module.map(str::to_owned));
+        let modules = resolve_dependency_order(self.modules(), &names).context(STEP)?;
 
         let mut inputs = Vec::new();
         for module in &modules {

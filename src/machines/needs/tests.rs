@@ -99,16 +99,46 @@ async fn member_grants_nesting_only_to_a_cluster_for_which_the_owner_has_agreed(
     let driver = agent.driver("docker").unwrap();
     let cluster = fresh_cluster();
     let driver = driver.as_ref();
-    let rejection = error_text(&agent.grant(driver, "docker", cluster).await.unwrap_err());
-    assert!(rejection.contains("has not agreed"), "{rejection}");
+    let docker = record("docker", false);
+    let replacement = record("headless", true);
+
+    for nesting in [&docker, &replacement] {
+        let rejection = agent.rights_to_grant(driver, nesting, cluster).await.unwrap_err();
+        assert!(error_text(&rejection).contains("has not agreed"), "{rejection:#}");
+    }
     assert_eq!(
-        agent.grant(driver, "firewall", cluster).await.unwrap(),
+        agent.rights_to_grant(driver, &record("firewall", false), cluster).await.unwrap(),
         MachineCapabilities::from([MachineCapability::Network])
     );
-    command.grant(driver, "docker", cluster).await.unwrap();
-    assert_eq!(
-        agent.grant(driver, "docker", cluster).await.unwrap(),
-        MachineCapabilities::from([MachineCapability::Nesting])
-    );
-    assert!(agent.grant(driver, "docker", fresh_cluster()).await.is_err());
+
+    command.rights_to_grant(driver, &docker, cluster).await.unwrap();
+    for nesting in [&docker, &replacement] {
+        assert_eq!(
+            agent.rights_to_grant(driver, nesting, cluster).await.unwrap(),
+            MachineCapabilities::from([MachineCapability::Nesting])
+        );
+    }
+    assert!(agent.rights_to_grant(driver, &docker, fresh_cluster()).await.is_err());
+}
+
+#[test]
+fn replacement_gets_the_engine_once_and_after_the_modules_of_its_server_type() {
+    let directory = tempfile::tempdir().unwrap();
+    let executor = open(&Home::new(directory.path()), None);
+    let modules = |server_type, needs_engine| {
+        let inputs = executor.machine_module_inputs(&record(server_type, needs_engine)).unwrap();
+        inputs.into_iter().map(|module| module.name).collect::<Vec<_>>()
+    };
+
+    assert_eq!(modules("headless", false), ["headless"]);
+    assert_eq!(modules("headless", true), ["headless", "docker"]);
+    assert_eq!(modules("swarm", true), modules("swarm", false));
+}
+
+fn record(server_type: &str, needs_engine: bool) -> MachineRecord {
+    let record = serde_json::json!({
+        "name": "a", "compute_type": "docker", "server_type": server_type,
+        "created_at": "2030-01-01T00:00:00Z", "needs_engine": needs_engine,
+    });
+    serde_json::from_value(record).unwrap()
 }

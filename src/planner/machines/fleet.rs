@@ -17,6 +17,7 @@ pub mod plan;
 mod removal;
 mod scaling;
 pub mod sources;
+pub mod succession;
 pub mod view;
 
 #[cfg(test)]

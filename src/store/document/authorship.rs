@@ -21,7 +21,7 @@ const ROUTINE: [&str; 9] = [
     "apps * standbys|grantors|outgoing_grantors|snapshot_holders",
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
-    "members * endpoints|ipv4|former_ipv4",
+    "members * endpoints|ipv4|former_ipv4|has_engine",
     "machines * claim|driver_scope|answered_at|renewed_at|warned_at|guests",
     "certificates|backups|retired|revoked_ssh_keys",
     "cluster|version",

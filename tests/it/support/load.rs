@@ -31,9 +31,14 @@ fn reserve(port: u16) -> bool {
 /// Sends `GET /` to a loopback port, and returns the body. Anything but a complete response with
 /// status 200 is an error.
 pub fn get(port: u16) -> Result<String, String> {
+    get_from(([127, 0, 0, 1], port).into(), READ_TIMEOUT)
+}
+
+/// Like [`get`], for the address of a test host. `timeout` applies to connecting and to each read.
+pub fn get_from(address: std::net::SocketAddr, timeout: Duration) -> Result<String, String> {
     let failed = |error: std::io::Error| error.to_string();
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).map_err(failed)?;
-    stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(failed)?;
+    let mut stream = TcpStream::connect_timeout(&address, timeout).map_err(failed)?;
+    stream.set_read_timeout(Some(timeout)).map_err(failed)?;
     let request = "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).map_err(failed)?;
     let mut response = String::new();

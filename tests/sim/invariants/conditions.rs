@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use raptor_machines::initialise::load_key_and_machine_file;
+
 use super::commands::describe;
 use super::notifications::{check_all_resolved, check_messages};
 use crate::history::{parse_number, reject};
@@ -42,6 +44,12 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
         ["members", count] => count_is(world.survivors().len(), count),
         [verb @ ("is" | "is-not"), left, right] => {
             require((world.find(left) == world.find(right)) == (verb == "is"), "the opposite")
+        }
+        ["equipped", count, equipment] => {
+            let survivors = world.survivors().into_iter();
+            let found: Vec<String> = survivors.map(|index| equipment_of(world, index)).collect();
+            let matching = found.iter().filter(|found| *found == equipment).count();
+            require(matching == parse_number::<usize>(count), format!("{found:?}"))
         }
         ["rented", count] => count_is(world.cloud.instances().len(), count),
         ["created", count] => count_is(world.machines.len(), count),
@@ -91,6 +99,14 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
         }
         _ => reject("unknown condition"),
     }
+}
+
+/// Returns the server type of a machine, followed by `+engine` if it has a container engine.
+fn equipment_of(world: &World, index: usize) -> String {
+    let machine = &world.machines[index];
+    let (_, file) = load_key_and_machine_file(&machine.home).unwrap();
+    let engine = if machine.state().has_engine { "+engine" } else { "" };
+    format!("{}{engine}", file.description.server_type)
 }
 
 fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), String> {

@@ -28,6 +28,9 @@ const FREE_SPACE: &str = "free up disk space there; `docker system df` shows how
 const REPORT_PANIC: &str =
     "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
 
+const KEEP_IMAGE: &str = "no registry has this image; `raptor image ls` shows which members have it, \
+    and a deploy uploads it again if none has";
+
 const CHECK_LOAD: &str =
     "check its CPU, memory and network; the warning expires after five stable minutes";
 
@@ -303,6 +306,12 @@ impl Fault {
             Self::RepositoriesUnreadable { cause } => {
                 Wording::on_members(Reason::RepositoriesUnreadable, cause.clone())
                     .remedy("mount or repair that disk")
+            }
+            Self::ImageNotKept { image, cause } => {
+                let text = format!("{names} cannot keep a copy of the image {image}: {cause}");
+                Wording::from_whole_message(Reason::NoSpareImage, text)
+                    .remedy(KEEP_IMAGE)
+                    .warning_if(true)
             }
 
             Self::NotificationFails { target, cause } => {

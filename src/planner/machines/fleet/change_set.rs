@@ -64,6 +64,8 @@ impl DocumentEdit {
             lifecycle: Lifecycle {
                 rule: Some(request.rule.clone()),
                 stand_in: request.stand_in,
+                replaces: request.replaces,
+                needs_engine: request.needs_engine,
                 claim: Some(CreationClaim { claimant: request.claimant, at: now, attempt: 0 }),
                 driver_scope: Some(request.scope.clone()),
                 expires_at: request.expires_at,

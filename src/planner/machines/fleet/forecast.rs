@@ -169,6 +169,9 @@ pub struct CreatedMachine {
     pub compute_type: String,
     /// The server type that the machine would be provisioned as.
     pub server_type: String,
+    /// Whether the machine would get a Docker engine in addition to its server type.
+    #[serde(default)]
+    pub needs_engine: bool,
     /// Whether the machine would be a stand-in: a temporary machine inside another member's
     /// machine.
     pub stand_in: bool,
@@ -201,6 +204,7 @@ pub fn forecast_machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> Ma
             rule: request.rule.clone(),
             compute_type: request.compute_type.clone(),
             server_type: request.server_type.clone(),
+            needs_engine: request.needs_engine,
             stand_in: request.stand_in,
             spare_host: request.spare_host.clone(),
             by: view.name_of(request.claimant),

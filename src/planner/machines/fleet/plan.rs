@@ -128,6 +128,12 @@ pub struct MachineRequest {
     pub compute_type: String,
     /// The server type that the machine is provisioned as.
     pub server_type: String,
+    /// Whether the machine gets a Docker engine in addition to its server type.
+    #[serde(default)]
+    pub needs_engine: bool,
+    /// The lost member that the machine replaces. `None` if the rule grows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<NodeId>,
     /// The labels that make the machine match the rule's selector.
     pub labels: Labels,
     /// Whether the machine joins as a full member or as a worker.
@@ -159,11 +165,15 @@ impl fmt::Display for FleetAction {
                 // Each run of the planner generates a different name, so the final name is not
                 // known yet.
                 let MachineRequest { compute_type, server_type, .. } = request.as_ref();
+                let engine = if request.needs_engine { " with Docker" } else { "" };
                 if let Some(host) = &request.spare_host {
-                    return write!(formatter, "take over the spare host {host} as {server_type}");
+                    return write!(
+                        formatter,
+                        "take over the spare host {host} as {server_type}{engine}"
+                    );
                 }
                 let kind = if request.stand_in { "stand-in" } else { "machine" };
-                write!(formatter, "create a {kind} on {compute_type} as {server_type}")
+                write!(formatter, "create a {kind} on {compute_type} as {server_type}{engine}")
             }
             Self::CreateMachine { name, .. } => write!(formatter, "create {name}"),
             Self::RenewLease { name, .. } => write!(formatter, "continue creating {name}"),

@@ -9,12 +9,13 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use raptor_model::pool::POOL_COMPUTE_TYPE;
-use raptor_model::{Name, RequestId, Role, ScalingRule, Selectable, Timestamp};
+use raptor_model::{Name, NodeId, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
 use crate::machines::fleet::claims;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, MachineRequest, PlanBuilder};
 use crate::machines::fleet::sources::{Obstacle, RankedSources, Source};
+use crate::machines::fleet::succession::{Equipment, predecessors};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 use crate::machines::spawn::with_suffix;
 
@@ -137,8 +138,12 @@ fn request_machines<'v>(
     // memory.
     loop {
         let missing = shortage.missing.saturating_sub(requested);
-        let RankedSources { sources, obstacle } = RankedSources::of(builder, name, rule);
-        let source = sources.into_iter().find(|source| source.free_slots() > 0);
+        let predecessors = predecessors(builder, name, rule);
+        let equipment_of = |index: usize| {
+            predecessors.get(index).map_or_else(Equipment::default, |lost| lost.equipment)
+        };
+        let supply = RankedSources::of(builder, name, rule);
+        let source = supply.best_for(view, rule, equipment_of(0));
 
         // A slow check must not cause a stand-in where a better machine is available.
         let mut checking = claims::member_without_driver_report(view);
@@ -157,7 +162,7 @@ fn request_machines<'v>(
 
         let Some(source) = source else {
             if missing > 0 {
-                explain_shortage(builder, name, rule, missing, obstacle);
+                explain_shortage(builder, name, rule, missing, supply.obstacle);
             }
             return;
         };
@@ -167,17 +172,20 @@ fn request_machines<'v>(
         } else {
             missing
         };
-        let wanted = needed.min(source.free_slots());
+        let alike = (0..needed).take_while(|index| equipment_of(*index) == equipment_of(0));
+        let wanted = alike.count().min(source.free_slots());
         if wanted == 0 {
             return;
         }
+        let replaced: Vec<Option<NodeId>> =
+            (0..wanted).map(|index| predecessors.get(index).map(|lost| lost.node)).collect();
 
         let reason = if missing > 0 {
             format!("{} missing, {} wanted", shortage.missing, rule.min)
         } else {
             "it replaces a stand-in".to_owned()
         };
-        let granted = request_from(builder, name, rule, source, wanted, &reason);
+        let granted = request_from(builder, name, rule, source, &replaced, &reason);
         requested += granted;
         if granted < wanted || granted == needed {
             return;
@@ -185,23 +193,23 @@ fn request_machines<'v>(
     }
 }
 
-/// Requests up to `wanted` machines, and returns how many the limits have allowed.
+/// Requests one machine for each entry of `replaced`, which names the member that the machine
+/// replaces, if any. Returns how many machines the limits have allowed.
 fn request_from(
     builder: &mut PlanBuilder<'_>,
     name: &str,
     rule: &ScalingRule,
     mut source: Source<'_>,
-    wanted: usize,
+    replaced: &[Option<NodeId>],
     reason: &str,
 ) -> usize {
     let view = builder.view;
     let Some(by) = builder.choose_member(&format!("rule {name}"), None) else { return 0 };
-    let allowed =
-        cap_to_limits(builder, name, rule, u32::try_from(wanted).unwrap_or(u32::MAX)) as usize;
+    let allowed = cap_to_limits(builder, name, rule, count(replaced.iter())) as usize;
     let planned = builder.plan().requests().filter(|request| request.rule == name).count();
     let first_serial = request_times(view, Some(name)).count() + planned;
 
-    for index in 0..allowed {
+    for (index, replaces) in replaced.iter().copied().enumerate().take(allowed) {
         // The creator does not depend on the time, so that `plan --without` can name it. It does
         // change with each attempt, so that one broken member cannot block the rule.
         let serial = first_serial + index;
@@ -219,6 +227,8 @@ fn request_from(
             name: machine_name(source.compute_type, request_id),
             compute_type: source.compute_type.to_owned(),
             server_type: source.server_type.to_owned(),
+            needs_engine: source.needs_engine,
+            replaces,
             labels: rule.required_labels(),
             role: rule.role,
             rule: name.to_owned(),

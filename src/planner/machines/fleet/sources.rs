@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::choose_staying;
 use crate::machines::fleet::plan::PlanBuilder;
+use crate::machines::fleet::succession::Equipment;
 use crate::machines::fleet::view::{FleetView, MachinePhase};
 use crate::services::plan::ZONE_LABEL;
 
@@ -44,7 +45,7 @@ const LOCAL: &str = "local";
 const DOCKER_SERVER_TYPE: &str = "docker";
 /// The built-in server type without Docker. A stand-in gets it if it cannot run the default server
 /// type, and its rule allows no privileged containers.
-const PLAIN_SERVER_TYPE: &str = "headless";
+pub(super) const PLAIN_SERVER_TYPE: &str = "headless";
 
 /// The parts of the configuration that decide where machines can come from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -111,6 +112,8 @@ pub struct MachineHostingCapacity {
 pub(super) struct Source<'v> {
     pub(super) compute_type: &'v str,
     pub(super) server_type: &'v str,
+    /// Whether the machines get a Docker engine in addition to their server type.
+    pub(super) needs_engine: bool,
     pub(super) is_stand_in: bool,
     /// Whether the rule prefers machines of this compute type to stand-ins, and so replaces its
     /// stand-ins with them.
@@ -139,6 +142,42 @@ pub(super) struct Slot<'v> {
 impl<'v> Source<'v> {
     pub(super) fn free_slots(&self) -> usize {
         self.backends.iter().map(|backend| backend.free_slots).fold(0, usize::saturating_add)
+    }
+
+    /// Returns this source, limited to the members that can create a machine with `equipment`.
+    /// Returns `None` if there is no free capacity for such a machine.
+    fn equipped(
+        &self,
+        view: &FleetView,
+        rule: &ScalingRule,
+        equipment: Equipment<'v>,
+    ) -> Option<Self> {
+        let compute_type = self.compute_type;
+        let server_type = equipment.server_type.unwrap_or(self.server_type);
+        let needs = view.sources.server_needs.get(server_type)?;
+        if !is_usable(view, rule, compute_type, server_type)
+            || (self.is_stand_in && !fits_stand_in(needs, rule))
+        {
+            return None;
+        }
+
+        let brings_engine = needs.contains(&MachineCapability::Nesting);
+        let lacks_engine = equipment.has_engine && !brings_engine;
+        // Machines that are never provisioned use the engine of the member that creates them.
+        let can_install = is_supported(view, compute_type, DOCKER_SERVER_TYPE);
+        let needs_engine = lacks_engine && can_install;
+        if needs_engine && self.is_stand_in && !rule.allows_privileged() {
+            return None;
+        }
+
+        let mut source = Self { server_type, needs_engine, ..self.clone() };
+        if lacks_engine && !can_install {
+            retain_creators(&mut source.backends, |node| view.members[node].has_engine);
+        }
+        if brings_engine || needs_engine {
+            retain_consenting(&mut source.backends, view, rule, compute_type);
+        }
+        if source.free_slots() > 0 { Some(source) } else { None }
     }
 
     /// Reserves capacity for one machine, and returns where it is created and by which member.
@@ -199,10 +238,7 @@ impl<'v> RankedSources<'v> {
             replaces_stand_ins &= !is_stand_in;
 
             let Some(server_type) = server_type(view, rule, is_stand_in) else { continue };
-            let unsupported = view.sources.unsupported.get(compute_type);
-            if unsupported.is_some_and(|types| types.contains(server_type))
-                || !rule.counts(&CandidateMachine { rule, compute_type, server_type })
-            {
+            if !is_usable(view, rule, compute_type, server_type) {
                 continue;
             }
 
@@ -216,15 +252,8 @@ impl<'v> RankedSources<'v> {
             }
 
             let needs = view.sources.server_needs.get(server_type);
-            if !rule.allows_privileged()
-                && needs.is_some_and(|needs| needs.contains(&MachineCapability::Nesting))
-            {
-                backends.retain_mut(|backend| {
-                    backend.creators.retain(|node| {
-                        !view.members[node].capacity.unprivileged_types.contains(compute_type)
-                    });
-                    !backend.creators.is_empty()
-                });
+            if needs.is_some_and(|needs| needs.contains(&MachineCapability::Nesting)) {
+                retain_consenting(&mut backends, view, rule, compute_type);
                 if backends.is_empty() {
                     supply.obstacle = Some(Obstacle::NoConsent);
                     continue;
@@ -257,6 +286,7 @@ impl<'v> RankedSources<'v> {
             supply.sources.push(Source {
                 compute_type,
                 server_type,
+                needs_engine: false,
                 is_stand_in,
                 replaces_stand_ins,
                 backends,
@@ -264,6 +294,68 @@ impl<'v> RankedSources<'v> {
         }
         supply
     }
+
+    /// Returns the best source for a machine with `equipment`. If no real machine can have all of
+    /// it, the best source provides as much as it can, because the rule still needs a member.
+    pub(super) fn best_for(
+        &self,
+        view: &FleetView,
+        rule: &ScalingRule,
+        equipment: Equipment<'v>,
+    ) -> Option<Source<'v>> {
+        let available = || self.sources.iter().filter(|source| source.free_slots() > 0);
+        let best = available().next()?;
+
+        let mut real = available().filter(|source| !source.is_stand_in);
+        let complete = if best.is_stand_in {
+            None
+        } else {
+            real.find_map(|source| source.equipped(view, rule, equipment))
+        };
+        let partial = || {
+            let mut parts = equipment.with_fallbacks().into_iter();
+            parts.find_map(|part| best.equipped(view, rule, part))
+        };
+        Some(complete.or_else(partial).unwrap_or_else(|| best.clone()))
+    }
+}
+
+/// Returns whether `compute_type` can provide a machine of `server_type` that counts for `rule`.
+fn is_usable(view: &FleetView, rule: &ScalingRule, compute_type: &str, server_type: &str) -> bool {
+    is_supported(view, compute_type, server_type)
+        && rule.counts(&CandidateMachine { rule, compute_type, server_type })
+}
+
+fn is_supported(view: &FleetView, compute_type: &str, server_type: &str) -> bool {
+    view.sources.unsupported.get(compute_type).is_none_or(|types| !types.contains(server_type))
+}
+
+/// Returns whether a stand-in of `rule` can have modules with these `needs`.
+fn fits_stand_in(needs: &MachineCapabilities, rule: &ScalingRule) -> bool {
+    !needs.contains(&MachineCapability::Init)
+        && !needs.contains(&MachineCapability::Kernel)
+        && (!needs.contains(&MachineCapability::Nesting) || rule.allows_privileged())
+}
+
+/// Keeps the creators that may create machines of `compute_type` which run containers themselves.
+fn retain_consenting(
+    backends: &mut Vec<Backend<'_>>,
+    view: &FleetView,
+    rule: &ScalingRule,
+    compute_type: &str,
+) {
+    if !rule.allows_privileged() {
+        retain_creators(backends, |node| {
+            !view.members[node].capacity.unprivileged_types.contains(compute_type)
+        });
+    }
+}
+
+fn retain_creators(backends: &mut Vec<Backend<'_>>, is_able: impl Fn(&NodeId) -> bool) {
+    backends.retain_mut(|backend| {
+        backend.creators.retain(&is_able);
+        !backend.creators.is_empty()
+    });
 }
 
 /// A machine that a rule could request. A selector such as `compute_type!=docker` may exclude it.
@@ -303,9 +395,7 @@ fn server_type<'v>(
 
     let needs = view.sources.server_needs.get(wanted)?;
     let runs_containers = needs.contains(&MachineCapability::Nesting);
-    let fits = !needs.contains(&MachineCapability::Init)
-        && !needs.contains(&MachineCapability::Kernel)
-        && (!runs_containers || rule.allows_privileged());
+    let fits = fits_stand_in(needs, rule);
 
     if rule.server_type().is_some() {
         fits.then_some(wanted)

@@ -55,6 +55,7 @@ impl FleetScenario {
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
+            vacancies: BTreeMap::new(),
             members: BTreeMap::new(),
             claim_known_for: BTreeMap::new(),
             mark_known_for: BTreeMap::new(),
@@ -101,6 +102,7 @@ impl FleetScenario {
             labels: BTreeMap::new(),
             driver_scopes: Some(BTreeMap::from([("local".to_owned(), HERE.to_owned())])),
             capacity: MachineHostingCapacity::default(),
+            has_engine: false,
             is_restarting: false,
         };
         self.view.machines.insert(request_id(number), record);

@@ -383,4 +383,5 @@ pub(crate) mod removal;
 mod requests;
 mod restarts;
 mod sources;
+mod succession;
 mod suspects;

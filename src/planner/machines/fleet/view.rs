@@ -15,6 +15,7 @@ use raptor_model::{
 use crate::host_groups::HostGroups;
 use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
 use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
+use crate::machines::fleet::succession::Vacancy;
 
 /// How long a member may take to check all its drivers and pool hosts. Vagrant needs seconds to
 /// start.
@@ -43,6 +44,8 @@ pub struct FleetView {
     pub machines: MachineRecords,
     /// The records of destroyed machines, by request id.
     pub tombstones: Tombstones,
+    /// The places that evicted members have left open, by the evicted member.
+    pub vacancies: BTreeMap<NodeId, Vacancy>,
     /// The members in the document, without evicted ones.
     pub members: BTreeMap<NodeId, SeenMember>,
     /// How long this member has known the current claim on each request. This is measured with the
@@ -91,6 +94,8 @@ pub struct SeenMember {
     pub compute_type: String,
     /// The server type that the member reports. The machine's record takes precedence.
     pub server_type: String,
+    /// Whether a container engine has ever responded on the member.
+    pub has_engine: bool,
     /// The member's labels, which rules use if the machine has no record.
     pub labels: Labels,
     /// The scope of each compute type that the member can use, by the name of the compute type.
@@ -331,6 +336,36 @@ pub(super) struct MachineState<'v> {
 }
 
 impl<'v> MachineState<'v> {
+    /// Describes a member outside of a plan. Its phase only says whether the member is alive.
+    pub(super) fn of_member(
+        node: NodeId,
+        member: &'v SeenMember,
+        record: Option<&'v MachineRecord>,
+    ) -> Self {
+        let is_alive = member.status == Status::Alive;
+        Self {
+            name: &member.name,
+            request_id: member.request_id,
+            record,
+            node: Some(node),
+            member: Some(member),
+            created_at: member.added_at,
+            phase: if is_alive { MachinePhase::Alive } else { MachinePhase::Dead },
+        }
+    }
+
+    /// Returns the machine's server type, or an empty string if it is unknown.
+    pub(super) fn server_type(&self) -> &'v str {
+        let recorded = self.record.map(|record| record.server_type.as_str());
+        recorded.or(self.member.map(|member| member.server_type.as_str())).unwrap_or_default()
+    }
+
+    /// Returns whether the machine has had a container engine, or was requested with one.
+    pub(super) fn has_engine(&self) -> bool {
+        self.member.is_some_and(|member| member.has_engine)
+            || self.record.is_some_and(|record| record.lifecycle.needs_engine)
+    }
+
     /// Returns the request id and the record of a machine that a driver manages. Returns `None` for
     /// a machine that an operator added, or that has no record.
     pub(super) fn managed_record(&self) -> Option<(RequestId, &'v MachineRecord)> {

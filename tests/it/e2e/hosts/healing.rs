@@ -4,6 +4,7 @@
 mod forecast;
 mod pool;
 mod stand_ins;
+mod survivors;
 
 use serde_json::{Value, json};
 

@@ -235,14 +235,13 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     site.sandbox.wait_for_alive(4);
     let app = BuiltApp::new(&site);
     let first = app.deploy_changed();
-    wait_until(WORK_LIMIT, "the image where the service would start next", || {
+    wait_until(WORK_LIMIT, "the image on every member", || {
         let nodes = app.image()["nodes"].clone();
-        if nodes.as_array().unwrap().len() == 2 { Ok(()) } else { Err(nodes.to_string()) }
+        if nodes.as_array().unwrap().len() == 4 { Ok(()) } else { Err(nodes.to_string()) }
     });
     for host in &hosts {
         prefetch(host, &first).unwrap();
     }
-    assert_eq!(app.image()["nodes"].as_array().unwrap().len(), 3);
     check_service_discovery(&site);
 
     // A small change reaches all three hosts. One host gets it from the CLI, and the others get it

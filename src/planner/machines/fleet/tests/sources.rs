@@ -12,7 +12,7 @@ use crate::machines::fleet::tests::lines_without_listings;
 use crate::machines::{ADOPTED_COMPUTE_TYPE, GuestKind, SeenMember};
 
 /// Returns three servers that were added with `slave`, and the rule of `raptor scale 3`.
-fn servers() -> FleetScenario {
+pub(super) fn servers() -> FleetScenario {
     let mut fleet = FleetScenario::of(3).rule("default", 3, Some(3));
     let sources = &mut fleet.view.sources;
     sources.guest_kinds.insert("docker".to_owned(), GuestKind::Container);
@@ -36,21 +36,21 @@ fn survivor() -> FleetScenario {
 }
 
 impl FleetScenario {
-    fn member(&mut self, number: u8) -> &mut SeenMember {
+    pub(super) fn member(&mut self, number: u8) -> &mut SeenMember {
         self.view.members.get_mut(&node(number)).unwrap()
     }
 
-    fn default_rule(&mut self) -> &mut ScalingRule {
+    pub(super) fn default_rule(&mut self) -> &mut ScalingRule {
         self.view.rules.get_mut("default").unwrap()
     }
 
-    fn install(&mut self, number: u8, compute_type: &str) {
+    pub(super) fn install(&mut self, number: u8, compute_type: &str) {
         let driver_scopes = self.member(number).driver_scopes.as_mut().unwrap();
         driver_scopes.insert(compute_type.to_owned(), format!("{compute_type} {number}"));
     }
 
     /// Adds a pool host, which member 1 finds in `state`.
-    fn add_spare(&mut self, name: &str, state: SpareState) {
+    pub(super) fn add_spare(&mut self, name: &str, state: SpareState) {
         let host = json!({"destination": name, "host_keys": [], "added_at": NOW});
         self.view
             .sources
@@ -60,7 +60,7 @@ impl FleetScenario {
         self.member(1).capacity.spare_hosts.insert(name.to_owned(), state);
     }
 
-    fn add_stand_in(&mut self, number: u8) {
+    pub(super) fn add_stand_in(&mut self, number: u8) {
         self.add(number);
         self.member(number).driver_scopes = Some([].into());
         let record = self.record(number);
@@ -71,7 +71,7 @@ impl FleetScenario {
     }
 
     /// Returns the pool host or the compute type of each requested machine.
-    fn origins(&self) -> Vec<String> {
+    pub(super) fn origins(&self) -> Vec<String> {
         let plan = self.plan();
         plan.requests()
             .map(|request| request.spare_host.as_ref().unwrap_or(&request.compute_type).clone())
