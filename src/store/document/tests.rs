@@ -379,7 +379,7 @@ fn superseded_batches_take_no_space() {
 }
 
 #[test]
-fn any_signed_content_is_refused_or_merged() {
+fn any_signed_content_is_refused_or_merged_the_same_in_either_order() {
     let (key_a, mut a, ..) = pair();
     let valid = write(&mut a, &key_a, &[set("config.a", json!({"b": [1, "x"], "c": 1}))]).unwrap();
     bolero::check!().with_iterations(4000).with_type::<(Vec<u8>, Vec<(u16, u8)>)>().for_each(
@@ -389,13 +389,23 @@ fn any_signed_content_is_refused_or_merged() {
                 let position = usize::from(*position) % bytes.len();
                 bytes[position] ^= mask;
             }
-            bytes.extend_from_slice(tail);
-            // `restore` skips the signature check, as if the author had signed these bytes.
-            if let Ok(batch) = Batch::decode(&bytes) {
-                let mut document = empty(&key_a);
-                document.load_saved_batches(&[valid.clone(), batch]);
-                let _ = (document.value(), Records::read(&document), document.snapshot());
+            // Most tails make the batch undecodable, so half of the cases have none.
+            if tail.len() % 2 == 1 {
+                bytes.extend_from_slice(tail);
             }
+            let Ok(batch) = Batch::decode(&bytes) else { return };
+            assert_eq!(batch.bytes(), bytes);
+
+            // Loading skips the signature check, as if the author had signed these bytes.
+            let load = |batches: &[Batch]| {
+                let mut document = empty(&key_a);
+                document.load_saved_batches(batches);
+                Records::read(&document);
+                document
+            };
+            let merged = load(&[valid.clone(), batch.clone()]);
+            assert_eq!(load(&[batch, valid.clone()]).value(), merged.value());
+            assert_eq!(load(&merged.snapshot().batches).value(), merged.value());
         },
     );
 }

@@ -201,14 +201,10 @@ async fn lost_ssh_connection_is_reported_at_once() {
     assert!(matches!(error.cause, SshCause::Disconnected { .. }), "{:?}", error.cause);
 }
 
-/// Connects and then blocks. The next test runs this in another process, and passes the server's
-/// address and directory in the environment.
-#[tokio::test]
-#[ignore = "a part of killed_raptor_process_leaves_no_ssh_process_behind"]
-async fn connect_and_wait() {
-    // When all ignored tests run, it has nothing to connect to and nothing to test.
-    let Ok(target) = std::env::var("RAPTOR_TEST_TARGET") else { return };
-    let (destination, directory) = serde_json::from_str::<(String, String)>(&target).unwrap();
+/// Connects to the server that `target` describes, and blocks until standard input ends.
+#[tokio::main(flavor = "current_thread")]
+async fn connect_and_wait(target: &str) {
+    let (destination, directory) = serde_json::from_str::<(String, String)>(target).unwrap();
     let directory = std::path::PathBuf::from(directory);
     let mut target = SshTarget::new(destination.parse().unwrap(), directory.join("known_hosts"));
     target.config_file = Some(directory.join("ssh_config"));
@@ -221,10 +217,16 @@ async fn connect_and_wait() {
 #[test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 fn killed_raptor_process_leaves_no_ssh_process_behind() {
+    // The test starts a copy of itself as the process to kill.
+    if let Ok(target) = std::env::var("RAPTOR_TEST_TARGET") {
+        return connect_and_wait(&target);
+    }
+
+    let name = "ssh::tests::connecting::killed_raptor_process_leaves_no_ssh_process_behind";
     let sshd = Sshd::start();
     let target = (sshd.target().destination.to_string(), sshd.path("").display().to_string());
     let mut child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "ssh::tests::connecting::connect_and_wait", "--ignored", "--nocapture"])
+        .args(["--exact", name, "--ignored", "--nocapture"])
         .env("RAPTOR_TEST_TARGET", serde_json::to_string(&target).unwrap())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
