@@ -269,7 +269,7 @@ impl Core {
             .collect()
     }
 
-    /// Returns the status of a member. A previously known member that has not responded since this
+    /// Returns the status of a member. A member that has run before and has not responded since this
     /// agent started counts as failed instead of booting.
     pub(crate) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
@@ -277,9 +277,17 @@ impl Core {
             return Some(Status::Suspect);
         }
         let is_missing = status == Status::Booting
-            && self.members_at_start.contains(&node)
-            && self.now() >= Moment::at(MISSING_AFTER);
+            && self.now() >= Moment::at(MISSING_AFTER)
+            && self.has_run_before(node);
         Some(if is_missing { Status::Failed } else { status })
+    }
+
+    /// Returns whether this member knew `node` when its agent started, or joined after `node` did.
+    fn has_run_before(&self, node: NodeId) -> bool {
+        let added_at = |node| self.document_members().members.get(&node).map(|it| it.added_at);
+        let is_older = added_at(node).zip(added_at(self.me())).is_some_and(|(its, own)| its < own);
+        self.members_at_start.contains(&node)
+            || (is_older && may_run_unseen(node, Status::Booting, &self.committed.machines))
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {
