@@ -148,12 +148,20 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Creates an empty file with mode 0600 in place of any file or link at `path`.
+///
+/// # Errors
+///
+/// Fails if the directory does not exist, or if permission is denied.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    // A leftover file may have another mode. `create_new` does not follow a link at this path.
+    let _ = fs::remove_file(path);
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
 /// Creates a file with mode 0600, writes `content`, and syncs the file.
 fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
-    // An earlier process with the same id may have left a file. `create_new` does not follow a link
-    // at this path.
-    let _ = fs::remove_file(path);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = create_private(path)?;
     file.write_all(content)?;
     flush(&file, FlushScope::File)?;
     Ok(file)

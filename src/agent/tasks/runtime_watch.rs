@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use raptor_api::error::format_error_chain;
 use raptor_model::{ErrorWithAdvice, Health, Name, TaskId, TaskStatus};
 use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
+use raptor_sys::files::create_private;
 use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -302,10 +304,11 @@ fn load_listing(file: &Path) -> Vec<TaskStatus> {
 }
 
 /// Saves a listing for the next agent. The file is not synced, because no task survives a power
-/// failure anyway.
+/// failure anyway. It is private, because process tasks can reach its directory.
 fn save_listing(file: &Path, tasks: &[TaskStatus]) {
     let staging = file.with_extension("new");
-    let written = fs::write(&staging, serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default());
+    let content = serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default();
+    let written = create_private(&staging).and_then(|mut staged| staged.write_all(&content));
     if let Err(error) = written.and_then(|()| fs::rename(&staging, file)) {
         tracing::debug!(%error, "the next agent must wait for the runtime to know its tasks");
     }
@@ -325,9 +328,23 @@ fn failure(error: &TaskError) -> ErrorWithAdvice {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use raptor_model::TaskPhase;
 
     use super::*;
+
+    #[test]
+    fn listing_is_private_even_if_an_earlier_one_was_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("listing.json");
+        for path in [&file, &file.with_extension("new")] {
+            fs::write(path, "").unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
+        }
+        save_listing(&file, &[]);
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn tasks_from_before_a_reboot_are_remembered_but_not_ready() {
