@@ -388,9 +388,24 @@ pub fn last_lines(bytes: &[u8]) -> String {
         .collect()
 }
 
+/// Returns whether the executable `program` is found in `PATH`. A path with a slash always counts
+/// as installed, because it may be visible only outside the sandbox.
+pub fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    program.contains('/')
+        || std::env::split_paths(&path)
+            .any(|directory| directory.join(Path::new(program)).is_file())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn program_names_are_looked_up_and_absolute_paths_are_not() {
+        assert!(is_installed("sh") && is_installed("/tmp/only/it/sees/this"));
+        assert!(!is_installed("no-such-program-anywhere"));
+    }
 
     #[test]
     fn process_status_is_parsed_when_the_program_name_has_brackets() {

@@ -15,12 +15,12 @@ use raptor_model::gateway::{ContainerNetwork, Listener, SAME_PORT_AS_CLIENT};
 use raptor_model::{AppSpec, ClusterId, ServiceSpec, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
+use raptor_sys::process::is_installed;
 use tokio::task::{self, JoinSet};
 
 use crate::ingress::gateway::PublishOutcome;
 use crate::ingress::hosts_file::{self, Hosts};
 use crate::ingress::publish::{ListenerKey, RouteBuilder, discovery_ports};
-use crate::process::program::is_installed;
 
 /// The sysfs directory that lists the machine's network devices.
 const DEVICES_DIRECTORY: &str = "/sys/class/net";

@@ -18,7 +18,7 @@ use raptor_machines::config::Home;
 use raptor_machines::ssh::InstallPaths;
 use raptor_sys::clock;
 use raptor_sys::files::{OWN_BINARY, installed_binary};
-use raptor_sys::process::ProcessGroup;
+use raptor_sys::process::{ProcessGroup, is_installed};
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -407,15 +407,6 @@ pub(super) fn command_outside_sandbox(
     Ok(LaunchCommand { argv: systemd_run_argv(&argv, channel, &unit), unit: Some(unit) })
 }
 
-/// Returns whether the executable `program` is found in `PATH`. A path with a slash always counts
-/// as installed, because it may be visible only outside the sandbox.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    program.contains('/')
-        || std::env::split_paths(&path)
-            .any(|directory| directory.join(Path::new(program)).is_file())
-}
-
 fn systemd_run_argv(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
     let run = SystemdRun::new(unit, UnitRole::Workload)
         .option("--wait")
@@ -618,12 +609,6 @@ mod tests {
             words.contains(&"--setenv=TERM=xterm".to_owned())
                 && !words.contains(&"--pipe".to_owned())
         );
-    }
-
-    #[test]
-    fn program_names_are_looked_up_and_absolute_paths_are_not() {
-        assert!(is_installed("sh") && is_installed("/tmp/only/it/sees/this"));
-        assert!(!is_installed("no-such-program-anywhere"));
     }
 
     #[test]

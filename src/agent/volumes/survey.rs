@@ -19,7 +19,7 @@ use raptor_planner::services::volumes::project_volume_name;
 use raptor_sys::docker::{DockerClient, DockerError, Engine, percent_encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::file_id;
-use raptor_sys::process::boot_id;
+use raptor_sys::process::{boot_id, is_installed};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -120,7 +120,7 @@ pub(crate) async fn take_inventory(
         computer: file_id(Path::new("/")).unwrap_or_else(|| agent.cluster.me().to_string()),
         is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
         found: find_paths(&*agent.host, &agent.home.volumes_directory(), &survey).await?,
-        docker_architecture: program::is_installed(agent.host.docker_binary())
+        docker_architecture: is_installed(agent.host.docker_binary())
             .then(|| architecture().to_owned()),
         ..Inventory::default()
     };

@@ -24,7 +24,7 @@ use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
-use raptor_sys::process::{ProcessGroup, ProcessStat, last_lines};
+use raptor_sys::process::{ProcessGroup, ProcessStat, is_installed, last_lines};
 use raptor_sys::sync::lock;
 use rustix::process::Signal;
 use serde::Deserialize;
@@ -112,6 +112,10 @@ impl VagrantDriver {
 
     /// Prepares the directory to use as `VAGRANT_HOME`. Returns `None` if that fails, and Vagrant then uses the user's.
     fn home(&self) -> Option<PathBuf> {
+        // Every agent checks this driver, which must leave nothing on a machine without Vagrant.
+        if !is_installed(&self.settings.program) {
+            return None;
+        }
         let prepared = project::prepare_vagrant_home(&self.root, &project::user_vagrant_home()?);
         prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
     }
