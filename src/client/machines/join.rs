@@ -392,7 +392,6 @@ fn provision_spec(
             // This binary already runs here, whatever the kernel calls the architecture.
             architecture: None,
             free_bytes: config.provision.free_disk_mb.saturating_mul(1024 * 1024),
-            now: wall_clock(),
             clock_skew_max: Duration::from_millis(config.provision.clock_skew_ms),
             cluster: Some(ticket.genesis.cluster_id()),
             has_sudo_password: false,

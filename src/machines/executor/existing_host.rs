@@ -16,7 +16,7 @@ use raptor_model::pool::{LEAVE_POOL_HINT, NO_WORKERS_MESSAGE};
 use raptor_model::{
     Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
 };
-use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::clock;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
@@ -168,7 +168,6 @@ impl BatchContext {
         let requirements = Requirements {
             architecture: job.join.then_some(architecture),
             free_bytes: provision.free_disk_mb.saturating_mul(1024 * 1024),
-            now: wall_clock(),
             clock_skew_max: Duration::from_millis(provision.clock_skew_ms),
             cluster: job.join.then_some(self.cluster_id),
             has_sudo_password: target.sudo.has_password(&target.destination.to_string()),

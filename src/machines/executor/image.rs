@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::ApiClient;
 use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
-use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::clock;
 use raptor_sys::files::{create_directory, read_bounded};
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +108,6 @@ impl MachineExecutor {
             requirements: Requirements {
                 architecture: None,
                 free_bytes: 0,
-                now: wall_clock(),
                 clock_skew_max: Duration::from_millis(self.config().provision.clock_skew_ms),
                 cluster: None,
                 has_sudo_password: false,

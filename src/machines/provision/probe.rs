@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use raptor_model::version::is_newer;
@@ -233,8 +234,6 @@ pub struct Requirements {
     pub architecture: Option<String>,
     /// The minimum free space for the binary, in bytes.
     pub free_bytes: u64,
-    /// The current time on this host, with which the machine's clock is compared.
-    pub now: Timestamp,
     /// The largest acceptable clock difference. It is limited because signatures and tickets
     /// contain times.
     pub clock_skew_max: Duration,
@@ -359,9 +358,13 @@ impl fmt::Display for HostProblem {
 
 /// Compares a machine with the requirements, and returns the warnings. If any problem is more than
 /// a warning, returns all problems as the error.
+///
+/// `probed` is the period in which the probe ran, by this host's clock. A correct clock on the
+/// machine has shown a time within it, however slow the login was.
 pub(crate) fn check_requirements(
     facts: &HostFacts,
     needed: &Requirements,
+    probed: &Range<Timestamp>,
 ) -> Result<Vec<HostProblem>, Vec<HostProblem>> {
     let mut problems = Vec::new();
     let user = || facts.user.clone();
@@ -391,7 +394,9 @@ pub(crate) fn check_requirements(
         problems.push(HostProblem::ReadOnly { directory });
     }
 
-    let skew_s = facts.clock_s.map(|clock| clock.abs_diff(needed.now.as_millis() / 1000));
+    let [start_s, end_s] = [probed.start, probed.end].map(|time| time.as_millis() / 1000);
+    let skew_s =
+        facts.clock_s.map(|clock| start_s.saturating_sub(clock).max(clock.saturating_sub(end_s)));
     let skew_max_s = needed.clock_skew_max.as_secs();
     if let Some(skew_s) = skew_s.filter(|skew| *skew > SKEW_WARNING_S.min(skew_max_s)) {
         problems.push(HostProblem::ClockSkew { skew_s, is_fatal: skew_s > skew_max_s });

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use raptor_model::{AnnotatedProgress, Name, Progress};
+use raptor_sys::clock::wall_clock;
 use raptor_sys::files::OWN_BINARY;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -87,7 +88,9 @@ async fn preflight(
     script.sudo = needs_sudo(spec);
     let failed = |cause: ProvisionCause| ProvisionError::new(host, "checking", cause);
 
+    let began = wall_clock();
     let output = host.script(script).await;
+    let probed = began..wall_clock();
     let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
     let facts = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
         message if message.is_empty() => failed(error.into()),
@@ -97,7 +100,7 @@ async fn preflight(
         })),
     })?;
 
-    match check_requirements(&facts, &spec.requirements) {
+    match check_requirements(&facts, &spec.requirements, &probed) {
         Ok(warnings) => Ok((facts, warnings)),
         Err(problems) => Err(failed(ProvisionCause::UnmetRequirements(problems))),
     }

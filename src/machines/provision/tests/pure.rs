@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
+use raptor_model::Timestamp;
+use raptor_sys::clock::wall_clock;
+
 use crate::provision::ModuleInput;
 use crate::provision::install::release_name;
-use crate::provision::probe::{HostFacts, HostProblem, RootAccess, check_requirements, parse};
+use crate::provision::probe::{
+    HostFacts, HostProblem, Requirements, RootAccess, check_requirements, parse,
+};
 use crate::provision::script::{ScriptBuilder, applicable_steps, parse as parse_report};
 use crate::provision::service::{InitSystem, Service, service};
 use crate::provision::tests::world::{requirements, step, suitable_probe_output};
@@ -12,6 +17,10 @@ use crate::ssh::InstallPaths;
 
 fn probe(change: impl Fn(String) -> String) -> HostFacts {
     parse(change(suitable_probe_output()).as_bytes()).unwrap()
+}
+
+fn check(facts: &HostFacts, needed: &Requirements) -> Result<Vec<HostProblem>, Vec<HostProblem>> {
+    check_requirements(facts, needed, &(wall_clock()..wall_clock()))
 }
 
 #[test]
@@ -38,7 +47,7 @@ fn slow_probe_is_explained_by_an_unresolvable_hostname() {
 fn arbitrary_probe_output_never_panics() {
     bolero::check!().with_iterations(2000).with_type::<Vec<u8>>().for_each(|bytes| {
         let framed = [b"raptor_probe=1\n", bytes.as_slice(), b"\nend=1\n"].concat();
-        let _probe = parse(&framed).map(|probe| check_requirements(&probe, &requirements()));
+        let _probe = parse(&framed).map(|probe| check(&probe, &requirements()));
         let _report = parse_report(&[b"@raptor fail ", bytes.as_slice()].concat());
     });
 }
@@ -63,27 +72,32 @@ fn preflight_check_reports_why_a_machine_is_unsuitable() {
             "it is a member of another cluster (other)",
         ),
     ] {
-        let problems =
-            check_requirements(&probe(|output| output.replace(from, to)), &requirements());
+        let problems = check(&probe(|output| output.replace(from, to)), &requirements());
         let reasons: Vec<String> = problems.unwrap_err().iter().map(ToString::to_string).collect();
         assert_eq!(reasons, [reason]);
     }
     let mut forced = requirements();
     forced.force = true;
     let other = probe(|output| output.replace("init=systemd", "agent={\"cluster_id\":\"other\"}"));
-    assert!(check_requirements(&other, &forced).is_ok());
+    assert!(check(&other, &forced).is_ok());
 }
 
 #[test]
 fn clock_skew_causes_a_warning_and_then_an_error() {
-    let at = |skew: u64| {
+    // The login takes 100 seconds, which is not skew.
+    let at = |clock_s: u64| {
         let mut probe = probe(|output| output);
-        probe.clock_s = Some(requirements().now.as_millis() / 1000 + skew);
-        check_requirements(&probe, &requirements())
+        probe.clock_s = Some(clock_s);
+        let probed = Timestamp::from_millis(1_000_000)..Timestamp::from_millis(1_100_000);
+        check_requirements(&probe, &requirements(), &probed)
     };
-    assert_eq!(at(10), Ok(vec![]));
-    assert!(matches!(at(45).unwrap()[..], [HostProblem::ClockSkew { .. }]));
-    assert!(at(70).is_err());
+    for clock_s in [990, 1000, 1099, 1110] {
+        assert_eq!(at(clock_s), Ok(vec![]), "{clock_s}");
+    }
+    for clock_s in [955, 1145] {
+        assert_eq!(at(clock_s), Ok(vec![HostProblem::ClockSkew { skew_s: 45, is_fatal: false }]));
+    }
+    assert!(at(930).is_err() && at(1170).is_err());
 }
 
 #[test]

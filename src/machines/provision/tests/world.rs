@@ -110,7 +110,6 @@ pub(super) fn requirements() -> Requirements {
             crate::binary::normalise_architecture(std::env::consts::ARCH).to_owned(),
         ),
         free_bytes: 1,
-        now: Timestamp::from(SystemTime::now()),
         clock_skew_max: Duration::from_secs(60),
         cluster: None,
         has_sudo_password: false,
