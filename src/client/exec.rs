@@ -56,6 +56,13 @@ fn starts_with_member(
             let remedy = format!("write `raptor exec [OPTIONS] {first} CMD`");
             return unclear("names a member, but no command follows", remedy);
         }
+        let mut listed = words.iter().take_while(|word| *word != "--");
+        let count = listed.clone().count();
+        if (2..words.len()).contains(&count) && listed.all(|word| members.contains(&word.as_str()))
+        {
+            let remedy = format!("write `raptor exec --on {} -- CMD`", words[..count].join(","));
+            return unclear("is followed by another member", remedy);
+        }
         return Ok(true);
     }
     match most_similar_name(first, members.iter().copied()) {
@@ -128,11 +135,15 @@ mod tests {
         for line in ["web-1 uptime", "db -- ls -l", "ann@db id", "db,web-1 id", "gone -- id"] {
             assert_eq!(check(line), Some(true), "{line}");
         }
+        // A program may have the name of a member.
+        for line in ["db date", "db date -u", "db git log -- x"] {
+            assert_eq!(check(line), Some(true), "{line}");
+        }
         for line in ["uname -a", "df -h", "cat x", "/bin/date", "mail_a@b", "git log -- x", "nginx"]
         {
             assert_eq!(check(line), Some(false), "{line}");
         }
-        for line in ["web-1_id;_id", "WEB-1 id", "db.raptor id"] {
+        for line in ["web-1_id;_id", "WEB-1 id", "db.raptor id", "web-1 db -- id"] {
             assert_eq!(check(line), None, "{line}");
         }
         for line in ["date", "date -u", "db --", "web-2 id", "shop/web sh", "nginx sh"] {

@@ -83,6 +83,8 @@ struct OutcomeVerbs {
     spawned: &'static str,
     /// The verb for a machine that existed before raptor added it.
     adopted: &'static str,
+    /// The words for a machine on which the command has failed.
+    failed: &'static str,
 }
 
 /// Records one journal event for each of `outcomes`. Does nothing without a `client`.
@@ -94,7 +96,11 @@ async fn record_outcomes(
 ) {
     let Some(client) = client else { return };
     let event = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
-        let verb = if *is_adopted { verbs.adopted } else { verbs.spawned };
+        let verb = match failure {
+            Some(_) => verbs.failed,
+            None if *is_adopted => verbs.adopted,
+            None => verbs.spawned,
+        };
         let text = format!("{verb} {machine}");
         // Record only the name of the step, because the output of a module may contain a secret.
         let step = failure.as_ref().map(|failure| executor::failed_step(&failure.error));

@@ -60,9 +60,11 @@ impl Restarts {
         } else {
             (Severity::Warning, WARNING_TIME)
         };
-        let minutes = now.since(self.within(now, time).next()?).as_secs().div_ceil(60);
+        let seconds = now.since(self.within(now, time).next()?).as_secs();
+        let minutes = seconds.div_ceil(60);
         let span = if minutes <= 1 { "a minute".to_owned() } else { format!("{minutes} minutes") };
         let text = match self.within(now, time).count() {
+            1 if seconds < 60 => "restarted just now".to_owned(),
             1 => format!("restarted {span} ago"),
             count => format!("restarted {count} times in {span}"),
         };
@@ -80,7 +82,8 @@ mod tests {
         let mut restarts = Restarts::default();
         restarts.add(at(0), 1);
         let summary = |severity, text: &str| Some((severity, text.to_owned()));
-        assert_eq!(restarts.summary(at(0)), summary(Severity::Warning, "restarted a minute ago"));
+        assert_eq!(restarts.summary(at(0)), summary(Severity::Warning, "restarted just now"));
+        assert_eq!(restarts.summary(at(1)), summary(Severity::Warning, "restarted a minute ago"));
         restarts.add(at(2), 2);
         restarts.add(at(3), 1);
         assert_eq!(

@@ -87,6 +87,9 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
+/// A shorter period would multiply one large write into a huge estimate of the daily traffic.
+const TRAFFIC_PERIOD_MIN: Duration = Duration::from_secs(3600);
+
 /// The list of a repository's valid snapshots, and the state of its upkeep. It is saved as
 /// `catalog.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -902,7 +905,7 @@ impl Catalog {
     }
 
     /// Forgets uploads that are older than a day, and estimates from the others how many bytes
-    /// arrive per day. Returns `None` if they cover no time.
+    /// arrive per day. Returns `None` if they are too few for that.
     fn update_daily_traffic(&mut self, now: Timestamp) -> Option<u64> {
         let excess = self.traffic.len().saturating_sub(SNAPSHOTS_MAX);
         self.traffic.drain(..excess);
@@ -911,6 +914,10 @@ impl Catalog {
         // The bytes of the first upload do not count, because they were sent before the period that
         // is measured.
         let ((first_at, _), later) = self.traffic.split_first()?;
+        if now.since(*first_at) < TRAFFIC_PERIOD_MIN && self.traffic.len() < SNAPSHOTS_MAX {
+            return None;
+        }
+
         let bytes: u128 = later.iter().map(|(_, bytes)| u128::from(*bytes)).sum();
         let per_day = (bytes * DAY.as_millis()).checked_div(millis(now.since(*first_at)).into())?;
         per_day.try_into().ok()
@@ -1065,6 +1072,15 @@ mod tests {
         lock(&repositories.sessions).clear();
         assert!(repositories.exclusive(&repository).await.is_some());
         assert!(repositories.check_upkeep_not_blocked(&repository, limit).is_ok());
+    }
+
+    #[test]
+    fn daily_traffic_is_estimated_only_after_an_hour() {
+        let at = |seconds: u64| Timestamp::from_millis(seconds * 1000);
+        let mut catalog =
+            Catalog { traffic: vec![(at(0), 9), (at(10), 100)], ..Catalog::default() };
+        assert_eq!(catalog.update_daily_traffic(at(30)), None);
+        assert_eq!(catalog.update_daily_traffic(at(3600)), Some(2400));
     }
 
     #[test]

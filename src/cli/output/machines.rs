@@ -5,7 +5,7 @@ use raptor_client::error::ExitStatus;
 use raptor_client::machines::evacuation::Evacuation;
 use raptor_client::machines::removal::RemovalPlan;
 use raptor_client::machines::{MachineResult, RunReport, TextPlan};
-use raptor_model::Plan;
+use raptor_model::{Plan, Status};
 
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, ReportText};
@@ -42,8 +42,8 @@ impl Report for RunReport {
         }
         match self.members.clone() {
             Some(Ok(members)) => {
-                let example =
-                    members.first().map(|member| member.name.to_string()).unwrap_or_default();
+                let alive = members.iter().find(|member| member.status == Status::Alive);
+                let example = alive.map(|member| member.name.to_string()).unwrap_or_default();
                 Members::new(members).text(text);
                 if let Some(advice) = &self.advice {
                     text.note(format!("\n{advice}"));

@@ -349,7 +349,7 @@ impl Addition {
         machines::record_outcomes(
             session,
             built.client.as_ref(),
-            OutcomeVerbs { spawned: "created", adopted: "took over" },
+            OutcomeVerbs { spawned: "created", adopted: "took over", failed: "could not add" },
             &built.outcomes,
         )
         .await;

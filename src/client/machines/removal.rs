@@ -262,9 +262,9 @@ impl Removal {
 
         let unreached = known.forget_removed_machines(session, plan, &outcomes);
         let verbs = if self.uninstalls {
-            OutcomeVerbs { spawned: "destroyed", adopted: "evicted" }
+            OutcomeVerbs { spawned: "destroyed", adopted: "evicted", failed: "could not remove" }
         } else {
-            OutcomeVerbs { spawned: "pruned", adopted: "pruned" }
+            OutcomeVerbs { spawned: "pruned", adopted: "pruned", failed: "could not prune" }
         };
         machines::record_outcomes(session, recorder.as_ref(), verbs, &outcomes).await;
         for orphan in data.orphans {

@@ -261,12 +261,12 @@ impl DestroyJob {
     /// Returns the failed outcome for the member through which the command reaches the cluster, if
     /// that member is left running. This happens when other machines could not be removed, because
     /// only this member still has their records.
-    fn left_running_outcome(&self) -> MachineOutcome {
+    fn left_running_outcome(&self, is_forced: bool) -> MachineOutcome {
         let reason =
             "other machines could not be removed, and only this member still has their records";
-        let failure = anyhow!(reason).context("left running").with_hint(
-            "fix the errors above and run the command again, or add --force to forget those machines",
-        );
+        let alternative = if is_forced { "" } else { ", or add --force to forget those machines" };
+        let hint = format!("fix the errors above and run the command again{alternative}");
+        let failure = anyhow!(reason).context("left running").with_hint(hint);
         self.outcome(Err(failure))
     }
 
@@ -311,7 +311,7 @@ impl MachineExecutor {
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
         for job in last {
             if some_failed && (job.destroy.is_some() || context.ends_cluster) {
-                outcomes.push(job.left_running_outcome());
+                outcomes.push(job.left_running_outcome(self.settings().force));
                 continue;
             }
 
