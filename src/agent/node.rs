@@ -19,6 +19,7 @@ mod ipv4;
 pub mod join;
 mod journal;
 pub(crate) mod membership;
+mod migration;
 mod modules;
 mod packet_dispatch;
 mod problems;

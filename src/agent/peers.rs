@@ -53,6 +53,13 @@ pub enum PeerRequest {
     Gateway,
     /// Connects to the API of the server's agent. The stream then carries HTTP.
     Api,
+    /// Downloads the binary of an upgrade. Only agents with member state 1 send this request.
+    Artefact {
+        /// The SHA-256 of the binary.
+        sha256: String,
+        /// The number of bytes that the client already has.
+        offset: u64,
+    },
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod evacuation;
 mod exec;
 mod files;
 mod fleet;
+mod migration;
 mod peer_limit;
 pub(crate) mod peer_streams;
 mod presence;

@@ -113,6 +113,7 @@ async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse 
         GatewayRequest::Status => GatewayResponse::Status(gateway.status().await),
         GatewayRequest::Peer { .. }
         | GatewayRequest::StartHandover
+        | GatewayRequest::TakeOver
         | GatewayRequest::Sockets
         | GatewayRequest::Leave => {
             GatewayResponse::Refused { why: "no handover is in progress".to_owned() }
@@ -192,7 +193,13 @@ impl InheritedResources {
             other => return Err(unexpected(&other)),
         }
 
-        let (handed, tls) = match connection.ask(&GatewayRequest::StartHandover).await? {
+        let mut response = connection.ask(&GatewayRequest::StartHandover).await?;
+        if matches!(response, GatewayResponse::Refused { .. }) {
+            // A gateway closes the connection after a request that it does not know.
+            connection = GatewayConnection::open(socket).await?;
+            response = connection.ask(&GatewayRequest::TakeOver).await?;
+        }
+        let (handed, tls) = match response {
             GatewayResponse::HandOver { sockets, tls } => (sockets, tls),
             other => return Err(unexpected(&other)),
         };

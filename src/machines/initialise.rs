@@ -148,10 +148,9 @@ fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
     let value: Value = serde_json::from_slice(&text).map_err(|error| malformed(home, &error))?;
     let supported = u64::from(MACHINE_FILE_VERSION);
     if let Some(version) = value["version"].as_u64()
-        && version != supported
+        && !(1..=supported).contains(&version)
     {
-        let writer = if version > supported { "a newer" } else { "an older" };
-        let why = format!("{writer} version of raptor wrote it (format version {version})");
+        let why = format!("a newer version of raptor wrote it (format version {version})");
         return Err(HomeError::Malformed { path: path.display().to_string(), why });
     }
     serde_json::from_value(value).map(Some).map_err(|error| malformed(home, &error))
@@ -240,7 +239,7 @@ fn is_founded_by(genesis: &Genesis, found: &NewCluster) -> bool {
 /// `known` file.
 fn machine_file(request: &AgentInitRequest, known: Option<MachineFile>) -> MachineFile {
     MachineFile {
-        version: MACHINE_FILE_VERSION,
+        version: known.as_ref().map_or(MACHINE_FILE_VERSION, |file| file.version),
         description: request.description.clone(),
         chosen_port: known.as_ref().and_then(|file| file.chosen_port),
         genesis: known.as_ref().and_then(|file| file.genesis.clone()),
@@ -369,6 +368,7 @@ fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeEr
         ignore_not_found(std::fs::remove_file(&path), &path)?;
     }
     Ok(MachineFile {
+        version: MACHINE_FILE_VERSION,
         genesis: None,
         peers: Vec::new(),
         joined_at: None,

@@ -8,9 +8,9 @@ use raptor_model::{Challenge, Genesis, Labels, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The format version of `agent.json`. raptor rejects a home with any other version, so a change
-/// that would misread an existing document must increase this number too.
-pub(crate) const MACHINE_FILE_VERSION: u32 = 3;
+/// The format version of `agent.json`. It is also the version of the member's document, so a
+/// change that would misread an existing document needs a new number and a migration.
+pub const MACHINE_FILE_VERSION: u32 = 3;
 
 /// The properties of a machine that are chosen when it is created or added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl MachineDescription {
 /// The content of `agent.json`. Unknown fields of newer versions are preserved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineFile {
-    /// The version of the file format. raptor rejects a file with another version than its own.
+    /// The version of the file format. An earlier version stays until the document is converted.
     pub version: u32,
     /// The machine's name, types, labels and ports.
     #[serde(flatten)]

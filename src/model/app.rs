@@ -13,9 +13,10 @@ use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger, RecordedRuns};
 use crate::lease::Grantors;
+use crate::migration;
 use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
-use crate::volume_history::{AppVolumeHistories, Generation};
+use crate::volume_history::{AppVolumeHistories, Generation, VolumeHistory};
 
 /// The state of one deployed app. The document stores the fields of all three parts side by side,
 /// at `apps.<app>`.
@@ -186,7 +187,15 @@ impl AppRecord {
     /// The error is stored in [`Self::unreadable`] instead.
     pub fn read(json: &str) -> Self {
         let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
-            let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
+            let mut fields = Value::Object(serde_json::from_str(json).unwrap_or_default());
+            migration::convert_app_fields(&mut fields);
+            let mut fields = Map::deserialize(fields).unwrap_or_default();
+            if !fields.is_empty()
+                && let Ok(record) = Self::deserialize(&fields)
+            {
+                return record;
+            }
+
             fields.retain(|key, value| {
                 key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
             });
@@ -308,29 +317,43 @@ impl AppRecord {
     /// app is not deployed and has left no data.
     pub fn from_app_and_volumes(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
         let mut deployed = deployed.filter(|record| !record.is_removed());
-        if let Some(record) = &mut deployed
-            && !record.ownership.volumes.is_empty()
-        {
-            record.intent.revisions.clear();
-            record.unreadable = Some(
-                "a development version has recorded its volumes: remove the app, which keeps the \
-                 volumes, and deploy it again"
-                    .to_owned(),
-            );
+        let unconverted = deployed.as_mut().map(Self::take_old_histories).unwrap_or_default();
+        if volumes.is_none() && unconverted.is_empty() {
+            return deployed;
         }
 
-        let Some(json) = volumes else { return deployed };
-        let record = deployed.unwrap_or_default();
-        Some(match serde_json::from_str(json) {
-            Ok(data) => record.with_volume_histories(data),
-            // Without its histories, the app would start on new volumes.
-            Err(error) => {
-                let mut record = record.with_volume_histories(AppVolumeHistories::salvage(json));
-                record.unreadable = Some(error.to_string());
-                record.intent.revisions.clear();
-                record
+        let mut record = deployed.unwrap_or_default();
+        let json = volumes.unwrap_or("{}");
+        let mut data = serde_json::from_str(json).unwrap_or_else(|error| {
+            record.mark_unreadable(&error);
+            AppVolumeHistories::salvage(json)
+        });
+        for (key, history) in unconverted {
+            data.histories.entry(key).or_insert(history);
+        }
+        Some(record.with_volume_histories(data))
+    }
+
+    /// Removes the owners of volumes from a record that still has the old format, and returns them
+    /// as histories. The document keeps that format until all members have been upgraded.
+    fn take_old_histories(&mut self) -> BTreeMap<String, VolumeHistory> {
+        let generations = self.rest.remove("generations");
+        match migration::volume_histories(&self.ownership.volumes, generations.as_ref()) {
+            Ok(histories) => {
+                self.ownership.volumes.clear();
+                histories
             }
-        })
+            Err(error) => {
+                self.mark_unreadable(&error);
+                BTreeMap::new()
+            }
+        }
+    }
+
+    /// Stops the scheduling of an app whose owners are unknown, which would start on new volumes.
+    fn mark_unreadable(&mut self, error: &serde_json::Error) {
+        self.unreadable = Some(error.to_string());
+        self.intent.revisions.clear();
     }
 
     /// Completes this record with `data`, which says which members have owned each of the app's

@@ -353,6 +353,9 @@ pub enum GatewayRequest {
     /// Starts a handover, in which a newer gateway process takes over the listening sockets of the
     /// running gateway. This request asks for the list of those sockets.
     StartHandover,
+    /// The name of [`Self::StartHandover`] for the gateways of member states 1 and 2, whose ports
+    /// must stay open during an upgrade.
+    TakeOver,
     /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte.
     /// No JSON response follows.
     Sockets,

@@ -67,6 +67,7 @@ pub mod lease;
 pub mod machine;
 pub mod manifest;
 pub mod member;
+pub mod migration;
 pub mod name;
 pub mod nested_mounts;
 pub mod notification;

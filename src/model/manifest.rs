@@ -10,6 +10,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::migration::FormatVersion;
 use crate::service::{AppSpec, MountSource, ServiceSpec, paths_overlap};
 
 /// The maximum size of a manifest, in bytes.
@@ -27,6 +28,10 @@ pub type Tree = BTreeMap<String, Entry>;
 /// The list of the project files that a revision mounts, with the location of their contents.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Manifest {
+    /// The format version. Version 1 is not written, because a manifest is named by its hash, and
+    /// a new name would restart the tasks of an unchanged project.
+    #[serde(default, skip_serializing)]
+    pub version: FormatVersion<1>,
     /// The key that decrypts the encrypted file contents in the packs. The manifest itself is
     /// stored encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -73,6 +78,7 @@ pub struct Entry {
 #[serde(rename_all = "snake_case")]
 pub enum EntryContent {
     /// A directory.
+    #[serde(alias = "folder")]
     Directory,
     /// A symbolic link with this target.
     Link(String),

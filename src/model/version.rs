@@ -8,7 +8,7 @@ pub const RELEASE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The protocol version. It increases with each release that can write something which the previous
 /// release cannot read.
-pub const PROTOCOL: u32 = 1;
+pub const PROTOCOL: u32 = 2;
 
 /// The oldest protocol version that this binary still supports.
 pub const PROTOCOL_MIN: u32 = 1;

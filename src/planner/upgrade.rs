@@ -34,6 +34,7 @@ pub struct Upgrade {
     /// The version of raptor that all members must run.
     pub version: String,
     /// The binary to install, by CPU architecture.
+    #[serde(alias = "programs")]
     pub binaries: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     pub batches: Vec<Vec<NodeId>>,

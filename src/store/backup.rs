@@ -22,7 +22,7 @@ pub enum ArchiveError {
     #[error("it is not a raptor backup, or its beginning was changed")]
     NotAnArchive,
     #[error(
-        "it has format version {0}; this build reads version 4, so use the raptor version that wrote the backup"
+        "it has format version {0}; this build reads versions 2 to 4, so use the raptor version that wrote the backup"
     )]
     /// The archive has this format version, which this build cannot read.
     Version(u32),

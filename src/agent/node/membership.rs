@@ -150,6 +150,7 @@ impl Core {
         self.refresh_secrets();
         self.record_module_data();
         self.record_engines();
+        self.convert_document();
         self.record_upgrade_restarts();
         self.drain_outputs();
     }

@@ -8,7 +8,7 @@ use raptor_api::AgentError;
 use raptor_machines::binary;
 use raptor_model::display::printable_prefix;
 use raptor_model::version::{PROTOCOL_ADDITIONS, PROTOCOL_MIN};
-use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
+use raptor_model::{Facts, FieldChange, Moment, Name, NodeId, Role, Status, is_mass_failure};
 use raptor_planner::upgrade::{UpgradeMember, UpgradeProgress, UpgradeView};
 use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
@@ -131,19 +131,25 @@ impl Core {
     /// Fails if `changes` use a feature that the raptor version of some full member may be too old
     /// to read.
     pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
+        self.check_is_converted(changes)?;
         let used = PROTOCOL_ADDITIONS
             .iter()
             .filter(|addition| changes.iter().any(|change| addition.is_written_by(change)));
         let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
-        for (node, member) in &self.document_members().members {
-            if blocks_protocol(member.role, self.parts.gossip.facts(*node), newest.protocol) {
-                return Err(AgentError::Conflict(format!(
-                    "`{}` needs a newer raptor than {} is known to run; run `raptor upgrade` to upgrade all members",
-                    newest.word, member.name
-                )));
-            }
-        }
-        Ok(())
+        let Some(name) = self.member_without(newest.protocol) else { return Ok(()) };
+        Err(AgentError::Conflict(format!(
+            "`{}` needs a newer raptor than {name} is known to run; run `raptor upgrade` to upgrade all members",
+            newest.word
+        )))
+    }
+
+    /// Returns a full member that is not known to support `protocol` permanently.
+    pub(super) fn member_without(&self, protocol: u32) -> Option<&Name> {
+        let mut members = self.document_members().members.iter();
+        let lagging = members.find(|(node, member)| {
+            blocks_protocol(member.role, self.parts.gossip.facts(**node), protocol)
+        });
+        lagging.map(|(_, member)| &member.name)
     }
 }
 

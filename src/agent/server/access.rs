@@ -177,6 +177,7 @@ pub(super) fn may_open_stream(caller: Caller, request: &PeerRequest) -> bool {
         | PeerRequest::Notify
         | PeerRequest::PullEvents { .. }
         | PeerRequest::Gateway
+        | PeerRequest::Artefact { .. }
         | PeerRequest::Api => true,
     }
 }

@@ -33,7 +33,7 @@ use crate::peers::table::PeerTable;
 use crate::peers::{BODY_SIZE_MAX, HEADER_SIZE_MAX, PeerRequest};
 use crate::server::context::AgentContext;
 use crate::server::peer_limit::{PeerLimit, PeerPermit};
-use crate::server::{access, routes};
+use crate::server::{access, migration, routes};
 
 /// The maximum number of concurrent requests from all members together.
 const REQUESTS_MAX: usize = 512;
@@ -174,6 +174,9 @@ impl PeerServer {
                 allow_service_streams(connection);
                 let worker = if let Caller::Worker(worker) = caller { Some(worker) } else { None };
                 self.serve_gateway(worker, send, receive).await
+            }
+            PeerRequest::Artefact { sha256, offset } => {
+                migration::send_upgrade_binary(&self.agent, &sha256, offset, &mut send).await
             }
         }
     }

@@ -37,12 +37,16 @@ impl ReleaseLibrary {
         let root = path.strip_suffix(&InstallPaths::default().home());
         let installed =
             root.map(|root| PathBuf::from(InstallPaths::below(root).install_directory()));
-        match installed
-            .filter(|directory| fs::canonicalize(directory).is_ok_and(|real| own.starts_with(real)))
+        if let Some(directory) = installed
+            && fs::canonicalize(&directory).is_ok_and(|real| own.starts_with(real))
         {
-            Some(directory) => Self { directory, is_installed: true },
-            None => Self { directory: home.agent_directory().join("binary"), is_installed: false },
+            return Self { directory, is_installed: true };
         }
+
+        // A home of member state 1 keeps its name for the directory, because the binary that starts
+        // the agent looks there.
+        let [old, new] = ["program", "binary"].map(|name| home.agent_directory().join(name));
+        Self { directory: if old.is_dir() { old } else { new }, is_installed: false }
     }
 
     /// Returns the real path of the selected binary, or `None` if no release is selected.

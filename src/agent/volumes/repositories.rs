@@ -20,6 +20,7 @@ use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{OpenRepository, RepositoryCheck, RepositorySession, SessionOutcome};
+use raptor_model::migration::{FormatVersion, convert_snapshots};
 use raptor_model::snapshot::{
     RepositoryId, RepositoryReport, Snapshot, SnapshotKind, is_plain_name,
 };
@@ -95,6 +96,7 @@ const TRAFFIC_PERIOD_MIN: Duration = Duration::from_secs(3600);
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Catalog {
+    version: FormatVersion<1>,
     snapshots: Vec<Snapshot>,
     forked_until: ForkedUntil,
     /// The current id of each snapshot, keyed by the id that it had before the repository got a new
@@ -202,8 +204,12 @@ impl Repositories {
 
     async fn catalog(&self, repository: &RepositoryId) -> Result<Catalog, AgentError> {
         let path = self.path(repository, "catalog.json");
-        let read = run_blocking_io(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
-        read.map_err(|error| {
+        let read = run_blocking_io(move || {
+            let mut catalog: Catalog = serde_json::from_slice(&fs::read(path)?)?;
+            convert_snapshots(&mut catalog.snapshots);
+            Ok(catalog)
+        });
+        read.await.map_err(|error| {
             AgentError::Unavailable(format!("cannot read catalog.json of the repository: {error}"))
         })
     }

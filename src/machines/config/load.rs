@@ -192,7 +192,8 @@ fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError
     })?;
     let text = text.into_owned();
     let source = LayerSource::File(path.to_owned());
-    let value = parse(&text, &source)?;
+    let mut value = parse(&text, &source)?;
+    raptor_model::migration::convert_settings(&mut value);
     Ok(Some(Layer { name: LayerName::File, source, text: Some(text), value }))
 }
 

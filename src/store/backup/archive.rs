@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::migration::OldFormat;
 use raptor_model::{ClusterId, Genesis, Name, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -110,14 +111,14 @@ impl Archive {
     }
 
     /// Decrypts an archive with a recovery key. Also returns whether a valid MAC proves that a
-    /// trusted member wrote it.
+    /// trusted member wrote it. The document of an earlier version is converted.
     ///
     /// # Errors
     ///
     /// Fails if `bytes` is not an archive of a supported version, was not encrypted for `key`, or
     /// has been modified.
     pub fn open(bytes: &[u8], key: &AgeIdentity) -> Result<(Self, bool), ArchiveError> {
-        let ArchiveParts { head, before, sealed } = split(bytes)?;
+        let ArchiveParts { old_format, head, before, sealed } = split(bytes)?;
         let text = age::open(sealed, std::slice::from_ref(key)).map_err(|error| match error {
             SealError::WrongKey => ArchiveError::WrongKey,
             _ => ArchiveError::Altered,
@@ -131,10 +132,13 @@ impl Archive {
         let (proof, content) = content.split_at_checked(MAC_SIZE).ok_or(ArchiveError::Altered)?;
         let is_proven = BackupMacKey::of(key).verify_mac(&[hash, content].concat(), proof);
 
-        let content: ArchiveContent = serde_json::from_slice(content)
+        let mut content: ArchiveContent = serde_json::from_slice(content)
             .map_err(|error| ArchiveError::Content(error.to_string()))?;
         if content.genesis.cluster_id() != head.cluster_id {
             return Err(ArchiveError::Content("its header names another cluster".to_owned()));
+        }
+        if let Some(format) = old_format {
+            format.convert(&mut content.document);
         }
         Ok((Self { head, content }, is_proven))
     }
@@ -154,6 +158,7 @@ impl ArchiveHeader {
 
 /// An archive file, split into its unencrypted and its encrypted part.
 struct ArchiveParts<'a> {
+    old_format: Option<OldFormat>,
     head: ArchiveHeader,
     /// All bytes before the encrypted part.
     before: &'a [u8],
@@ -165,7 +170,8 @@ fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
     let prefix_length = MAGIC.len() + 8;
     let rest = bytes.strip_prefix(MAGIC).ok_or(ArchiveError::NotAnArchive)?;
     let (version, rest) = read_u32(rest)?;
-    if version != VERSION {
+    let old_format = OldFormat::of_backup(version);
+    if version != VERSION && old_format.is_none() {
         return Err(ArchiveError::Version(version));
     }
 
@@ -178,7 +184,7 @@ fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
     let (head, sealed) = rest.split_at_checked(length).ok_or(ArchiveError::NotAnArchive)?;
     let head = serde_json::from_slice(head).map_err(|_| ArchiveError::NotAnArchive)?;
     let before = bytes.get(..prefix_length + length).ok_or(ArchiveError::NotAnArchive)?;
-    Ok(ArchiveParts { head, before, sealed })
+    Ok(ArchiveParts { old_format, head, before, sealed })
 }
 
 /// Reads a little-endian `u32`, and returns it with the remaining bytes.
@@ -238,12 +244,11 @@ mod tests {
     #[test]
     fn unsupported_backup_version_and_other_files_are_refused() {
         let (identity, mut bytes) = sealed();
-        bytes[8] = 2;
-        let older = Archive::open(&bytes, &identity).unwrap_err();
-        assert_eq!(older, ArchiveError::Version(2));
-        assert!(
-            older.to_string().starts_with("it has format version 2; this build reads version 4")
-        );
+        bytes[8] = 5;
+        let newer = Archive::open(&bytes, &identity).unwrap_err();
+        assert_eq!(newer, ArchiveError::Version(5));
+        let message = newer.to_string();
+        assert!(message.starts_with("it has format version 5; this build reads versions 2 to 4"));
         for nonsense in [b"".as_slice(), b"raptBKUP", b"PK\x03\x04", &[0xff; 100]] {
             assert_eq!(Archive::open(nonsense, &identity), Err(ArchiveError::NotAnArchive));
         }

@@ -24,12 +24,11 @@ use crate::source::root;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-fn releases() -> Vec<PathBuf> {
-    let entries =
-        fs::read_dir(root().join("tests/samples")).unwrap().map(|entry| entry.unwrap().path());
-    let releases: Vec<_> = entries.filter(|path| path.is_dir()).collect();
-    assert!(!releases.is_empty());
-    releases
+/// The samples with responses of the API.
+const RELEASES: [&str; 1] = ["0.1.0"];
+
+fn sample(name: &str) -> PathBuf {
+    root().join("tests/samples").join(name)
 }
 
 fn read(path: &Path) -> Value {
@@ -77,8 +76,8 @@ fn check_response<R: Request<Response: Serialize + DeserializeOwned>>(release: &
 
 #[test]
 fn messages_of_all_releases_are_read_and_written_in_the_same_way() {
-    check::<Vec<PeerRequest>>(&root().join("tests/samples/requests.json"));
-    for release in &releases() {
+    check::<Vec<PeerRequest>>(&sample("requests.json"));
+    for release in &RELEASES.map(sample) {
         check::<RoutingTablePart>(&release.join("gateway-part.json"));
         check::<TaskSpec>(&release.join("task.json"));
         for check in [
@@ -109,62 +108,143 @@ fn wait_for_ready(sandbox: &Sandbox) {
     });
 }
 
+/// Copies the recovery key of a sample to a private file, and returns its path.
+fn install_key(sandbox: &Sandbox, sample: &Path) -> PathBuf {
+    let key = sandbox.path().join("recovery.key");
+    let install = sandbox.program("install").args(["-m", "600"]);
+    install.arg(sample.join("recovery.key")).arg(&key).success();
+    key
+}
+
+fn set_state_version(file: &Path, version: u32) {
+    let mut content = read(file);
+    content["version"] = json!(version);
+    fs::write(file, content.to_string()).unwrap();
+}
+
+fn wait_for_conversion(file: &Path) {
+    wait_until(CONVERGENCE_LIMIT, "the conversion", || {
+        let version = read(file)["version"].take();
+        if version == 3 { Ok(()) } else { Err(version) }
+    });
+}
+
+/// Starts an agent from the files of a sample, and restores its backup.
+fn check_member_and_backup(name: &str) {
+    let release = sample(name);
+    let sandbox = Sandbox::new();
+    sandbox.program("cp").arg("-R").arg(release.join("agent")).arg(sandbox.home()).success();
+    sandbox.program("chmod").args(["-R", "go="]).arg(sandbox.home()).success();
+
+    let file = sandbox.home().join("agent/agent.json");
+    let own = fs::read(&file).unwrap();
+    set_state_version(&file, 99);
+    let newer = fs::read(&file).unwrap();
+    let refused = sandbox.raptor(["agent", "run"]).run();
+    refused.status(1).stderr_contains("a newer version of raptor wrote it");
+    assert_eq!(fs::read(&file).unwrap(), newer);
+    fs::write(&file, own).unwrap();
+
+    let _agent = sandbox.raptor(["agent", "run"]).start();
+    wait_for_ready(&sandbox);
+    wait_for_conversion(&file);
+    let client = ApiClient::new(&sandbox.home().join("agent/agent.sock")).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let report = json!(runtime.block_on(client.call(&GetMemberReport { after: 0 })).unwrap());
+    let recorded = read(&release.join("api/apps-member.json"));
+    // A different fingerprint would restart the task after an upgrade.
+    assert_eq!(report["tasks"][0]["fingerprint"], text(&recorded["tasks"][0]["fingerprint"]));
+    for (words, part) in [
+        ("config get user.greeting", "hello"),
+        ("secret get token", "correct-horse"),
+        ("events", "a note"),
+        ("config log", "user.greeting"),
+    ] {
+        sandbox.raptor(words.split(' ')).success().stdout_contains(part);
+    }
+    let status = sandbox.raptor(["status"]).run().stdout;
+    assert!(!status.contains("cannot read") && !status.contains("damaged"), "{status}");
+    sandbox.raptor(["service", "rm", "shop"]).success();
+
+    let other = Sandbox::new();
+    let drill = other.raptor(["restore", "--drill", "--yes", "--key"]);
+    drill.arg(install_key(&other, &release)).arg(release.join("backup.raptor")).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn member_state_1_and_backup_2_open() {
+    check_member_and_backup("state-1");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn member_state_2_and_backup_3_open() {
+    check_member_and_backup("state-2");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn member_state_3_and_backup_4_open() {
+    check_member_and_backup("0.1.0");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn target_of_backup_2_restores_the_app_with_its_volume_files_and_secret() {
+    let recorded = sample("target-2");
+    let sandbox = Sandbox::new();
+    sandbox.destroys_on_drop();
+    let target = sandbox.path().join("target");
+    sandbox.program("cp").arg("-R").arg(recorded.join("target")).arg(&target).success();
+
+    let key = install_key(&sandbox, &recorded);
+    let restore = || {
+        let command = sandbox.raptor(["restore", "--yes", "--key"]).arg(&key).arg(&target);
+        command.limit(2 * CONVERGENCE_LIMIT).run()
+    };
+    // The backup names the path at which the target was recorded.
+    restore().status(1).stderr_contains("finds no volumes of this cluster in nas");
+    sandbox.raptor(["config", "set", "backup.targets.nas.url"]).arg(&target).success();
+    restore().status(0).stderr_contains("notes_data gets the data of");
+
+    // The task appends one line, which it builds from a project file and a secret.
+    let expected = fs::read_to_string(recorded.join("log")).unwrap() + "welcome correct-horse\n";
+    wait_until(CONVERGENCE_LIMIT, "the task to write to the restored volume", || {
+        let logs = sandbox.directories().into_iter().filter_map(|name| {
+            fs::read_to_string(sandbox.machine(&name).join("volumes/notes_data/log")).ok()
+        });
+        let logs: String = logs.collect();
+        if logs == expected { Ok(()) } else { Err(logs) }
+    });
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn agent_starts_from_the_files_of_all_releases_and_would_keep_their_tasks() {
-    for release in releases() {
-        let sandbox = Sandbox::new();
-        sandbox.program("cp").arg("-R").arg(release.join("agent")).arg(sandbox.home()).success();
-        sandbox.program("chmod").args(["-R", "go="]).arg(sandbox.home()).success();
+fn old_state_is_converted_only_when_every_member_is_known_to_be_upgraded() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    let agent = |verb: &str, name: &str| {
+        sandbox.raptor(["agent", verb, "--home"]).arg(sandbox.machine(name)).success();
+    };
+    agent("stop", "local-1");
+    agent("stop", "local-2");
+    let file = sandbox.machine("local-1").join("agent/agent.json");
+    set_state_version(&file, 2);
 
-        let file = sandbox.home().join("agent/agent.json");
-        let own = fs::read_to_string(&file).unwrap();
-        for (version, writer) in [(2, "an older"), (99, "a newer")] {
-            let foreign = own.replace("\"version\": 3,", &format!("\"version\": {version},"));
-            fs::write(&file, &foreign).unwrap();
-            sandbox
-                .raptor(["agent", "run"])
-                .run()
-                .status(1)
-                .stderr_contains(&format!("{writer} version of raptor wrote it"));
-            assert_eq!(fs::read_to_string(&file).unwrap(), foreign);
-        }
-        fs::write(&file, own).unwrap();
+    agent("start", "local-1");
+    let change = || sandbox.raptor_at("local-1", ["service", "stop", "shop", "--yes"]).run();
+    wait_until(CONVERGENCE_LIMIT, "the refusal", || {
+        let said = change().stderr;
+        if said.contains("cannot be changed until local-2 runs") { Ok(()) } else { Err(said) }
+    });
+    assert_eq!(read(&file)["version"], 2);
 
-        let _agent = sandbox.raptor(["agent", "run"]).start();
-        wait_for_ready(&sandbox);
-        let client = ApiClient::new(&sandbox.home().join("agent/agent.sock")).unwrap();
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let report = json!(runtime.block_on(client.call(&GetMemberReport { after: 0 })).unwrap());
-        let recorded = read(&release.join("api/apps-member.json"));
-        // A different fingerprint would restart the task after an upgrade.
-        assert_eq!(report["tasks"][0]["fingerprint"], text(&recorded["tasks"][0]["fingerprint"]));
-        for (words, part) in [
-            ("config get user.greeting", "hello"),
-            ("secret get token", "correct-horse"),
-            ("events", "a note"),
-            ("config log", "user.greeting"),
-        ] {
-            sandbox.raptor(words.split(' ')).success().stdout_contains(part);
-        }
-        let status = sandbox.raptor(["status"]).run().stdout;
-        assert!(!status.contains("cannot read") && !status.contains("damaged"), "{status}");
-        sandbox.raptor(["service", "rm", "shop"]).success();
-
-        let other = Sandbox::new();
-        let key = sandbox.path().join("recovery.key");
-        sandbox
-            .program("install")
-            .args(["-m", "600"])
-            .arg(release.join("recovery.key"))
-            .arg(&key)
-            .success();
-        other
-            .raptor(["restore", "--drill", "--yes", "--key"])
-            .arg(key)
-            .arg(release.join("backup.raptor"))
-            .success();
-    }
+    agent("start", "local-2");
+    wait_for_conversion(&file);
+    change().status(0);
 }
 
 #[test]

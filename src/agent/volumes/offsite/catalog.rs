@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::ImageContent;
+use raptor_model::migration::{FormatVersion, convert_snapshots};
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::{AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
@@ -20,10 +21,12 @@ const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Catalog {
+    pub(crate) version: FormatVersion<1>,
     /// A counter that grows with each change, so that a member notices when another member writes
     /// to the target too.
     pub(crate) serial: u64,
     /// The copies of repositories, keyed by the name of their directory at the target.
+    #[serde(alias = "stores")]
     pub(crate) repositories: BTreeMap<String, Mirror>,
     /// The size in bytes of each file of a project directory or an image, and when it was last
     /// needed. The key is the file's SHA-256.
@@ -123,6 +126,15 @@ pub(super) fn password_file_name(directory: &str) -> String {
 }
 
 impl Catalog {
+    /// Parses a catalog of this or an earlier version.
+    pub(super) fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        let mut catalog: Self = serde_json::from_slice(json)?;
+        for mirror in catalog.repositories.values_mut() {
+            convert_snapshots(&mut mirror.report.snapshots);
+        }
+        Ok(catalog)
+    }
+
     fn reports(&self) -> impl Iterator<Item = &RepositoryReport> {
         self.repositories.values().map(|mirror| &mirror.report)
     }

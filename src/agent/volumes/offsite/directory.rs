@@ -142,7 +142,7 @@ impl BackupDirectory {
                 "{reason}; move the directory {} away, so that everything is uploaded again",
                 self.path
             ))),
-            read => serde_json::from_slice(&read?).map(Some).map_err(|error| unavailable(&error)),
+            read => Catalog::parse(&read?).map(Some).map_err(|error| unavailable(&error)),
         }
     }
 
