@@ -7,6 +7,7 @@ use std::time::Duration;
 use raptor_api::fields;
 use raptor_machines::config::BackupConfig;
 use raptor_machines::config::artefact_directory::digest_of;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -128,7 +129,7 @@ impl BackupState {
     }
 
     pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
-        self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
+        self.config.targets.iter().filter(|(_, it)| it.volumes == Some(true)).map(|(name, _)| name)
     }
 
     /// Returns when volumes must next be uploaded to the target `name`, or `None` if no upload is
@@ -199,6 +200,24 @@ impl BackupState {
             (Some(_), Some(tried)) => Some(next.max(tried.after(every.min(RETRY_INTERVAL)))),
             _ => Some(next),
         }
+    }
+
+    /// Returns a problem for each target whose owner has not said whether it gets volumes. It gets
+    /// none unasked, because the uploads may cost money.
+    pub(crate) fn undecided_targets(&self) -> impl Iterator<Item = Problem> {
+        let undecided = self.config.targets.iter().filter(|(_, target)| target.volumes.is_none());
+        undecided.map(|(name, _)| {
+            Problem::with_command(
+                Reason::BackupLacksVolumes,
+                [Subject::new(SubjectKind::BackupTarget, name)],
+                format!("the backups in {name} contain no volumes"),
+                &format!(
+                    "config set {} true",
+                    quote_for_hint(format!("backup.targets.{name}.volumes"))
+                ),
+                "adds them; set it to false to back up only the configuration",
+            )
+        })
     }
 
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
@@ -290,7 +309,7 @@ mod tests {
     fn volumes_follow_each_archive_and_status_tells_when_they_fall_behind() {
         let at = |minutes: u64| Some(Timestamp::from_millis(minutes * 60_000));
         let state = |archive, done, tried, error: Option<&str>| {
-            let target = BackupTarget { volumes: true, ..BackupTarget::default() };
+            let target = BackupTarget { volumes: Some(true), ..BackupTarget::default() };
             let targets = [("a".to_owned(), target)].into();
             let error = error.map(str::to_owned);
             let archive = LastBackup { at: archive, ..LastBackup::default() };

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use raptor_api::{fields, member_overview};
 use raptor_model::root_cause::innermost_message;
 use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
+use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
 use raptor_store::document::store::RepairNote;
@@ -220,6 +221,9 @@ impl Core {
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         let features = &self.parts.features;
         let mut problems: Vec<Problem> = self.committed.backups.problems().collect();
+        let has_volumes =
+            || self.committed.apps.iter().any(|(app, it)| !volume_groups(app, it).is_empty());
+        problems.extend(self.committed.backups.undecided_targets().filter(|_| has_volumes()));
         problems.extend(self.member_problems());
         problems.extend(self.isolation_problem());
 

@@ -8,18 +8,20 @@ use raptor_client::error::ExitStatus;
 use raptor_client::recovery::backup::{
     BackupOptions, BackupOutcome, BackupPlan, BackupReport, plan_backup,
 };
+use raptor_client::volumes::offsite::ADD_TARGET_EXAMPLE;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, ReportText};
 
-/// Back up the cluster's configuration, secrets and modules
+/// Back up the cluster's configuration, secrets, modules and volumes
 ///
 /// The backup is encrypted, and you need the recovery key to restore it. raptor reads every backup
 /// back to verify it.
 ///
-/// Volumes are backed up only to the targets in the setting `backup.targets` that have
-/// `"volumes": true`. Other files on the machines are not included.
+/// Volumes go only to the targets in the setting `backup.targets`, because the members upload them.
+/// If volumes are left out without `--config-only`, the command exits with status 3. Other files on
+/// the machines are not included.
 ///
 /// A target is a directory, or a file whose name ends in `.raptor`. It can be a local path, or a
 /// URL in one of these forms: `http(s)://HOST/PATH`, `webdav(s)://HOST/PATH`,
@@ -58,6 +60,10 @@ pub struct BackupArguments {
     /// File that contains the credentials for the target (must have mode 0600)
     #[arg(long, value_name = "FILE", conflicts_with = "secret")]
     pub credentials_file: Option<PathBuf>,
+
+    /// Back up only the configuration, secrets and modules, without the volumes
+    #[arg(long)]
+    pub config_only: bool,
 }
 
 impl Report for BackupPlan {
@@ -72,7 +78,7 @@ impl Report for BackupReport {
     fn text(&self, text: &mut ReportText) {
         for BackupOutcome { target, name, bytes, .. } in &self.archives {
             if let (Some(name), Some(bytes)) = (name, bytes) {
-                text.line(format!("{target}: {name}, {bytes} bytes, verified"));
+                text.line(format!("{target}: {name}, {bytes} bytes, configuration verified"));
             }
         }
         self.volumes.text(text);
@@ -90,12 +96,22 @@ impl Report for BackupReport {
             }
         }
         self.volumes.remarks(text);
+        if !self.missing.is_empty() {
+            text.stderr_line(format!(
+                "error: the backup lacks the data of {}\n  hint: volumes go only to a configured target with `volumes` set to true; add one, as in `raptor {ADD_TARGET_EXAMPLE}`, and run `raptor backup`, or add --config-only",
+                self.missing.join(", ")
+            ));
+        }
     }
 
     fn exit_status(&self) -> ExitStatus {
         let failed = self.archives.iter().filter(|outcome| outcome.error.is_some()).count()
             + self.volumes.iter().filter(|backup| backup.has_failed()).count();
-        ExitStatus::of_failures(failed, self.archives.len() + self.volumes.len())
+        let missing = self.missing.len();
+        ExitStatus::of_failures(
+            failed + missing,
+            self.archives.len() + self.volumes.len() + missing,
+        )
     }
 }
 
@@ -105,6 +121,7 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
         keep: arguments.keep,
         secret: arguments.secret,
         credentials_file: arguments.credentials_file,
+        is_config_only: arguments.config_only,
     };
     Ok(plan_backup(globals, options).await?.into())
 }

@@ -30,6 +30,7 @@ use crate::doctor::firewall::{self, FirewallFix};
 use crate::error::CommandError;
 use crate::machines::machine_shell::Target;
 use crate::network::port_check::{self, PortCheck};
+use crate::volumes::offsite::{ADD_TARGET_EXAMPLE, replicated_volume_names};
 
 /// A clock that differs by more than this many seconds causes a warning.
 const CLOCK_WARNING_S: u64 = 10;
@@ -1091,6 +1092,7 @@ impl<'a> Checker<'a> {
             every if every.is_zero() || backup.targets.is_empty() => MAX_MANUAL_BACKUP_AGE,
             every => every * 2 + BACKUP_GRACE_PERIOD,
         };
+        let volumes = replicated_volume_names(document);
         let (result, message) = match times.max().map(|at: Timestamp| now.since(at)) {
             None => (Verdict::Warning, "no backup of the cluster is recorded".to_owned()),
             Some(age) if age <= limit => (Verdict::Ok, String::new()),
@@ -1099,10 +1101,19 @@ impl<'a> Checker<'a> {
             }
         };
         let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
-        self.add(result, Check::Backup, None, message).command(
-            format!("{raptor} backup{directory}"),
-            "creates a backup; set `backup.every_ms` for regular backups",
-        );
+        if volumes.is_empty() || !backup.targets.is_empty() {
+            self.add(result, Check::Backup, None, message).command(
+                format!("{raptor} backup{directory}"),
+                "creates a backup; set `backup.every_ms` for regular backups",
+            );
+        } else {
+            // A configured target without volumes is a problem that the status reports.
+            let message = format!("no backup has the data of {}", volumes.join(", "));
+            self.add(Verdict::Warning, Check::Backup, None, message).command(
+                format!("{raptor} {ADD_TARGET_EXAMPLE}"),
+                "adds a target for the volumes, with your own URL; set `backup.every_ms` for regular backups",
+            );
+        }
 
         let keys = document[RECOVERY_KEYS_SECTION].as_object().filter(|keys| !keys.is_empty());
         let saved = document[RECOVERY_SAVED_SECTION].as_str();

@@ -24,7 +24,10 @@ use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::machines::throwaway;
 use crate::secrets;
 use crate::session::Session;
-use crate::volumes::offsite::{VolumeBackup, back_up, replicated_volume_groups, volume_targets};
+use crate::volumes::offsite::{
+    VolumeBackup, are_volumes_covered_or_excluded, back_up, replicated_volume_groups,
+    replicated_volume_names, volume_targets,
+};
 
 /// The maximum number of backup targets that are written at the same time.
 const MAX_CONCURRENT_TARGETS: usize = 4;
@@ -46,6 +49,9 @@ pub struct BackupOptions {
 
     /// The path of a file with the credentials, which only its owner may be able to read.
     pub credentials_file: Option<PathBuf>,
+
+    /// Whether to leave the volumes out.
+    pub is_config_only: bool,
 }
 
 /// The result of writing a backup of the cluster's document to one backup target.
@@ -117,14 +123,18 @@ pub async fn plan_backup(
         }
 
         // Volumes only go to the configured targets.
-        let targets = if options.targets.is_empty() {
+        let sends_volumes = options.targets.is_empty() && !options.is_config_only;
+        let is_intended = options.is_config_only
+            || (options.targets.is_empty() && are_volumes_covered_or_excluded(&document));
+        let missing = if is_intended { Vec::new() } else { replicated_volume_names(&document) };
+        let targets = if sends_volumes {
             volume_targets(&document).into_iter().map(|(name, _)| name).collect()
         } else {
             Vec::new()
         };
         let volumes =
             back_up(&connection.client, &replicated_volume_groups(&document), None, targets).await;
-        Ok(BackupReport { archives: outcomes, volumes })
+        Ok(BackupReport { archives: outcomes, volumes, missing })
     }))
 }
 
@@ -135,6 +145,8 @@ pub struct BackupReport {
     pub archives: Vec<BackupOutcome>,
     /// The results of backing up the volumes.
     pub volumes: Vec<VolumeBackup>,
+    /// The volumes that no target has got, although the user has not excluded them.
+    pub missing: Vec<String>,
 }
 
 /// Serialises the results as one list, with the archives first.

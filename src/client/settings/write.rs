@@ -10,9 +10,9 @@ use std::path::Path;
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::{WriteRequest, fields};
 use raptor_machines::config::{LayerName, Problem, jsonc};
-use raptor_model::FieldChange;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::quote_for_hint;
+use raptor_model::{FieldChange, FieldPath};
 use raptor_store::document::CONFIG_SECTION;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -123,8 +123,13 @@ pub(crate) fn plan_with_source(
 
     let layer = &document[CONFIG_SECTION];
     let known = configuration::validation_problems(session, &document)?;
-    let changes = with_obstacles_removed(requested.clone(), layer, &known);
-    let after = validate_document(session, &document, &known, &changes)?;
+    let mut changes = with_obstacles_removed(requested.clone(), layer, &known);
+    let mut after = validate_document(session, &document, &known, &changes)?;
+    let defaults = volumes_for_new_targets(layer, &after[CONFIG_SECTION]);
+    if is_own && !defaults.is_empty() {
+        changes.extend(defaults);
+        after = validate_document(session, &document, &known, &changes)?;
+    }
     if is_own {
         trust::trust_own_changes(session, layer, &changes)?;
     }
@@ -153,6 +158,20 @@ pub(crate) fn plan_with_source(
             Ok(ConfigWritten { written: Some(request.note), message })
         },
     )))
+}
+
+/// Returns the changes that give volumes to the backup targets that have no `volumes` setting
+/// `after` a write. The value is stored, because an earlier target without it gets none unasked.
+fn volumes_for_new_targets(before: &Value, after: &Value) -> Vec<FieldChange> {
+    let is_undecided = |target: &Value| target.is_object() && target["volumes"].is_null();
+    let targets = after["backup"]["targets"].as_object().into_iter().flatten();
+    targets
+        .filter(|(name, it)| is_undecided(it) && !is_undecided(&before["backup"]["targets"][name]))
+        .map(|(name, _)| FieldChange::Set {
+            path: FieldPath::root().join("backup").join("targets").join(name).join("volumes"),
+            value: Value::Bool(true),
+        })
+        .collect()
 }
 
 /// Warns about each setting that `changes` remove but that this host's file still has.
@@ -311,6 +330,16 @@ mod tests {
 
     fn set(path: &str, value: Value) -> FieldChange {
         FieldChange::Set { path: path.parse().unwrap(), value }
+    }
+
+    #[test]
+    fn only_a_new_backup_target_gets_volumes_unasked() {
+        let before = json!({"backup": {"targets": {"old": {"url": "/a"}}}});
+        let targets = json!({
+            "old": {"url": "/b"}, "new": {"url": "/c"}, "excluded": {"url": "/d", "volumes": false},
+        });
+        let changes = volumes_for_new_targets(&before, &json!({"backup": {"targets": targets}}));
+        assert_eq!(changes, [set("backup.targets.new.volumes", json!(true))]);
     }
 
     #[tokio::test]

@@ -33,8 +33,26 @@ use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
     let targets =
         config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets.into_iter();
-    targets.filter(|(_, target)| target.volumes).map(|(name, target)| (name, target.url)).collect()
+    let with_volumes = targets.filter(|(_, target)| target.volumes == Some(true));
+    with_volumes.map(|(name, target)| (name, target.url)).collect()
 }
+
+/// Returns the names of the replicated volumes.
+pub(crate) fn replicated_volume_names(document: &Value) -> Vec<String> {
+    let volumes = replicated_volume_groups(document).into_iter().flat_map(|group| group.volumes);
+    volumes.map(|volume| volume.name).collect()
+}
+
+/// Returns whether the configured targets get the volumes, or their owner has excluded the volumes
+/// from all of them.
+pub(crate) fn are_volumes_covered_or_excluded(document: &Value) -> bool {
+    let targets = config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets;
+    let choices: Vec<Option<bool>> = targets.values().map(|target| target.volumes).collect();
+    choices.contains(&Some(true)) || (!choices.is_empty() && !choices.contains(&None))
+}
+
+/// The command that adds a backup target, as an example in hints.
+pub const ADD_TARGET_EXAMPLE: &str = "config set backup.targets.nas.url sftp://me@nas/backups";
 
 /// Returns the replicated volumes of all apps, grouped by app and owner.
 pub(crate) fn replicated_volume_groups(document: &Value) -> Vec<VolumeGroup> {
@@ -127,7 +145,7 @@ pub async fn plan_volume_backup(
     if targets.is_empty() {
         let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
         return Err(CommandError::user(format!("no backup target{which} stores volumes")).with_hint(
-            r#"`raptor config set backup.targets.nas '{"url": "sftp://me@nas/backups", "volumes": true}'`"#,
+            format!("add a target, as in `raptor {ADD_TARGET_EXAMPLE}`, or set the target's `volumes` to true"),
         ));
     }
     let groups = groups_with(&document, &volume)?;

@@ -228,9 +228,10 @@ pub struct BackupTarget {
     /// The name of the cluster secret that contains the credentials for this backup target.
     pub secret: Option<String>,
     /// Whether this backup target also receives the snapshots of volumes, the project directories of apps, and
-    /// their local images. If true, every full member must be able to reach the target.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub volumes: bool,
+    /// their local images. If true, every full member must be able to reach the target. A command that adds a target
+    /// sets this to true unless you set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<bool>,
 }
 
 /// Settings for notifications about problems in the cluster.

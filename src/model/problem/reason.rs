@@ -305,6 +305,8 @@ reasons! {
         VolumeBackupFailed,
         /// The upload of a backup of volumes is overdue.
         VolumeBackupLate,
+        /// A backup target gets no volumes, and nobody has decided that.
+        BackupLacksVolumes,
         /// Old backups of the cluster's state could not be deleted.
         OldBackupsKept,
         /// Old backups of volumes could not be deleted.

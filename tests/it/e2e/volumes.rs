@@ -57,8 +57,24 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
 
     let backup = ["volume", "backup", "shop_data"];
     sandbox.raptor(backup).run().status(1).stderr_contains("no backup target stores volumes");
-    let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
-    sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
+    let once = || sandbox.raptor(["backup"]).arg(sandbox.path().join("once"));
+    once().run().status(3).stderr_contains("the backup lacks the data of shop_data");
+    once().arg("--config-only").success().stdout_contains("configuration verified");
+
+    // A target that an earlier version has stored gets no volumes until its owner decides.
+    let url = sandbox.path().join("copies");
+    let path = "config.backup.targets.nas.url".parse().unwrap();
+    let changes = vec![raptor_model::FieldChange::Set { path, value: serde_json::json!(url) }];
+    let request = raptor_api::WriteRequest { note: "earlier".to_owned(), changes };
+    let client = raptor_api::ApiClient::new(&sandbox.machine("local-1").join("agent/agent.sock"));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(client.unwrap().write_document(&request)).unwrap();
+    let status = sandbox.raptor_at("local-1", ["status"]).run();
+    status.status(1).stdout_contains("problem: the backups in nas contain no volumes");
+    sandbox.raptor_at("local-1", ["config", "unset", "backup.targets.nas"]).success();
+
+    let target = serde_json::json!({"url": url, "volumes": true});
+    sandbox.raptor_at("local-1", ["config", "set", "backup.targets.nas.url"]).arg(&url).success();
     for node in nodes {
         sandbox.wait_for_value(node, "backup.targets.nas", &target);
     }
