@@ -152,7 +152,7 @@ impl GatewayClient {
         owner: &str,
         part: &RoutingTablePart,
     ) -> Result<Vec<ListenerReport>, GatewayClientError> {
-        let request = GatewayRequest::Put { owner: owner.to_owned(), part: part.clone() };
+        let request = GatewayRequest::Put { owner: owner.to_owned(), part: Box::new(part.clone()) };
         match self.ask(&request).await? {
             GatewayResponse::Held { listeners } => Ok(listeners),
             other => Err(unexpected(&other)),

@@ -102,7 +102,7 @@ async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<(
 
 async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse {
     match request {
-        GatewayRequest::Put { owner, part } => match gateway.put_part(owner, part).await {
+        GatewayRequest::Put { owner, part } => match gateway.put_part(owner, *part).await {
             Ok(listeners) => GatewayResponse::Held { listeners },
             Err(error) => GatewayResponse::Refused { why: error.to_string() },
         },
@@ -229,6 +229,7 @@ impl Predecessor {
     /// Forwards a member's new part of the routing table to the previous gateway. Returns `None` if
     /// that gateway has exited.
     pub(crate) async fn put_part(mut self, owner: String, part: RoutingTablePart) -> Option<Self> {
+        let part = Box::new(part);
         self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
     }
 

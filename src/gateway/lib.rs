@@ -14,7 +14,7 @@
 //!   `tls` selects certificates.
 //! - **Forwarding.** `http`, `tcp` and `udp` proxy one protocol each. `route`, `picker` and
 //!   `hashing` choose a backend (`target`). A draining backend gets no new traffic, and finishes
-//!   what is in flight.
+//!   what is in flight. A `superseded` backend loses its open connections too.
 //! - **Other members.** A backend is a local task or the gateway of another member, which `peer`
 //!   connects to.
 //! - **Containers.** `container_network` and `container_dns` provide service discovery inside
@@ -43,6 +43,7 @@ mod proxy_protocol;
 mod route;
 mod running;
 mod stream;
+mod superseded;
 mod table;
 mod target;
 mod tcp;

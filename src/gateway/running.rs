@@ -35,6 +35,7 @@ use crate::peer::client::PeerLink;
 use crate::peer::server::PeerServer;
 use crate::picker::{ActiveHashing, ActiveReplica};
 use crate::route::{ActiveRoute, ClientKind, RouteSettings, Routes, TotalsSnapshot};
+use crate::superseded::{self, Superseded};
 use crate::table::{self, MergedSocket, MergedTable, PortKey, SocketKey};
 use crate::target::{Dialer, InFlight, Target};
 use crate::tls::{self, TlsParts, WebPorts};
@@ -294,12 +295,15 @@ impl State {
         connections: &Arc<Connections>,
         may_listen: bool,
     ) -> Vec<ListenerReport> {
-        if part.listeners.is_empty() {
-            self.parts.remove(owner);
-        } else {
-            self.parts.insert(owner.to_owned(), part.clone());
+        let superseded = superseded::replace_part(&mut self.parts, owner, part.clone());
+        let evicted = superseded.evicted_owners();
+        if self.tls.iter().any(|(member, _)| evicted.contains(member)) {
+            self.tls.retain(|(member, _)| !evicted.contains(member));
+            connections.certificates.replace(&self.tls);
         }
         self.apply(connections, may_listen).await;
+        self.abort_traffic_to(&superseded);
+
         let part = WebPorts::of(&self.tls).remap_part(part);
 
         let report = |listener: &Listener| {
@@ -312,6 +316,21 @@ impl State {
             }
         };
         part.listeners.iter().map(report).collect()
+    }
+
+    /// Closes the open requests and connections of the superseded backends. A backend that is
+    /// still in the table is spared, because task ids are unique only within one member.
+    fn abort_traffic_to(&self, superseded: &Superseded) {
+        for target in self.targets.values() {
+            let is_listed = |backend: &Backend| {
+                backend.task == target.task && backend.address == target.address
+            };
+            if superseded.includes(&target.task, &target.address)
+                && !self.merged.sockets.values().flat_map(MergedSocket::backends).any(is_listed)
+            {
+                target.abort_traffic();
+            }
+        }
     }
 
     /// Returns the address of a listener, or `None` if it is not open or serves only other members.

@@ -108,8 +108,8 @@ pub(crate) struct Target {
     pub(crate) address: BackendAddress,
     dialer: Dialer,
     is_draining: AtomicBool,
-    /// Whether the cluster has declared the backend's member dead. Only a change to `true` wakes
-    /// the receivers.
+    /// Whether the cluster has declared the backend's member dead. The receivers are woken only
+    /// when the open traffic must be aborted.
     is_dead: watch::Sender<bool>,
     /// A notification that wakes UDP flows and connection attempts when the backend begins to
     /// drain.
@@ -187,6 +187,11 @@ impl Target {
             *state = is_dead;
             has_died
         });
+    }
+
+    /// Aborts all requests and connections that are in flight to this backend.
+    pub(crate) fn abort_traffic(&self) {
+        self.is_dead.send_modify(|_| {});
     }
 
     pub(crate) fn in_flight(&self) -> InFlight {
@@ -416,12 +421,13 @@ impl BackendGuard {
         Self { target, kind, has_others: self.has_others, deaths: self.deaths.clone() }
     }
 
-    /// Returns a future that resolves if the backend's member dies after this guard was created.
-    pub(crate) fn wait_for_member_death(&self) -> impl Future<Output = ()> + Send + use<> {
+    /// Returns a future that resolves if, after this guard was created, the backend's member dies
+    /// or the backend is superseded.
+    pub(crate) fn wait_for_abort(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut deaths = self.deaths.clone();
         async move {
             if deaths.changed().await.is_err() {
-                // The target was dropped, which does not mean that its member has died.
+                // The target was dropped, which is no reason to abort its traffic.
                 std::future::pending::<()>().await;
             }
         }

@@ -158,7 +158,7 @@ impl Drop for RelaySide {
 }
 
 /// Copies bytes in both directions until both sides have closed the connection, or the backend's
-/// member dies.
+/// traffic is aborted.
 pub(crate) async fn relay(
     mut client: RelaySide,
     mut backend: RelaySide,
@@ -174,8 +174,9 @@ pub(crate) async fn relay(
         )
     };
     let is_complete = tokio::select! {
+        biased;
+        () = backend_guard.wait_for_abort() => false,
         copied = copying => copied.is_ok(),
-        () = backend_guard.wait_for_member_death() => false,
     };
     client.is_complete = is_complete;
     backend.is_complete = is_complete;

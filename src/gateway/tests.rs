@@ -7,6 +7,7 @@ mod member_ways;
 mod members;
 mod odd_peers;
 mod routes;
+mod superseded;
 mod tls;
 mod transport;
 mod update;

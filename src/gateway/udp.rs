@@ -167,7 +167,7 @@ impl<O: Origin> Flows<O> {
                 tokio::select! {
                     () = failing => if !target.has_every_port() { target.mark_failed() },
                     () = task_flow.expired() => {}
-                    () = task_flow.backend_guard.wait_for_member_death() => {}
+                    () = task_flow.backend_guard.wait_for_abort() => {}
                     () = flows.origin.gone() => {}
                 }
             };

@@ -19,6 +19,7 @@ use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 use crate::route_options::{AddressRange, RouteOptions};
 use crate::service::is_default;
+use crate::time::Timestamp;
 
 /// The format version of the control messages and of the routing table on disk.
 pub const GATEWAY_VERSION: u32 = 1;
@@ -62,6 +63,42 @@ pub struct RoutingTablePart {
     /// The services that each worker may reach through this gateway.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<NodeId, WorkerAccess>,
+    /// The evictions and the owners of data that the member knows of.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ownership: Ownership,
+}
+
+/// The facts from which the gateway decides that a backend is *superseded*: its member has been
+/// evicted, or its data has a new owner. A superseded backend gets no traffic, even on connections
+/// that are already open.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ownership {
+    /// The members that have been evicted from the cluster.
+    pub evicted: BTreeSet<NodeId>,
+    /// The current owner of each volume, by `APP/KEY`. `KEY` is a key of
+    /// [`crate::DataOwnership::volumes`].
+    pub volumes: BTreeMap<String, VolumeOwner>,
+    /// The volumes that each of the member's own tasks mounts, by task id. The values are keys of
+    /// [`Self::volumes`].
+    pub task_volumes: BTreeMap<String, BTreeSet<String>>,
+    /// The members that have lost the data of a service to another member, by `APP/SERVICE`.
+    pub former_owners: BTreeMap<String, BTreeSet<NodeId>>,
+}
+
+/// One member's knowledge of who owns a volume. The fields are compared in order, and the greater
+/// value is the newer knowledge, as in [`crate::volume_history::VolumeHistory::current`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct VolumeOwner {
+    /// When the app was first deployed. The epochs of a later app with the same name may start
+    /// again.
+    pub app_created_at: Option<Timestamp>,
+    /// The [epoch](crate::volume_history::Generation::epoch) of the current ownership period.
+    pub epoch: u64,
+    /// The [id](crate::volume_history::Generation::id) of the current ownership period.
+    pub generation: String,
+    /// The member that has the current data.
+    pub member: NodeId,
 }
 
 /// The services and ports that a worker's gateway may reach through this gateway.
@@ -261,6 +298,13 @@ pub struct MemberPort {
     pub agent: PathBuf,
 }
 
+impl MemberPort {
+    /// Returns the service that the port belongs to, as `APP/SERVICE`.
+    pub fn service(&self) -> &str {
+        self.port.split_once(':').map_or(&self.port, |(service, _)| service)
+    }
+}
+
 impl From<SocketAddr> for BackendAddress {
     fn from(address: SocketAddr) -> Self {
         Self::Task(address)
@@ -329,7 +373,7 @@ pub enum GatewayRequest {
         /// The id of the member that submits the part.
         owner: String,
         /// The member's new listeners and settings.
-        part: RoutingTablePart,
+        part: Box<RoutingTablePart>,
     },
     /// Replaces one member's TLS settings. The response [`GatewayResponse::Held`] reports the state
     /// of ports 80 and 443.

@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::GatewayConfig;
 use raptor_model::gateway::{
-    GatewayNetwork, GatewayStatus, Listener, ListenerReport, ResolvableServiceNames, WorkerAccess,
+    GatewayNetwork, GatewayStatus, Listener, ListenerReport, Ownership, ResolvableServiceNames,
+    WorkerAccess,
 };
 use raptor_model::{NodeId, TaskId};
 
@@ -18,6 +19,8 @@ pub struct GatewayTable {
     pub listeners: Vec<Listener>,
     /// The members that are considered dead. The gateway closes its connections to them.
     pub dead: BTreeSet<NodeId>,
+    /// The evictions and the owners of data, from which the gateway finds superseded backends.
+    pub ownership: Ownership,
     /// What each worker may reach through the gateway.
     pub workers: BTreeMap<NodeId, WorkerAccess>,
     /// The facts about this member's network that the gateway needs.

@@ -302,8 +302,9 @@ impl Gateway for LocalGateway {
             tracing::warn!(%error, "the gateway cannot be started");
         }
 
-        let GatewayTable { listeners, dead, machine, config, containers, workers, .. } =
-            table.clone();
+        let GatewayTable {
+            listeners, dead, ownership, machine, config, containers, workers, ..
+        } = table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let owner = self.me.to_string();
         let part = RoutingTablePart {
@@ -315,6 +316,7 @@ impl Gateway for LocalGateway {
             proxy_protocol_ports,
             containers,
             workers,
+            ownership,
         };
 
         let reports = (|| self.client.put_part(&owner, &part))

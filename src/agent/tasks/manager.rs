@@ -16,7 +16,7 @@ use futures_util::FutureExt as _;
 use raptor_api::{FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::{GatewayNetwork, ResolvableServiceNames};
+use raptor_model::gateway::{GatewayNetwork, Ownership, ResolvableServiceNames};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
@@ -41,6 +41,7 @@ use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
+use crate::ingress::ownership;
 use crate::ingress::publish::{
     RouteBuilder, RoutedTask, add_basic_auth_digests, listeners, merge_listeners,
     release_task_ports,
@@ -95,6 +96,7 @@ pub(crate) struct ManagerInput {
     grants: Arc<Grants>,
     gateway: GatewayConfig,
     dead_members: BTreeSet<NodeId>,
+    evicted_members: BTreeSet<NodeId>,
     network: MemberNetwork,
     machine: GatewayNetwork,
 }
@@ -197,6 +199,7 @@ impl Controller for TaskManager {
             grants: Arc::clone(&view.document.grants),
             gateway: view.document.gateway.clone(),
             dead_members: view.dead_members.clone(),
+            evicted_members: view.document.admissions.evicted.keys().copied().collect(),
             network: view.network.clone(),
             machine: view.machine.clone(),
         }
@@ -788,10 +791,31 @@ impl TaskManager {
                 .map(|(node, grant)| (*node, grant.access.clone()))
                 .collect(),
             dead: self.input.dead_members.clone(),
+            ownership: self.ownership(),
             machine: self.input.machine.clone(),
             config: self.input.gateway.clone(),
             containers: self.tasks.values().filter_map(ManagedTask::names).collect(),
         })
+    }
+
+    /// Returns the facts with which the gateway keeps traffic away from outdated copies of data,
+    /// and from evicted members.
+    fn ownership(&self) -> Ownership {
+        let evicted = self.input.evicted_members.clone();
+        let mut facts = Ownership { evicted, ..Ownership::default() };
+        for app in self.known.values() {
+            if let Some(spec) = app.target_spec() {
+                ownership::add_app(&mut facts, &app.record, spec);
+            }
+        }
+        for (id, task) in &self.tasks {
+            if let Some(app) = self.known.get(id.app())
+                && let Some(spec) = task.known.borrow().app()
+            {
+                ownership::add_task(&mut facts, &app.record, spec, id, self.me);
+            }
+        }
+        facts
     }
 
     /// Passes the number of the latest routing table on to the tasks that need it in order to start

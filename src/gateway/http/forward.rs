@@ -347,7 +347,7 @@ async fn send(
 }
 
 /// Sends a request while watching the backend's member. Returns `None` if that member becomes
-/// unreachable.
+/// unreachable, or if the backend is superseded.
 ///
 /// If `others` is given, the request is abandoned as soon as the member is unusually slow and
 /// another backend is available. Otherwise it is abandoned only when the cluster agrees that the
@@ -359,9 +359,6 @@ async fn send_watched(
     others: Option<&Upstream>,
 ) -> Option<Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
     let target = backend_guard.target();
-    if !target.is_remote_gateway() {
-        return Some(sender.send(request).await);
-    }
     let moving = async {
         loop {
             target.until_unresponsive().await;
@@ -371,12 +368,14 @@ async fn send_watched(
         }
     };
     tokio::select! {
+        // The backend may have been superseded while the connection was being opened.
+        biased;
+        () = backend_guard.wait_for_abort() => None,
         sent = sender.send(request) => Some(sent),
-        () = moving, if others.is_some() => {
+        () = moving, if others.is_some() && target.is_remote_gateway() => {
             target.http.close_idle();
             None
         }
-        () = backend_guard.wait_for_member_death() => None,
     }
 }
 
@@ -420,8 +419,9 @@ async fn relay_upgraded(
                 let mut client = TokioIo::new(client);
                 let mut backend = TokioIo::new(backend);
                 tokio::select! {
+                    biased;
+                    () = backend_guard.wait_for_abort() => {}
                     _ = copy_bidirectional(&mut client, &mut backend) => {}
-                    () = backend_guard.wait_for_member_death() => {}
                 }
             }
         }
@@ -582,9 +582,9 @@ pub(crate) struct BackendBody {
     /// complete.
     sender: Option<Http1Sender>,
     backend_guard: BackendGuard,
-    /// A future that resolves when the member that sends the body dies. Nothing else would notice
-    /// that for half a minute.
-    member_death: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// A future that resolves when the backend's traffic is aborted. It is created when the body
+    /// first has to wait, which most bodies never do.
+    abort: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl BackendBody {
@@ -593,13 +593,7 @@ impl BackendBody {
         sender: Option<Http1Sender>,
         backend_guard: BackendGuard,
     ) -> Self {
-        let is_remote = backend_guard.target().is_remote_gateway() && !body.is_end_stream();
-        let member_death = if is_remote {
-            Some(Box::pin(backend_guard.wait_for_member_death()) as _)
-        } else {
-            None
-        };
-        Self { body, is_complete: false, sender, backend_guard, member_death }
+        Self { body, is_complete: false, sender, backend_guard, abort: None }
     }
 
     fn poll_frame(
@@ -610,9 +604,9 @@ impl BackendBody {
             self.is_complete |= frame.is_none();
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let Some(member_death) = &mut self.member_death else { return Poll::Pending };
-        ready!(member_death.as_mut().poll(context));
-        self.member_death = None;
+        let abort = self.abort.get_or_insert_with(|| Box::pin(self.backend_guard.wait_for_abort()));
+        ready!(abort.as_mut().poll(context));
+        self.abort = None;
         Poll::Ready(Some(Err("the task's machine has become unreachable".into())))
     }
 }

@@ -1,10 +1,12 @@
-//! Tests that connections stay open while their task, the agent or the gateway is replaced.
+//! Tests that connections stay open while their task, the agent or the gateway is replaced, and
+//! close when their task must serve no more.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::e2e::services::{LIMIT, Shop};
+use crate::e2e::text;
 use crate::support::load::{Load, get};
 use crate::support::wait::wait_until;
 
@@ -108,4 +110,43 @@ fn restart_and_upgrade_touch_no_task_and_no_connection() {
     assert_eq!(shop.processes(2), processes);
     let report = load.stop();
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn task_that_outlives_its_member_gets_no_traffic_after_a_recovery_or_an_eviction() {
+    for has_data in [true, false] {
+        let shop = Shop::new(2);
+        let sandbox = &shop.sandbox;
+        let volume = "    volumes: ['data:data']\nvolumes: {data: {}}\n";
+        shop.write_web("one", 1, if has_data { volume } else { "" });
+        shop.deploy(&[]).success();
+        let owner = text(&shop.service("web")["nodes"][0]);
+        let survivor = if owner == "local-1" { "local-2" } else { "local-1" };
+        if has_data {
+            wait_until(LIMIT, "the first copy", || {
+                let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+                if rows[0]["copy"]["copied_at"].is_string() { Ok(()) } else { Err(rows) }
+            });
+        }
+
+        let old = get(shop.port).unwrap();
+        let mut chat = open(shop.port, "/chat", "");
+
+        sandbox.kill_machine(&owner);
+        sandbox.wait_for_status(survivor, &owner, "failed");
+        if has_data {
+            sandbox.raptor(["volume", "recover", "shop_data", "--yes"]).success();
+        } else {
+            sandbox.raptor(["evict", &owner, "--yes"]).success();
+        }
+
+        let closed = chat.read_to_end(&mut Vec::new()).unwrap_err();
+        assert_eq!(closed.kind(), ErrorKind::ConnectionReset);
+        let new = wait_until(LIMIT, "the new task", || get(shop.port));
+        assert_ne!(new, old);
+        for _ in 0..20 {
+            assert_eq!(get(shop.port).unwrap(), new);
+        }
+    }
 }
