@@ -13,6 +13,7 @@ mod refused;
 
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,16 +33,16 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
-use crate::client_address::Client;
+use crate::client_address::{CallerRole, Client};
 use crate::connections::ConnectionGuard;
 use crate::http::forward::ResponseBody;
+use crate::http::headers::Visitor;
 use crate::route::{ClientKind, Routes};
 use crate::stream::Stream;
 use crate::target::BackendGuard;
 use crate::tls;
 
 pub(crate) use forward::BackendConnections;
-pub(crate) use headers::Visitor;
 
 /// How long a client may take to send the headers of a request, including the idle time before
 /// them.
@@ -72,7 +73,11 @@ const START_LENGTH: usize = 16;
 #[derive(Debug)]
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
-    pub(crate) visitor: Visitor,
+    /// The address of the visitor.
+    pub(crate) address: IpAddr,
+    pub(crate) scheme: Scheme,
+    /// The kind of member, if the visitor is another member's gateway.
+    pub(crate) caller: Option<CallerRole>,
     /// The other end of the connection: the visitor, or a proxy that has reported the visitor's
     /// address.
     pub(crate) peer: Client,
@@ -81,6 +86,19 @@ pub(crate) struct HttpConnection {
     /// That task takes the first request even if it is draining by then, because the other gateway
     /// may be unable to retry the request elsewhere.
     pub(crate) reserved: Mutex<Option<BackendGuard>>,
+}
+
+impl HttpConnection {
+    /// Returns the sender of the next request. Trust is decided for each request, so that a proxy
+    /// which is removed from the list loses it on its open connections too.
+    fn visitor(&self) -> Visitor {
+        Visitor {
+            address: self.address,
+            scheme: self.scheme.clone(),
+            is_trusted: self.caller.is_some() || self.routes.is_trusted_proxy(self.address),
+            caller: self.caller,
+        }
+    }
 }
 
 /// Serves a plain-text connection, and detects the HTTP version from its first bytes.
@@ -185,7 +203,7 @@ async fn serve_http1(
 /// must be routed to a service.
 fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<ResponseBody>> {
     let certificates = connection.guard.certificates();
-    if connection.visitor.scheme != Scheme::HTTP
+    if connection.scheme != Scheme::HTTP
         || certificates.is_empty()
         || connection.routes.client_kind() == ClientKind::Gateways
     {

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::helper::PrivilegedStep;
-use crate::http::{self, HttpConnection, Visitor};
+use crate::http::{self, HttpConnection};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::udp::{self, UdpListener};
@@ -216,20 +216,23 @@ async fn serve_http(
     routes: Arc<Routes>,
     guard: ConnectionGuard,
 ) {
-    let address = client.source.ip();
-    let is_trusted = routes.is_trusted_proxy(address);
-    let caller = None;
-    let reserved = Mutex::default();
-    if routes.protocol() != Protocol::Https {
-        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, caller };
-        let connection = HttpConnection { routes, visitor, peer, guard, reserved };
+    let is_https = routes.protocol() == Protocol::Https;
+    let connection = HttpConnection {
+        routes,
+        address: client.source.ip(),
+        scheme: if is_https { Scheme::HTTPS } else { Scheme::HTTP },
+        caller: None,
+        peer,
+        guard,
+        reserved: Mutex::default(),
+    };
+    if !is_https {
         return http::serve(Stream::Tcp(stream), connection).await;
     }
 
-    let Some(acceptor) = guard.connections().tls.clone() else { return };
-    let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, caller };
+    let Some(acceptor) = connection.guard.connections().tls.clone() else { return };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
-        http::serve_tls(stream, HttpConnection { routes, visitor, peer, guard, reserved }).await;
+        http::serve_tls(stream, connection).await;
     }
 }
 

@@ -150,11 +150,9 @@ impl Routes {
     }
 
     /// Returns whether `address` is a trusted proxy, whose forwarding headers are believed.
-    /// Loopback is always trusted, because a local web server or tunnel may be in front of the
-    /// gateway.
+    /// Loopback is no exception, because every local user and every tunnel connects from there.
     pub(crate) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
-        address.is_loopback()
-            || lock(&self.trusted_proxies).iter().any(|range| range.contains(address))
+        lock(&self.trusted_proxies).iter().any(|range| range.contains(address))
     }
 
     pub(crate) fn client_kind(&self) -> ClientKind {

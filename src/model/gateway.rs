@@ -46,8 +46,7 @@ pub struct RoutingTablePart {
     /// The members that have died. The gateway closes all requests and connections to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
-    /// The proxies that are trusted to report the original client address. Proxies on loopback are
-    /// always trusted.
+    /// The proxies that are trusted to report the original client address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_proxies: Vec<AddressRange>,
     /// The ports on which connections of `trusted_proxies` begin with a header of the PROXY

@@ -143,7 +143,7 @@ fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMat
         admission::normalise_and_find_route(&connection.routes, &headers::host_name(&host), parts)?;
     let Client { source, destination, .. } = connection.peer;
     let client = connection
-        .visitor
+        .visitor()
         .real_client_address(&parts.headers, |address| connection.routes.is_trusted_proxy(address));
     let route = route.filter(|route| {
         let RouteKey { access, host, .. } = &route.key;
@@ -186,7 +186,7 @@ async fn forward(
     let Routed { route, settings, host, client: address } = routed;
     for options in &settings.options {
         if let Some(other) = &options.redirect_to {
-            return redirect(&origin(&connection.visitor.scheme, &host, other), &parts)
+            return redirect(&origin(&connection.scheme, &host, other), &parts)
                 .ok_or(Rejection::NoRoute);
         }
         admission::check_access(options, address, &parts.headers)?;
@@ -204,7 +204,7 @@ async fn forward(
 
     let strips = settings.options.iter().any(|options| options.strip_prefix);
     let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
-    headers::rewrite_for_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
+    headers::rewrite_for_backend(&mut parts, &connection.visitor(), host, protocol, is_http2)?;
     if let Some(prefix) = prefix {
         headers::append_forwarded_prefix(&mut parts.headers, &prefix);
     }

@@ -118,7 +118,7 @@ pub(super) async fn serve(
     connection: Arc<HttpConnection>,
 ) -> hyper::Result<()> {
     let guard = connection.guard.clone();
-    let is_shared = connection.visitor.caller.is_some();
+    let is_shared = connection.caller.is_some();
     let service = service_fn(move |request: Request<Incoming>| {
         let connection = Arc::clone(&connection);
         async move { Ok::<_, Infallible>(forward::handle_request(&connection, request).await) }

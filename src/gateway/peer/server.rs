@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client_address::{CallerRole, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
-use crate::http::{self, HttpConnection, Visitor};
+use crate::http::{self, HttpConnection};
 use crate::listener::{BACKLOG, accept};
 use crate::peer::{Hello, HelloReply, PeerRequest, PeerResponse, Token, receive, send};
 use crate::route::Routes;
@@ -218,16 +218,16 @@ impl PeerServer {
         }
         drop(backend);
 
-        let address = client.source.ip();
-        let visitor =
-            Visitor { address, scheme: Scheme::HTTP, is_trusted: true, caller: Some(caller) };
-        let guard = guard.clone();
-        let reserved = Mutex::new(Some(backend_guard));
-        Box::pin(http::serve(
-            stream,
-            HttpConnection { routes, visitor, peer: client, guard, reserved },
-        ))
-        .await;
+        let connection = HttpConnection {
+            routes,
+            address: client.source.ip(),
+            scheme: Scheme::HTTP,
+            caller: Some(caller),
+            peer: client,
+            guard: guard.clone(),
+            reserved: Mutex::new(Some(backend_guard)),
+        };
+        Box::pin(http::serve(stream, connection)).await;
         Ok(())
     }
 }

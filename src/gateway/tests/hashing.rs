@@ -122,6 +122,7 @@ impl Cluster {
         part.listeners[0].routes[0].hashing =
             Some(HashBalancing { key: self.key.clone(), replicas });
         part.listeners.extend(listeners);
+        part.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
         part
     }
 

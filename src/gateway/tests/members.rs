@@ -134,7 +134,7 @@ async fn task_of_another_member_responds_and_learns_about_the_client() {
         let client = request.headers().get("x-forwarded-for").unwrap();
         Response::new(client.to_str().unwrap().to_owned())
     };
-    for (protocol, seen) in [(Protocol::Http, "9.9.9.9, 127.0.0.1"), (Protocol::Tcp, "9.9.9.9")] {
+    for (protocol, seen) in [(Protocol::Http, "127.0.0.1"), (Protocol::Tcp, "9.9.9.9")] {
         let task = Task::http("far", client_of).await;
         let far = Member::start(protocol, &[task.ready()]).await;
         let near = Fixture::start().await;

@@ -12,7 +12,7 @@ use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use crate::access_log;
-use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
+use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, until};
 
 /// Starts a task that responds with the target and the headers that it received.
 async fn mirror() -> Task {
@@ -139,7 +139,7 @@ async fn allow_list_sees_the_nearest_address_that_is_no_trusted_proxy() {
     let task = mirror().await;
     let allow = ["192.0.2.0/24", "127.0.0.1"].map(|range| range.parse().unwrap()).into();
     let mut part = routes(&task, &[("/", RouteOptions { allow, ..RouteOptions::default() })]);
-    part.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+    part.trusted_proxies = ["10.0.0.0/8", "127.0.0.1"].map(|range| range.parse().unwrap()).into();
     let address = publish(&gateway, "a", part).await;
     assert_eq!(ask(address, "/", "").await, "/");
     for (chain, expected) in [
@@ -151,6 +151,24 @@ async fn allow_list_sees_the_nearest_address_that_is_no_trusted_proxy() {
     ] {
         let header = format!("x-forwarded-for: {chain}\r\n");
         assert_eq!(ask(address, "/", &header).await, expected, "{chain}");
+    }
+}
+
+#[tokio::test]
+async fn loopback_is_a_trusted_proxy_only_while_it_is_listed() {
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
+    let allow = vec!["192.0.2.0/24".parse().unwrap()];
+    let unlisted = routes(&task, &[("/", RouteOptions { allow, ..RouteOptions::default() })]);
+    let trusted_proxies = vec!["127.0.0.1".parse().unwrap()];
+    let listed = RoutingTablePart { trusted_proxies, ..unlisted.clone() };
+
+    // All requests use one connection.
+    let mut proxy = Browser::new(publish(&gateway, "a", unlisted.clone()).await);
+    for (part, expected) in [(unlisted.clone(), 403), (listed, 200), (unlisted, 403)] {
+        publish(&gateway, "a", part).await;
+        let request = "GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-for: 192.0.2.1\r\n\r\n";
+        assert_eq!(proxy.ask(request).await.unwrap().0, expected);
     }
 }
 
@@ -186,7 +204,7 @@ async fn access_log_has_each_request_once_and_no_control_character() {
     let read = || std::fs::read_to_string(file_path(&directory("a"), 1)).unwrap_or_default();
     until(async || read().lines().count() == 2).await;
     let log = read();
-    assert!(log.contains(r" out 192.0.2.1 GET a:81 /x?\xc2\x9b2J 200 "), "{log}");
+    assert!(log.contains(r" out 127.0.0.1 GET a:81 /x?\xc2\x9b2J 200 "), "{log}");
     assert!(
         log.contains(" GET a:81 /admin 401 ") && log.ends_with("a password are required\n"),
         "{log}"

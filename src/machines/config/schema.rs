@@ -585,7 +585,7 @@ pub struct ServerType {
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
     /// The IP addresses or address ranges of proxies, such as a CDN, that are trusted to report the address of the
-    /// original client. Loopback addresses are always trusted.
+    /// original client. A proxy on loopback must be listed too.
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub trusted_proxies: Vec<AddressRange>,
     /// The ports on which connections from trusted proxies begin with a PROXY protocol header.

@@ -98,7 +98,7 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     let https = free_port();
     let ports = json!({"http_port": http, "https_port": https, "issuer": "internal"});
     raptor(&["config", "set", "certificates", &ports.to_string()]);
-    raptor(&["config", "set", "gateway.trusted_proxies", r#"["10.0.0.0/8"]"#]);
+    raptor(&["config", "set", "gateway.trusted_proxies", r#"["10.0.0.0/8", "127.0.0.1"]"#]);
     write_certificate(&shop, &["shop.test"]);
     shop.write("users", "ann:first-password\n");
     write_route(&shop, "basic_auth: users, redirect_www: true");
