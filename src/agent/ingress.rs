@@ -7,6 +7,7 @@ pub(crate) mod gateway;
 pub(crate) mod hosts_file;
 pub(crate) mod metadata_filter;
 pub(crate) mod ownership;
+pub(crate) mod protected_paths;
 pub(crate) mod publish;
 pub(crate) mod published_ports;
 pub(crate) mod service_names;

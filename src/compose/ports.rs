@@ -345,7 +345,8 @@ fn add_routes(
 }
 
 /// Warns if one route protects a target port with `allow` or `basic_auth`, but the same port is
-/// also published without that protection.
+/// also published without that protection. The gateway then restricts that entry too, which may
+/// surprise its users.
 ///
 /// Other paths under the same scheme, host and port are assumed to be open on purpose. The
 /// exception is a route with `strip_prefix`, which reaches every path of the task.
@@ -369,7 +370,7 @@ fn warn_of_unrestricted_access(
     };
     if let Some(PublishedPort { target, .. }) = ports.iter().find(is_open) {
         let reason = format!("port {target} is also published without `allow` and `basic_auth`");
-        diagnostics.warn(location, reason, "Clients can use that port to bypass them");
+        diagnostics.warn(location, reason, "raptor applies them to the protected paths there too");
     }
 }
 

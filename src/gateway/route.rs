@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::gateway::{DRAIN_TIMEOUT, Protocol};
+use raptor_model::gateway::{DRAIN_TIMEOUT, ProtectedPath, Protocol};
 use raptor_model::route_options::{AddressRange, RouteOptions};
 use raptor_sys::sync::lock;
 use tokio::sync::Notify;
@@ -46,6 +46,8 @@ pub(crate) struct RouteSettings {
     /// The options that a request must satisfy. There are several sets while the members on this
     /// host disagree.
     pub(crate) options: BTreeSet<RouteOptions>,
+    /// The task's paths that other routes protect.
+    pub(crate) protected_paths: BTreeSet<ProtectedPath>,
     /// The access log. Only routes on which external clients enter the cluster have one.
     pub(crate) log: Option<Arc<AccessLog>>,
 }

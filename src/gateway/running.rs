@@ -569,6 +569,7 @@ impl State {
                 };
                 route.set_settings(RouteSettings {
                     options: socket.options.get(key).cloned().unwrap_or_default(),
+                    protected_paths: socket.protected_paths.get(key).cloned().unwrap_or_default(),
                     log: owner.map(|(owner, _)| self.access_logs.get(owner, &key.service)),
                 });
                 let hashing = socket.hashings.get(key);

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use raptor_model::exposure::RouteAccess;
 use raptor_model::gateway::{
     Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, HashBalancing, Listener,
-    ListenerError, Protocol, Route, RoutingTablePart,
+    ListenerError, ProtectedPath, Protocol, Route, RoutingTablePart,
 };
 use raptor_model::route_options::{AddressRange, RouteOptions};
 use serde::{Deserialize, Serialize};
@@ -65,6 +65,8 @@ pub(crate) struct MergedSocket {
     /// The options of each route. Members learn of a new revision one after the other, and
     /// meanwhile a request must satisfy all their options.
     pub(crate) options: BTreeMap<RouteKey, BTreeSet<RouteOptions>>,
+    /// The protected paths of each route, according to any member.
+    pub(crate) protected_paths: BTreeMap<RouteKey, BTreeSet<ProtectedPath>>,
     pub(crate) trusted_proxies: BTreeSet<AddressRange>,
 }
 
@@ -75,6 +77,7 @@ impl MergedSocket {
             routes: BTreeMap::new(),
             hashings: BTreeMap::new(),
             options: BTreeMap::new(),
+            protected_paths: BTreeMap::new(),
             trusted_proxies: BTreeSet::new(),
         }
     }
@@ -350,6 +353,8 @@ impl RouteRequest<'_> {
         }
 
         socket.options.entry(key.clone()).or_default().insert(route.options.clone());
+        let protected_paths = socket.protected_paths.entry(key.clone()).or_default();
+        protected_paths.extend(route.protected_paths.iter().cloned());
         let backends = route.backends.iter().filter(|backend| !is_local_member(backend));
         socket.routes.entry(key).or_default().extend(backends.cloned());
     }

@@ -229,9 +229,23 @@ pub struct Route {
     /// The redirects, authentication and path rewriting to apply to HTTP requests.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: RouteOptions,
+    /// The restrictions that other routes put on the same port of the service. A request for one
+    /// of their paths must satisfy them too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub protected_paths: Vec<ProtectedPath>,
     /// The clients that may use the route.
     #[serde(default, skip_serializing_if = "RouteAccess::is_unlimited")]
     pub access: RouteAccess,
+}
+
+/// A part of a task's paths that needs a password or an allowed address, whichever route leads
+/// there.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ProtectedPath {
+    /// The path prefix as the task receives it, which is after `strip_prefix`.
+    pub path: String,
+    /// The options of the route that protects the path. Only the restrictions apply.
+    pub options: RouteOptions,
 }
 
 /// The settings of `balance: hash`, which sends requests with the same key to the same replica.

@@ -20,6 +20,7 @@ use raptor_planner::services::exposure::ExposureContext;
 use raptor_planner::workers::task_protocol;
 use raptor_runtime::RuntimeKind;
 
+use crate::ingress::protected_paths::ProtectedPaths;
 use crate::net::dns::answer::DOMAIN;
 use crate::secrets::Vault;
 
@@ -118,19 +119,25 @@ pub(crate) struct RouteBuilder<'a> {
 /// Each published port gets a listener that routes to the local tasks and to the other members with
 /// tasks. Each port that other members connect to gets an internal listener that routes only to the
 /// local tasks.
-pub(crate) fn listeners(publisher: &RouteBuilder<'_>) -> Vec<Listener> {
+pub(crate) fn listeners(
+    publisher: &RouteBuilder<'_>,
+    protected: &ProtectedPaths<'_>,
+) -> Vec<Listener> {
     let app = publisher.app.name.as_str();
     let mut listeners = Vec::new();
     for (name, service) in &publisher.app.services {
         let ports =
             service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
-        listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
+        listeners.extend(ports.filter_map(|port| publisher.published(name, port, protected)));
 
         let nodes = publisher.record.observed.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
             let mut internal_ports: BTreeSet<_> =
                 service.ports.iter().map(|port| (port.target, task_protocol(port))).collect();
             internal_ports.extend(discovery_ports(service));
+            let guarded =
+                service.ports.iter().filter(|port| !protected.behind(name, port).is_empty());
+            internal_ports.extend(guarded.map(|port| (port.target, Protocol::Http)));
             for (port, protocol) in internal_ports {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
                 listeners.push(internal_listener(
@@ -269,7 +276,11 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
 /// If the secret cannot be read, the route has no digests and rejects every client.
 pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) {
     let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
-    for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
+    let options = routes.flat_map(|route| {
+        let inherited = route.protected_paths.iter_mut().map(|path| &mut path.options);
+        inherited.chain([&mut route.options])
+    });
+    for auth in options.filter_map(|options| options.basic_auth.as_mut()) {
         let Ok(text) = vault.decrypt(&auth.secret) else { continue };
         // The version of a secret makes a good salt, because it is random and the same on all
         // members.
@@ -345,6 +356,7 @@ impl RouteBuilder<'_> {
             hashing: None,
             access: RouteAccess::default(),
             options: RouteOptions::default(),
+            protected_paths: Vec::new(),
         }
     }
 
@@ -395,17 +407,28 @@ impl RouteBuilder<'_> {
     }
 
     /// Returns the listener for a published port, or `None` if this member does not open the port.
-    fn published(&self, service: &str, port: &PublishedPort) -> Option<Listener> {
+    fn published(
+        &self,
+        service: &str,
+        port: &PublishedPort,
+        protected: &ProtectedPaths<'_>,
+    ) -> Option<Listener> {
         let mut site = ExposureContext::of(self.record, service, self.me, self.network);
         // The document records a task only after the task has started.
         site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
         let scope = site.port_reach(port)?.scope;
-        let protocol = task_protocol(port);
+        // A plain TCP port would lead around the restrictions. The task speaks HTTP on a port that
+        // has a route, so the gateway can read the requests.
+        let protected_paths = protected.behind(service, port);
+        let protocol =
+            if protected_paths.is_empty() { task_protocol(port) } else { Protocol::Http };
 
         // If no task is ready, traffic goes to running tasks, unless the Compose file defines a
         // health check.
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
         let mut route = self.route(service, port.target, protocol, !is_checked);
+        route.options.is_exact_port = !protected_paths.is_empty();
+        route.protected_paths = protected_paths;
         if let Some(http) = &port.http {
             route.options = http.options.clone();
             route.hashing = self.hashing(service, port.target);
@@ -611,7 +634,8 @@ mod tests {
         let app = &app(port);
         let socket = Path::new("/agent.sock");
         let network = &MemberNetwork::default();
-        let found = listeners(&RouteBuilder { app, tasks: &tasks, record, me, network, socket });
+        let builder = RouteBuilder { app, tasks: &tasks, record, me, network, socket };
+        let found = listeners(&builder, &ProtectedPaths::default());
         let backends = |listener: &Listener| {
             let backends = listener.routes[0].backends.iter();
             backends.map(|backend| backend.address.to_string()).collect()
@@ -683,17 +707,37 @@ mod tests {
     }
 
     fn listeners_of(port: PublishedPort) -> Vec<Listener> {
-        let app = &app(port);
+        listeners_of_app(&app(port))
+    }
+
+    fn listeners_of_app(app: &AppSpec) -> Vec<Listener> {
         let record = &AppRecord::default();
         let socket = Path::new("/agent.sock");
-        listeners(&RouteBuilder {
+        let builder = RouteBuilder {
             app,
             tasks: &[],
             record,
             me: key(1).node_id(),
             network: &MemberNetwork::default(),
             socket,
-        })
+        };
+        listeners(&builder, &ProtectedPaths::of([app]))
+    }
+
+    #[test]
+    fn plain_port_to_a_protected_server_is_served_as_http() {
+        let options = serde_json::json!({"basic_auth": {"secret": "users"}});
+        let mut app = app(route(serde_json::json!({"path": "/admin", "options": options})));
+        for target in [8000, 9000] {
+            let plain = PublishedPort { published: Some(80), target, ..PublishedPort::default() };
+            app.services.get_mut("web").unwrap().ports.push(plain);
+        }
+
+        let [_, same, other] = &listeners_of_app(&app)[..] else { panic!("one for each port") };
+        assert_eq!(same.protocol, Protocol::Http);
+        assert_eq!(same.routes[0].protected_paths[0].path, "/admin");
+        assert!(same.routes[0].options.is_exact_port);
+        assert_eq!(other.protocol, Protocol::Tcp);
     }
 
     #[test]

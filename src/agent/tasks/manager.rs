@@ -42,6 +42,7 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::ownership;
+use crate::ingress::protected_paths::ProtectedPaths;
 use crate::ingress::publish::{
     RouteBuilder, RoutedTask, add_basic_auth_digests, listeners, merge_listeners,
     release_task_ports,
@@ -762,8 +763,10 @@ impl TaskManager {
                 network,
                 socket: &self.socket,
             };
+            let revisions = std::iter::once(app).chain(known.replaced_spec());
+            let protected = ProtectedPaths::of(revisions.map(Arc::as_ref));
             let mut listeners_of = |publisher: &RouteBuilder<'_>| {
-                let mut found = listeners(publisher);
+                let mut found = listeners(publisher, &protected);
                 found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
                 found
             };

@@ -14,7 +14,7 @@ use subtle::ConstantTimeEq as _;
 
 use crate::http::path;
 use crate::http::refused::Rejection;
-use crate::route::{ActiveRoute, Routes};
+use crate::route::{ActiveRoute, RouteSettings, Routes};
 
 /// The characters that must be percent-encoded in a path, in addition to all non-ASCII characters.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
@@ -100,6 +100,15 @@ pub(super) fn strip_prefix(route: &ActiveRoute, parts: &mut Parts) -> Result<Str
         .ok_or(Rejection::AmbiguousPath)?;
     parts.uri = with_path(&parts.uri, rest)?;
     Ok(prefix(route))
+}
+
+/// Returns the options whose restrictions a request must satisfy: those of its route, and those of
+/// the other routes that protect `path`. `path` is the path that the task will receive.
+pub(super) fn restrictions<'a>(settings: &'a RouteSettings, path: &str) -> Vec<&'a RouteOptions> {
+    let own = settings.options.iter().filter(|options| options.is_restricted());
+    let protected = settings.protected_paths.iter();
+    let others = protected.filter(|protected| path::may_be_below(&protected.path, path));
+    own.chain(others.map(|protected| &protected.options)).collect()
 }
 
 /// Checks a request against the route's list of allowed addresses and its basic authentication.

@@ -189,6 +189,11 @@ async fn forward(
             return redirect(&origin(&connection.scheme, &host, other), &parts)
                 .ok_or(Rejection::NoRoute);
         }
+    }
+
+    let strips = settings.options.iter().any(|options| options.strip_prefix);
+    let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
+    for options in admission::restrictions(settings, parts.uri.path()) {
         admission::check_access(options, address, &parts.headers)?;
     }
 
@@ -202,8 +207,6 @@ async fn forward(
     let is_retryable = parts.method.is_safe();
     let is_bound = headers::uses_connection_auth(&parts.headers);
 
-    let strips = settings.options.iter().any(|options| options.strip_prefix);
-    let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
     headers::rewrite_for_backend(&mut parts, &connection.visitor(), host, protocol, is_http2)?;
     if let Some(prefix) = prefix {
         headers::append_forwarded_prefix(&mut parts.headers, &prefix);

@@ -76,6 +76,31 @@ pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     [&decode(&drop_parameters(path)), &decoded, until_zero].map(case_and_trim_variants)
 }
 
+/// Returns whether any server could read `path` as being at or below `prefix`.
+pub(super) fn may_be_below(prefix: &str, path: &str) -> bool {
+    if has_one_reading(prefix) && has_one_reading(path) && !path.starts_with("//") {
+        return strip_segment_prefix(prefix, path).is_some();
+    }
+
+    let prefixes = case_and_trim_variants(prefix);
+    let may_match = |(reading, prefix): (&String, &String)| {
+        // A server that parses the path as a URL takes `host` in `//host/admin` for a host name.
+        let after_host = reading
+            .strip_prefix("//")
+            .and_then(|rest| rest.trim_start_matches('/').split_once('/'));
+        // Servers disagree on where `..` leads, for example after an empty segment.
+        let has_dots = reading.split('/').any(|segment| segment == ".." || segment == ".");
+
+        has_dots
+            || strip_segment_prefix(prefix, reading).is_some()
+            || after_host.is_some_and(|(_, rest)| strip_segment_prefix(prefix, rest).is_some())
+    };
+    strip_segment_prefix(prefix, path).is_some()
+        || lenient_readings(path)
+            .iter()
+            .any(|readings| readings.iter().zip(&prefixes).any(may_match))
+}
+
 /// Returns three forms of a path: unchanged, in lower case, and in lower case without the spaces
 /// and trailing dots that Java servers and Windows trim from a segment.
 ///
@@ -115,6 +140,23 @@ mod tests {
             assert!(!is_found(path), "{path}");
         }
         assert_eq!(lenient_readings("/a/..%20/.../b")[0][2], "/a/../.../b");
+    }
+
+    #[test]
+    fn every_spelling_of_a_protected_path_is_below_it() {
+        let plain =
+            ["/admin", "/admin/x", "//admin", "/%61dmin", "/%2561dmin", "/ADMIN", "/admin."];
+        let separators = ["/admin;x/y", "/admin%2fy", "/admin\\y", "/;x/admin", "/admin%00.png"];
+        let dots = ["/x/../admin", "/x/%2e%2e/admin", "/x/..;/admin", "/x/../admin//../y"];
+        let hosts = ["//host/admin", "/\\host/admin", "///host/admin/x"];
+        for path in plain.into_iter().chain(separators).chain(dots).chain(hosts) {
+            assert!(may_be_below("/admin", path), "{path}");
+        }
+        for path in ["/", "/admins", "/x/admin", "/admin.png", "/X/a%20b", "//x/y/admin", "*"] {
+            assert!(!may_be_below("/admin", path), "{path}");
+            assert!(may_be_below("/", path), "{path}");
+        }
+        assert!(may_be_below("/Admin", "/admin"));
     }
 
     #[test]

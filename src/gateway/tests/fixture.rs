@@ -95,6 +95,7 @@ pub(super) fn part(
         backends: backends.to_vec(),
         hashing: None,
         options: RouteOptions::default(),
+        protected_paths: Vec::new(),
         access: RouteAccess::default(),
     };
     let listener = Listener {

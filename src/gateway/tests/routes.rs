@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
-use raptor_model::gateway::{Protocol, Route, RoutingTablePart};
+use raptor_model::gateway::{ProtectedPath, Protocol, Route, RoutingTablePart};
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_sys::log_files::file_path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -131,6 +131,36 @@ async fn no_spelling_gets_round_a_password() {
     let unreadable = RouteOptions { basic_auth: Some(BasicAuth::default()), ..with_password() };
     publish(&gateway, "a", routes(&task, &[("/admin", unreadable)])).await;
     assert_eq!(ask(address, "/admin", ANN).await, "503");
+}
+
+#[tokio::test]
+async fn open_route_does_not_lead_around_the_restrictions_of_another() {
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
+    let strip = RouteOptions { strip_prefix: true, ..RouteOptions::default() };
+    let allow = vec!["192.0.2.0/24".parse().unwrap()];
+    let protected_paths = vec![
+        ProtectedPath { path: "/admin".to_owned(), options: with_password() },
+        ProtectedPath { path: "/lan".to_owned(), options: RouteOptions { allow, ..strip.clone() } },
+    ];
+
+    for (prefix, options) in [("/pub", strip), ("", RouteOptions::default())] {
+        let mut part = routes(&task, &[(&format!("{prefix}/"), options)]);
+        part.listeners[0].routes[0].protected_paths.clone_from(&protected_paths);
+        let address = publish(&gateway, "a", part).await;
+        for (path, headers, expected) in [
+            ("/shop", "", "/shop"),
+            ("/admin/", "", "401"),
+            ("/admin/", ANN, "/admin/"),
+            ("/ADMIN;x", "", "401"),
+            ("//host/admin", "", "401"),
+            ("/x/../admin", "", "401"),
+            ("/lan", ANN, "403"),
+        ] {
+            let target = format!("{prefix}{path}");
+            assert_eq!(ask(address, &target, headers).await, expected, "{target}");
+        }
+    }
 }
 
 #[tokio::test]

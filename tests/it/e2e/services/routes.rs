@@ -91,6 +91,38 @@ fn destroying_local_members_closes_their_https_port() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn no_host_port_or_prefix_leads_around_a_password() {
+    let shop = Shop::new(2);
+    shop.write_web("hello", 1, "");
+    shop.deploy(&[]).success();
+
+    let http = free_port();
+    write_certificate(&shop, &["unused.test"]);
+    shop.write("users", "ann:secret\n");
+    let routes = format!(
+        "    x-ports:
+      - {{route: 'shop.test/admin:{http}:8000/http', basic_auth: users}}
+      - {{route: 'shop.test/pub:{http}:8000/http', strip_prefix: true}}
+      - other.test:{http}:8000/http
+secrets: {{users: {{file: users}}}}
+"
+    );
+    shop.write_web("hello", 1, &routes);
+    shop.deploy(&[]).success();
+
+    for (host, port, prefix) in
+        [("shop.test", http, "/pub"), ("other.test", http, ""), ("localhost", shop.port, "")]
+    {
+        let host = format!("Host: {host}");
+        let url = |path: &str| format!("http://127.0.0.1:{port}{prefix}{path}");
+        wait_for_curl(&shop, &["-H", &host, &url("/")], "hello");
+        wait_for_curl(&shop, &["-H", &host, &url("/admin/")], "a password");
+        wait_for_curl(&shop, &["-H", &host, "-u", "ann:secret", &url("/admin/")], "hello");
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn options_of_a_route_hold_and_change_without_a_restart() {
     let shop = Shop::new(2);
     let raptor = |words: &[&str]| shop.sandbox.raptor(words).success();
@@ -133,11 +165,14 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     let forwarded = "X-Forwarded-For: 192.0.2.1, 10.1.1.1";
     wait_for_curl(&shop, &["--connect-to", &connect_to, "-H", forwarded, url], "not allowed");
 
-    wait_for_curl(
-        &shop,
-        &["-H", forwarded, &format!("http://127.0.0.1:{}/once", shop.port)],
-        "hello",
-    );
+    // The entry in `ports` leads to the same server, so it has the same restrictions.
+    let plain = |path: &str| format!("http://127.0.0.1:{}{path}", shop.port);
+    wait_for_curl(&shop, &[&plain("/")], "a password");
+    write_route(&shop, "");
+    shop.deploy(&[]).success();
+    wait_for_curl(&shop, &[&plain("/")], "hello");
+
+    wait_for_curl(&shop, &["-H", forwarded, &plain("/once")], "hello");
     let log = wait_until(LIMIT, "the request in the access log", || {
         let log = raptor(&["logs", "--access", "shop/web"]).stdout;
         if log.contains(" /once 200 ") { Ok(log) } else { Err(log) }
@@ -146,7 +181,7 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     assert!(lines.len() == 1 && lines[0].contains(" 192.0.2.1 GET "), "{log}");
     let mut following = shop.sandbox.raptor(["logs", "--access", "-f", "-n", "1", "shop"]).start();
     assert!(following.lines(1)[0].contains("/once"));
-    wait_for_curl(&shop, &[&format!("http://127.0.0.1:{}/later", shop.port)], "hello");
+    wait_for_curl(&shop, &[&plain("/later")], "hello");
     assert!(following.lines(2)[1].contains("/later"));
 
     let own_log = fs::read_to_string(shop.sandbox.home().join("gateway/gateway.log")).unwrap();
