@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::client_address::{TaskSockets, client_key};
+use crate::http::FailedLogins;
 use crate::tls::{self, CertificateTable};
 
 /// The bytes of the host's memory that are budgeted for each connection. An HTTP connection uses
@@ -143,6 +144,7 @@ pub(crate) struct Connections {
     /// The ports on which a PROXY protocol header is expected, each with an address range of the
     /// proxies that send it.
     pub(crate) proxy_senders: Mutex<Vec<(u16, AddressRange)>>,
+    pub(crate) failed_logins: Mutex<FailedLogins>,
     pub(crate) certificates: Arc<CertificateTable>,
     /// The TLS acceptor. `None` if TLS could not be initialised.
     pub(crate) tls: Option<TlsAcceptor>,
@@ -178,6 +180,7 @@ impl Connections {
             is_leaving: watch::Sender::new(false),
             task_sockets: Arc::default(),
             proxy_senders: Mutex::default(),
+            failed_logins: Mutex::default(),
             certificates,
             tls: tls.ok(),
         })

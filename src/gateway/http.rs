@@ -8,6 +8,7 @@ mod forward;
 mod framing;
 mod headers;
 mod http2;
+mod logins;
 pub(crate) mod path;
 mod refused;
 
@@ -43,6 +44,7 @@ use crate::target::BackendGuard;
 use crate::tls;
 
 pub(crate) use forward::BackendConnections;
+pub(crate) use logins::{AcceptedLogin, FailedLogins};
 
 /// How long a client may take to send the headers of a request, including the idle time before
 /// them.
@@ -86,6 +88,7 @@ pub(crate) struct HttpConnection {
     /// That task takes the first request even if it is draining by then, because the other gateway
     /// may be unable to retry the request elsewhere.
     pub(crate) reserved: Mutex<Option<BackendGuard>>,
+    pub(crate) login: AcceptedLogin,
 }
 
 impl HttpConnection {

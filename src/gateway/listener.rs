@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::helper::PrivilegedStep;
-use crate::http::{self, HttpConnection};
+use crate::http::{self, AcceptedLogin, HttpConnection};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::udp::{self, UdpListener};
@@ -225,6 +225,7 @@ async fn serve_http(
         peer,
         guard,
         reserved: Mutex::default(),
+        login: AcceptedLogin::default(),
     };
     if !is_https {
         return http::serve(Stream::Tcp(stream), connection).await;

@@ -30,7 +30,7 @@ use crate::http::framing::{frame_request, frame_response};
 use crate::http::headers;
 use crate::http::http2::{SHARED_CONNECTION_WINDOW, STREAM_WINDOW, set_waiting_for_client};
 use crate::http::refused::Rejection;
-use crate::http::{HEADERS_MAX, HttpConnection, admission, own_response, redirect};
+use crate::http::{HEADERS_MAX, HttpConnection, admission, logins, own_response, redirect};
 use crate::picker::Picker;
 use crate::route::{ActiveRoute, BACKEND_WAIT_TIMEOUT, ClientKind, RouteSettings, Upstream};
 use crate::stream::Stream;
@@ -114,7 +114,7 @@ fn error_response(rejection: Rejection) -> Response<ResponseBody> {
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-    if status == StatusCode::SERVICE_UNAVAILABLE {
+    if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     if status == StatusCode::UNAUTHORIZED {
@@ -193,9 +193,10 @@ async fn forward(
 
     let strips = settings.options.iter().any(|options| options.strip_prefix);
     let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
-    for options in admission::restrictions(settings, parts.uri.path()) {
-        admission::check_access(options, address, &parts.headers)?;
-    }
+    let restrictions = admission::restrictions(settings, parts.uri.path());
+    let failures = &connection.guard.connections().failed_logins;
+    logins::check_access(&restrictions, address, &parts.headers, failures, &connection.login)
+        .await?;
 
     let protocol = headers::wanted_upgrade(&parts);
     let client = if protocol.is_some() { parts.extensions.remove::<OnUpgrade>() } else { None };

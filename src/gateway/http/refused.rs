@@ -14,6 +14,7 @@ pub(super) enum Rejection {
     BodyStalled,
     NotAllowed,
     NoLogin,
+    TooManyLogins,
     NoUsers,
     NoRoute,
     NoneReady,
@@ -36,6 +37,7 @@ impl Rejection {
             Self::BodyStalled => StatusCode::REQUEST_TIMEOUT,
             Self::NotAllowed => StatusCode::FORBIDDEN,
             Self::NoLogin => StatusCode::UNAUTHORIZED,
+            Self::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
             Self::NoRoute => StatusCode::NOT_FOUND,
             Self::NoUsers | Self::NoneReady => StatusCode::SERVICE_UNAVAILABLE,
             Self::NotHere => StatusCode::MISDIRECTED_REQUEST,
@@ -58,6 +60,7 @@ impl Rejection {
             Self::BodyStalled => "the body of the request arrived too slowly",
             Self::NotAllowed => "this address is not allowed",
             Self::NoLogin => "a user name and a password are required",
+            Self::TooManyLogins => "too many wrong passwords have come from this address",
             Self::NoUsers => {
                 "this member cannot read the secret of basic_auth, or its lines are not USER:PASSWORD"
             }

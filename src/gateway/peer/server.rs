@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client_address::{CallerRole, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
-use crate::http::{self, HttpConnection};
+use crate::http::{self, AcceptedLogin, HttpConnection};
 use crate::listener::{BACKLOG, accept};
 use crate::peer::{Hello, HelloReply, PeerRequest, PeerResponse, Token, receive, send};
 use crate::route::Routes;
@@ -226,6 +226,7 @@ impl PeerServer {
             peer: client,
             guard: guard.clone(),
             reserved: Mutex::new(Some(backend_guard)),
+            login: AcceptedLogin::default(),
         };
         Box::pin(http::serve(stream, connection)).await;
         Ok(())
