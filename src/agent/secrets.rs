@@ -20,8 +20,8 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
 use raptor_model::secret::{SecretAccessError, access_denial_reason};
 use raptor_model::{
-    AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord, SecretRecords,
-    Selector, Timestamp,
+    AppSpec, EncryptedValue, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord,
+    SecretRecords, Selector, Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::SecretReadError;
@@ -108,10 +108,21 @@ impl Vault {
     ) -> Result<Zeroizing<String>, SecretReadError> {
         let record = records.get(name).ok_or(SecretReadError::Unknown)?;
         let (_, value) = record.current().ok_or(SecretReadError::Unknown)?;
+        let bytes = self.decrypt_value(value)?;
+        let text =
+            str::from_utf8(&bytes).map_err(|_| SecretReadError::Broken(SealError::NoText))?;
+        Ok(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Decrypts `value` with the first of the vault's keys that is one of its recipients.
+    pub(crate) fn decrypt_value(
+        &self,
+        value: &EncryptedValue,
+    ) -> Result<Zeroizing<Vec<u8>>, SecretReadError> {
         let mut last_error = SecretReadError::NotForUs;
         for decryptor in &self.decryptors {
-            match decryptor.open(value) {
-                Ok(text) => return Ok(text),
+            match decryptor.open_bytes(value) {
+                Ok(bytes) => return Ok(bytes),
                 Err(SealError::WrongKey) => {}
                 Err(error) => last_error = SecretReadError::Broken(error),
             }

@@ -854,6 +854,10 @@ impl CertificateStatus {
         let Self { host, expires_at, error, .. } = self;
         match (expires_at, error) {
             (None, None) => Some(format!("{host}: self-signed until its certificate is issued")),
+            (None, Some(error)) if self.issuer == Self::USER_SUPPLIED_ISSUER => Some(format!(
+                "{host} keeps its last valid certificate, if it has one, because the supplied \
+                 certificate cannot be used: {error}"
+            )),
             (None, Some(error)) => {
                 Some(format!("{host} has only a self-signed certificate: {error}"))
             }

@@ -234,6 +234,15 @@ impl Decryptor {
     pub fn open(&self, value: &EncryptedValue) -> Result<Zeroizing<String>, SealError> {
         open_text(&value.sealed, &self.decrypt_value_key(value)?)
     }
+
+    /// Decrypts a secret value that may be binary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this decryptor is not a recipient of `value`, or if the value is damaged.
+    pub fn open_bytes(&self, value: &EncryptedValue) -> Result<Zeroizing<Vec<u8>>, SealError> {
+        open_bytes(&value.sealed, &self.decrypt_value_key(value)?)
+    }
 }
 
 /// Encrypts `text` as a secret value that `members` and the `recovery` keys can decrypt. Use a new
@@ -288,10 +297,15 @@ pub fn seal_key(key: &AgeIdentity, to: AgeRecipient, seed: &[u8; 32]) -> Result<
     Ok(BASE64.encode(&age::seal(key.to_text().as_bytes(), &[to], seed)?))
 }
 
+/// Decrypts an age file that is encoded as base64.
+fn open_bytes(sealed: &str, identity: &AgeIdentity) -> Result<Zeroizing<Vec<u8>>, SealError> {
+    let file = BASE64.decode(sealed.as_bytes()).map_err(|_| SealError::NotSealed)?;
+    age::open(&file, std::slice::from_ref(identity))
+}
+
 /// Decrypts an age file that is encoded as base64 and contains UTF-8 text.
 fn open_text(sealed: &str, identity: &AgeIdentity) -> Result<Zeroizing<String>, SealError> {
-    let file = BASE64.decode(sealed.as_bytes()).map_err(|_| SealError::NotSealed)?;
-    let bytes = age::open(&file, std::slice::from_ref(identity))?;
+    let bytes = open_bytes(sealed, identity)?;
     let text = std::str::from_utf8(&bytes).map_err(|_| SealError::NoText)?;
     Ok(Zeroizing::new(text.to_owned()))
 }

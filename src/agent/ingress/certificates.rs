@@ -7,6 +7,7 @@
 mod acme;
 mod authority;
 pub(crate) mod delivery;
+mod last_valid;
 pub(crate) mod orders;
 mod probe;
 

@@ -12,6 +12,7 @@ use raptor_machines::config::Home;
 use raptor_model::NodeId;
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
+use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::Retryable as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -21,6 +22,7 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::faults::Fault;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
+use crate::ingress::certificates::last_valid::{self, LastValid};
 use crate::ingress::certificates::{
     BATCH_DELAY, CertificateInput, CertificateSources, open_own_certificate, stored_certificate,
 };
@@ -45,6 +47,7 @@ pub(crate) struct CertificateDelivery {
     client: GatewayClient,
     owner: String,
     sources: CertificateSources,
+    last_valid: LastValid,
     problems: watch::Sender<Vec<Fault>>,
     /// The process ID of the gateway that was last updated, and the TLS configuration that it
     /// received.
@@ -89,6 +92,7 @@ impl CertificateDelivery {
             client,
             owner: cluster.me().to_string(),
             sources: CertificateSources::new(home, cluster, vault),
+            last_valid: LastValid::new(last_valid::file(home), cluster.me()),
             problems,
             delivered: None,
         }
@@ -117,7 +121,9 @@ impl CertificateDelivery {
                 .ok()?;
             Some((host.clone(), TlsCertificate { chain, key: PrivateKeyPem::new(key.to_string()) }))
         };
-        let certificates: BTreeMap<_, _> = hosts.keys().filter_map(certificate).collect();
+        let offered: BTreeMap<_, _> = hosts.keys().filter_map(certificate).collect();
+        let certificates =
+            self.last_valid.update(&self.sources.vault, hosts.keys(), offered, wall_clock()).await;
         GatewayTls {
             certificates,
             hosts,
@@ -165,6 +171,8 @@ impl CertificateDelivery {
 
 /// Removes this member's certificates from the gateway, after the member has left the cluster.
 pub(crate) async fn remove_from_gateway(home: &Home, me: NodeId) {
+    // The file exists only if the member has served a certificate.
+    let _ = std::fs::remove_file(last_valid::file(home));
     let client = GatewayClient::new(&home.gateway_directory());
     if let Err(error) = client.put_tls(&me.to_string(), &GatewayTls::default()).await {
         tracing::debug!(error = %format_error_chain(&error), "no gateway has certificates");

@@ -71,6 +71,48 @@ fn certificate_does_not_overwrite_a_secret_with_its_name() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn old_certificate_is_served_until_the_new_one_has_its_key() {
+    let shop = Shop::new(1);
+    let raptor = |words: &[&str]| shop.sandbox.raptor(words);
+    let https = free_port();
+    let ports = json!({"http_port": free_port(), "https_port": https, "issuer": "internal"});
+    raptor(&["config", "set", "certificates", &ports.to_string()]).success();
+    let read =
+        |name: &str| fs::read_to_string(shop.sandbox.path().join("shop").join(name)).unwrap();
+    let store = |name: &str, pem: &str| raptor(&["secret", "set", name]).stdin(pem).success();
+    let connect_to = format!("::127.0.0.1:{https}");
+    let wait_for_site =
+        || wait_for_curl(&shop, &["--connect-to", &connect_to, "https://shop.test/"], "hello");
+
+    write_certificate(&shop, &["shop.test"]);
+    let old = read("cert.pem");
+    store("cert", &old);
+    store("key", &read("key.pem"));
+    let route =
+        "    x-ports: [{route: 'shop.test:8000/https', certificate: cert, certificate_key: key}]
+secrets: {cert: {external: true}, key: {external: true}}
+";
+    shop.write_web("hello", 1, route);
+    shop.deploy(&[]).success();
+    wait_for_site();
+
+    write_certificate(&shop, &["shop.test"]);
+    let new = read("cert.pem");
+    store("cert", &new);
+    wait_until(LIMIT, "the problem with the certificate", || {
+        let status = raptor(&["status"]).run().stdout;
+        if status.contains("keeps its last valid certificate") { Ok(()) } else { Err(status) }
+    });
+    shop.write("cert.pem", &old);
+    wait_for_site();
+
+    store("key", &read("key.pem"));
+    shop.write("cert.pem", &new);
+    wait_for_site();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn destroying_local_members_closes_their_https_port() {
     let shop = Shop::new(1);
     let https = free_port();
