@@ -26,7 +26,7 @@ use raptor_model::{
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::SecretReadError;
 use raptor_store::secrets::{
-    AgeRecipient, AppKey, BACKUP_MAC_KEY_SECRET, Decryptor, SealError, seal, seal_key,
+    AgeRecipient, AppKey, BACKUP_MAC_KEY_SECRET, Decryptor, SealError, as_text, seal, seal_key,
 };
 use raptor_sys::clock;
 use serde_json::Value;
@@ -106,12 +106,24 @@ impl Vault {
         records: &SecretRecords,
         name: &str,
     ) -> Result<Zeroizing<String>, SecretReadError> {
+        let bytes = self.decrypt_bytes(records, name)?;
+        let text = str::from_utf8(&bytes).map_err(|_| SecretReadError::Binary)?;
+        Ok(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Like [`Self::decrypt_from_records`], but also decrypts a binary value.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret does not exist, or if this member cannot decrypt it.
+    pub fn decrypt_bytes(
+        &self,
+        records: &SecretRecords,
+        name: &str,
+    ) -> Result<Zeroizing<Vec<u8>>, SecretReadError> {
         let record = records.get(name).ok_or(SecretReadError::Unknown)?;
         let (_, value) = record.current().ok_or(SecretReadError::Unknown)?;
-        let bytes = self.decrypt_value(value)?;
-        let text =
-            str::from_utf8(&bytes).map_err(|_| SecretReadError::Broken(SealError::NoText))?;
-        Ok(Zeroizing::new(text.to_owned()))
+        self.decrypt_value(value)
     }
 
     /// Decrypts `value` with the first of the vault's keys that is one of its recipients.
@@ -134,17 +146,32 @@ impl Vault {
     ///
     /// # Errors
     ///
-    /// Fails if `app` may not have the secret, or if this member cannot decrypt it.
+    /// Fails if `app` may not have the secret, if this member cannot decrypt it, or if it is
+    /// binary.
     pub(crate) fn decrypt_for_app(
         &self,
         app: &str,
         name: &str,
     ) -> Result<Zeroizing<String>, AppSecretError> {
+        let bytes = self.decrypt_bytes_for_app(app, name)?;
+        let text = as_text(&bytes).ok_or_else(|| AppSecretError::Unreadable {
+            name: name.to_owned(),
+            error: SecretReadError::Binary,
+        })?;
+        Ok(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Like [`Self::decrypt_for_app`], but also decrypts a binary value.
+    pub(crate) fn decrypt_bytes_for_app(
+        &self,
+        app: &str,
+        name: &str,
+    ) -> Result<Zeroizing<Vec<u8>>, AppSecretError> {
         let records = self.records();
         if let Some(reason) = access_denial_reason(&records, name, app) {
             return Err(AppSecretError::Refused(reason));
         }
-        self.decrypt_from_records(&records, name).map_err(|error| match error {
+        self.decrypt_bytes(&records, name).map_err(|error| match error {
             SecretReadError::Unknown => AppSecretError::Missing { name: name.to_owned() },
             error => AppSecretError::Unreadable { name: name.to_owned(), error },
         })
@@ -456,6 +483,23 @@ mod tests {
             (vault.secret_lookup())("theirs").unwrap_err().to_string(),
             "this machine has no key to decrypt it"
         );
+    }
+
+    #[test]
+    fn binary_secret_is_decrypted_for_a_file_but_not_as_text() {
+        let vault = Vault::new(vec![Decryptor::member(&key(1))]);
+        for content in [&b"\xff\xfe\n"[..], b"a\0b"] {
+            let value = seal(content, [key(1).node_id()], &[], AT, &[1; 32]).unwrap();
+            let values = [("a".to_owned(), value)].into();
+            let record = SecretRecord { values, ..SecretRecord::default() };
+            vault.replace(Arc::new([("key".parse().unwrap(), Arc::new(record))].into()));
+
+            assert_eq!(*vault.decrypt_bytes_for_app("shop", "key").unwrap(), content);
+            assert_eq!(
+                vault.decrypt_for_app("shop", "key").unwrap_err().to_string(),
+                "secret key: it is binary data, which can only be mounted as a file"
+            );
+        }
     }
 
     #[test]

@@ -245,14 +245,19 @@ pub fn print(text: &str) -> Result<(), CommandError> {
     print_raw(&escape(text, &Colour::of_stdout().escape_sequences()))
 }
 
-/// Writes to standard output without escaping. Use this only for raptor's own terminal control, or
-/// for a piped secret.
+/// Writes to standard output without escaping. Use this only for raptor's own terminal control.
 pub fn print_raw(text: &str) -> Result<(), CommandError> {
-    if capture::write_if_embedded(|output| output.stdout.push_str(text)) {
+    print_bytes(text.as_bytes())
+}
+
+/// Writes exactly these bytes to standard output, such as a piped secret.
+pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
+    if capture::write_if_embedded(|output| output.stdout.push_str(&String::from_utf8_lossy(bytes)))
+    {
         return Ok(());
     }
     let mut output = io::stdout().lock();
-    output.write_all(text.as_bytes())?;
+    output.write_all(bytes)?;
     output.flush()?;
     Ok(())
 }

@@ -71,15 +71,60 @@ pub fn ask_secret_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String
     read_text(&mut std::io::stdin().lock(), size_max)
 }
 
-fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
+/// Reads the value of a secret. On a terminal, prompts for one hidden line. Otherwise reads all of
+/// standard input, up to `size_max` bytes. Only a single line of text is changed: it loses its
+/// final line break.
+pub fn ask_secret_value(prompt: &str, size_max: usize) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    if let Some(input) = capture::input() {
+        return read_value(&mut input.as_bytes(), size_max);
+    }
+    if std::io::stdin().is_terminal() {
+        return Ok(Zeroizing::new(ask_secret_line(prompt)?.as_bytes().to_vec()));
+    }
+    read_value(&mut std::io::stdin().lock(), size_max)
+}
+
+fn read_value(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    let bytes = read_all(input, size_max)?;
+    match single_line(&bytes) {
+        Some(line) => Ok(Zeroizing::new(require_non_empty(line)?.as_bytes().to_vec())),
+        None => Ok(bytes),
+    }
+}
+
+/// Returns the line without its line break and byte order mark, if `bytes` is one line of text.
+fn single_line(bytes: &[u8]) -> Option<Zeroizing<String>> {
+    let text = Zeroizing::new(match bytes {
+        // PowerShell writes UTF-16. A random key may begin with the same mark, but will not go on
+        // with ASCII characters.
+        [0xff, 0xfe, _, ..] | [0xfe, 0xff, _, ..] => {
+            decode(bytes).ok().filter(|text| text.is_ascii())?.into_owned()
+        }
+        _ => str::from_utf8(bytes).ok()?.to_owned(),
+    });
+
+    let line = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let line = line.strip_suffix("\r\n").or_else(|| line.strip_suffix('\n')).unwrap_or(line);
+    if line.chars().any(|character| character.is_control() && character != '\t') {
+        return None;
+    }
+    Some(Zeroizing::new(line.to_owned()))
+}
+
+fn read_all(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     // The buffer is never reallocated, so no copy of the secret is left behind in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(size_max + 2));
     let limit = u64::try_from(size_max + 1).unwrap_or(u64::MAX);
     input.take(limit).read_to_end(&mut bytes)?;
     if bytes.len() > size_max {
-        return Err(CommandError::user(format!("the input is longer than {size_max} bytes")));
+        return Err(CommandError::user(format!("the input is longer than {size_max} bytes"))
+            .with_hint("check that you have passed the right file"));
     }
+    Ok(bytes)
+}
 
+fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
+    let bytes = read_all(input, size_max)?;
     let text = decode(&bytes)
         .map_err(|error| CommandError::user(format!("the input is not valid text: {error}")))?;
     let text = Zeroizing::new(text.into_owned());
@@ -355,6 +400,29 @@ mod tests {
         let utf16 = [0xff, 0xfe, b'a', 0, b'\r', 0, b'\n', 0];
         assert_eq!(read_text(&mut utf16.as_slice(), 8).unwrap().as_str(), "a");
         assert!(read_text(&mut [0xc3, 0x28].as_slice(), 8).is_err());
+    }
+
+    #[test]
+    fn secret_value_is_kept_byte_for_byte_unless_it_is_one_line() {
+        let read = |mut input: &[u8]| read_value(&mut input, 12).map(|value| value.to_vec());
+        let lines = [&b"a\nb\n"[..], b"a\r\nb\r\n", b"a\n\n", b"\na", b"\xef\xbb\xbfa\nb\n"];
+        let binary = [&b"\xc3\x28\n"[..], b"a\0b\0", b"\0\n", b"\x01a\n", b"\xff\xfe\x12\x34"];
+        for input in lines.into_iter().chain(binary) {
+            assert_eq!(read(input).unwrap(), input);
+        }
+
+        for (input, expected) in [
+            (&b"a"[..], "a"),
+            (b" a\t\n", " a\t"),
+            (b"\xef\xbb\xbfa\r\n", "a"),
+            (b"\xff\xfea\0\r\0\n\0", "a"),
+            ("\u{2764}\u{fe0f}\n".as_bytes(), "\u{2764}\u{fe0f}"),
+        ] {
+            assert_eq!(read(input).unwrap(), expected.as_bytes());
+        }
+        for input in [&b""[..], b"\n", b"1234567890123"] {
+            assert!(read(input).is_err(), "{input:?}");
+        }
     }
 
     #[test]

@@ -164,7 +164,9 @@ impl Targets {
         }
 
         let note = format!("the URL of the notification target {name}");
-        let record = SecretRecord { note, ..SecretRecord::default() };
+        let select = fields::secret(secret.as_str()).select().get(&self.document);
+        let record =
+            SecretRecord { select: select.unwrap_or_default(), note, ..SecretRecord::default() };
         let store_url = secrets::encrypted_change(
             session,
             &self.connection,

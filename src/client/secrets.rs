@@ -50,15 +50,15 @@ pub(crate) fn store_record_change(name: &Name, record: &SecretRecord) -> FieldCh
     fields::secret(name.as_str()).set(record)
 }
 
-/// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if
-/// some member or recovery key could decrypt the value.
-pub(crate) async fn with_encrypted_value(
+/// Returns `record` with the encrypted result of `content` as its only value. `content` is only
+/// called if some member or recovery key could decrypt the value.
+pub(crate) async fn with_encrypted_value<Content: AsRef<[u8]>>(
     session: &Session,
     connection: &Connection,
     document: &Value,
     name: &Name,
     mut record: SecretRecord,
-    text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
+    content: impl FnOnce() -> Result<Content, CommandError>,
 ) -> Result<SecretRecord, CommandError> {
     let members = connection.client.members().await?;
     let recipient_members = member_recipients(&members, name, &record.select);
@@ -76,10 +76,10 @@ pub(crate) async fn with_encrypted_value(
         session.note("no member can read the secret yet; only the recovery key can decrypt it");
     }
 
-    let text = text()?;
+    let content = content()?;
     let random_error = |error| CommandError::from_error_chain(ErrorKind::User, &error);
     let seed = zeroize::Zeroizing::new(clock::random_bytes::<32>().map_err(random_error)?);
-    let value = seal(&text, recipient_members, &recovery, wall_clock(), &seed)
+    let value = seal(content, recipient_members, &recovery, wall_clock(), &seed)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let id = clock::random_id().map_err(random_error)?;
     record.values = [(id, value)].into();
@@ -203,8 +203,9 @@ pub(crate) async fn decrypt_and_audit(
     document: &Value,
     name: &str,
     unreadable: impl FnOnce(&str) -> CommandError,
-) -> Result<zeroize::Zeroizing<String>, CommandError> {
-    let value = decryptor(session, document, connection.status.cluster_id)?(name);
+) -> Result<zeroize::Zeroizing<Vec<u8>>, CommandError> {
+    let vault = open_vault(session, document, connection.status.cluster_id)?;
+    let value = vault.decrypt_bytes(&vault.records(), name);
     if !session.dry_run {
         let reason = value.as_ref().err().map(ToString::to_string);
         record_read(session, connection, name, reason.as_deref()).await;
@@ -234,6 +235,16 @@ pub(crate) fn decryptor(
     document: &Value,
     cluster: ClusterId,
 ) -> Result<SecretLookup, CommandError> {
+    Ok(open_vault(session, document, cluster)?.secret_lookup())
+}
+
+/// Returns the secrets of `document` in a vault that has the member key and the recovery key from
+/// the home directory.
+fn open_vault(
+    session: &Session,
+    document: &Value,
+    cluster: ClusterId,
+) -> Result<Arc<Vault>, CommandError> {
     let home = Home::new(&session.home);
     let failed =
         |error: &dyn std::error::Error| CommandError::from_error_chain(ErrorKind::User, error);
@@ -244,7 +255,7 @@ pub(crate) fn decryptor(
     let decryptors = member.into_iter().chain(recovery.map(Decryptor::Recovery));
     let vault = Arc::new(Vault::new(decryptors.collect()));
     vault.replace(Arc::new(records(document)));
-    Ok(vault.secret_lookup())
+    Ok(vault)
 }
 
 /// Returns whether a deploy has created the secret, to store the values of a service or the key of

@@ -41,6 +41,9 @@ pub enum SecretReadError {
     /// This machine is a recipient, but the decryption has failed.
     #[error("it cannot be decrypted: {0}")]
     Broken(SealError),
+    /// The value is binary, but is used where only text is possible.
+    #[error("it is binary data, which can only be mounted as a file")]
+    Binary,
 }
 
 /// Why encryption or decryption has failed. The error never reveals anything about the content.
@@ -245,14 +248,20 @@ impl Decryptor {
     }
 }
 
-/// Encrypts `text` as a secret value that `members` and the `recovery` keys can decrypt. Use a new
+/// Returns the value of a secret as text, or `None` if it is binary. Text is UTF-8 without zero
+/// bytes, so that it fits into an environment variable.
+pub fn as_text(value: &[u8]) -> Option<&str> {
+    str::from_utf8(value).ok().filter(|text| !text.contains('\0'))
+}
+
+/// Encrypts `content` as a secret value that `members` and the `recovery` keys can decrypt. Use a new
 /// random `seed` for each call.
 ///
 /// # Errors
 ///
 /// Fails if there is no recipient, or if a recipient's key is weak.
 pub fn seal(
-    text: &str,
+    content: impl AsRef<[u8]>,
     members: impl IntoIterator<Item = NodeId>,
     recovery: &[AgeRecipient],
     now: Timestamp,
@@ -260,7 +269,7 @@ pub fn seal(
 ) -> Result<EncryptedValue, SealError> {
     let mut random = SeededBytes::new(seed);
     let key = AgeIdentity::from_seed(&random.next());
-    let sealed = age::seal(text.as_bytes(), &[key.recipient()], &random.next())?;
+    let sealed = age::seal(content.as_ref(), &[key.recipient()], &random.next())?;
 
     let mut keys = BTreeMap::new();
     for node in members {

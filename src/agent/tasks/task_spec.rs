@@ -12,6 +12,7 @@ use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskDirectory;
+use raptor_store::secrets::as_text;
 use raptor_sys::files::{FileError, create_directory, write_atomic};
 use raptor_sys::memory_directory;
 use raptor_sys::sync::lock;
@@ -286,10 +287,12 @@ impl TaskPreparer {
         }
         self.create_private_directory(&directory)?;
         for (name, mount) in service.secret_files() {
-            let mut content = self.secret(id.app(), &mount.secret)?.into_bytes();
-            if mount.is_base64 {
+            let content = self.vault.decrypt_bytes_for_app(id.app(), &mount.secret);
+            let mut content = content.map_err(SecretsError::Vault)?;
+            // A deploy encodes a binary file, but `secret rotate` stores it as it is.
+            if mount.is_base64 && as_text(&content).is_some() {
                 let decoded = data_encoding::BASE64.decode(&content);
-                content = decoded
+                *content = decoded
                     .map_err(|_| SecretsError::NotBase64 { secret: mount.secret.clone() })?;
             }
             let path = directory.join(&name);

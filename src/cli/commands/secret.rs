@@ -7,11 +7,13 @@ use raptor_client::connect::agent;
 use raptor_client::error::CommandError;
 use raptor_client::machines::pool::{Pool, spare_hosts};
 use raptor_client::secrets::recovery::{self, LocalRecoveryKeys, NewKeyPlan, RecoveryKey};
-use raptor_client::secrets::values::{self, ReadPlan, Rotation, SecretChanged, SecretRow, SetPlan};
+use raptor_client::secrets::values::{
+    self, ReadPlan, Rotation, SecretChanged, SecretRow, SetOptions, SetPlan,
+};
 use raptor_client::{display, secrets};
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
-use raptor_model::{Name, SecretRecord, Selector};
-use raptor_store::secrets::VALUE_SIZE_MAX;
+use raptor_model::{Name, Selector};
+use raptor_store::secrets::{VALUE_SIZE_MAX, as_text};
 use raptor_sys::clock::wall_clock;
 use zeroize::Zeroizing;
 
@@ -41,8 +43,10 @@ use crate::cli::terminal;
 pub enum SecretCommand {
     /// Store a secret, reading its value from standard input or a prompt
     ///
-    /// If the secret already exists, this command also replaces its selector and its note. To
-    /// change only the value, use `raptor secret rotate`.
+    /// A single line of text is stored without its final newline. Several lines and binary data are
+    /// stored byte for byte. A value can be at most 64 KiB.
+    ///
+    /// An existing secret keeps its selector and its note, unless you give new ones.
     #[command(after_long_help = "Examples:
   raptor secret set hetzner < token.txt            Read the value from a file
   raptor secret set do-token --select zone=home    Let only members with this label read it")]
@@ -54,7 +58,7 @@ pub enum SecretCommand {
     /// Print the value of a secret
     ///
     /// Run this command as root on a member that may read the secret, or on any host that has the
-    /// recovery key.
+    /// recovery key. A file or a pipe gets exactly the stored bytes, without an added newline.
     #[command(after_long_help = "Examples:
   raptor secret get db-password
   DB_PASSWORD=$(raptor secret get db-password) ./my-program
@@ -106,13 +110,13 @@ pub struct SecretSetArguments {
     pub name: Name,
 
     /// Let only the full members that match this comma-separated list of `KEY=VALUE` or
-    /// `KEY!=VALUE` read the secret [default: all full members]
+    /// `KEY!=VALUE` read the secret [default: the current selector, or all full members]
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 
     /// Description of what the secret is for
-    #[arg(long, value_name = "TEXT", default_value = "")]
-    pub note: String,
+    #[arg(long, value_name = "TEXT")]
+    pub note: Option<String>,
 }
 
 impl Report for SetPlan {
@@ -156,12 +160,9 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             })
         }
         SecretCommand::Set(SecretSetArguments { name, select, note }) => {
-            let record = SecretRecord {
-                select: select.unwrap_or_default(),
-                note,
-                ..SecretRecord::default()
-            };
-            values::set(globals, connection, name, record, ask_value).await?.into()
+            values::set(globals, connection, name, SetOptions { select, note }, ask_value)
+                .await?
+                .into()
         }
         SecretCommand::Rotate { name } if name.as_str() == POOL_SSH_KEY_SECRET => {
             spare_hosts::rotate_key(Pool::read(globals, &connection.client).await?).into()
@@ -185,19 +186,21 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
     })
 }
 
-fn ask_value(name: &Name) -> Result<Zeroizing<String>, CommandError> {
-    terminal::ask_secret_text(&format!("value of {name}: "), VALUE_SIZE_MAX)
+fn ask_value(name: &Name) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    terminal::ask_secret_value(&format!("value of {name}: "), VALUE_SIZE_MAX)
 }
 
-fn print_value(value: &str) -> Result<(), CommandError> {
-    if std::io::stdout().is_terminal() {
-        print(value)?;
-    } else {
-        output::print_raw(value)?;
+fn print_value(value: &[u8]) -> Result<(), CommandError> {
+    if !std::io::stdout().is_terminal() {
+        return output::print_bytes(value);
     }
 
-    // Adding a line break is harmless, because `$(...)` strips it.
-    if value.ends_with('\n') { Ok(()) } else { print("\n") }
+    let text = as_text(value).ok_or_else(|| {
+        CommandError::user("the secret is binary, and cannot be shown on a terminal")
+            .with_hint("redirect the output to a file")
+    })?;
+    print(text)?;
+    if text.ends_with('\n') { Ok(()) } else { print("\n") }
 }
 
 impl Report for Vec<SecretRow> {

@@ -6,13 +6,13 @@ use raptor_machines::cluster_key::{self, CLUSTER_SSH_KEY_SECRET};
 use raptor_model::secret::{INTERNAL_SECRETS, POOL_SSH_KEY_SECRET, SecretAccessError};
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+    FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Timestamp,
 };
 use raptor_store::document::{
     APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
     VOLUME_HISTORIES_SECTION,
 };
-use raptor_store::secrets::BACKUP_MAC_KEY_SECRET;
+use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, as_text};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
@@ -38,7 +38,27 @@ const SECTIONS: [&str; 6] = [
 ];
 
 /// A callback that asks the user for the value of the named secret. A dry run does not call it.
-pub type AskValue = fn(&Name) -> Result<Zeroizing<String>, CommandError>;
+pub type AskValue = fn(&Name) -> Result<Zeroizing<Vec<u8>>, CommandError>;
+
+/// What `raptor secret set` changes besides the value. An existing secret keeps whatever is `None`.
+#[derive(Debug, Default)]
+pub struct SetOptions {
+    /// The selector of the members that may read the secret.
+    pub select: Option<Selector>,
+    /// The description of the secret.
+    pub note: Option<String>,
+}
+
+impl SetOptions {
+    /// Returns the record, without values, that replaces `known`.
+    fn apply_to(self, known: &SecretRecord) -> SecretRecord {
+        SecretRecord {
+            select: self.select.unwrap_or_else(|| known.select.clone()),
+            note: self.note.unwrap_or_else(|| known.note.clone()),
+            ..SecretRecord::default()
+        }
+    }
+}
 
 /// One row of `raptor secret ls`, which describes a secret without its value.
 #[derive(Debug, Serialize)]
@@ -129,7 +149,7 @@ pub async fn get(
     session: &Session,
     connection: Connection,
     name: Name,
-) -> Result<PlannedChange<'_, ReadPlan, Zeroizing<String>>, CommandError> {
+) -> Result<PlannedChange<'_, ReadPlan, Zeroizing<Vec<u8>>>, CommandError> {
     let document = connection.client.sections(&[SECRETS_SECTION]).await?;
     let records = secrets::records(&document);
     if !records.contains_key(&name) {
@@ -147,7 +167,7 @@ pub async fn get(
     }))
 }
 
-/// Plans to store a secret with the selector and the note of `record`.
+/// Plans to store a secret.
 ///
 /// # Errors
 ///
@@ -156,7 +176,7 @@ pub async fn set(
     session: &Session,
     connection: Connection,
     name: Name,
-    record: SecretRecord,
+    options: SetOptions,
     ask: AskValue,
 ) -> Result<PlannedChange<'_, SetPlan, SecretChanged>, CommandError> {
     check_settable(&name)?;
@@ -167,7 +187,7 @@ pub async fn set(
         ));
         return Err(error.with_hint("change the app's Compose file, and run `raptor deploy`"));
     }
-    if record.select.keys().any(|key| key == "status") {
+    if options.select.iter().flat_map(Selector::keys).any(|key| key == "status") {
         return Err(CommandError::usage(
             "--select cannot use the status, because it changes: select by name or label",
         ));
@@ -175,6 +195,7 @@ pub async fn set(
 
     let records = secrets::records(&document);
     let Some(known) = records.get(&name) else {
+        let record = options.apply_to(&SecretRecord::default());
         return Ok(replace_value(session, connection, document, name, record, Update::Create, ask));
     };
 
@@ -188,13 +209,8 @@ pub async fn set(
             "deploy the app with the new value, or run `raptor secret rotate {name}`"
         )));
     }
-    if record.select.is_empty() && !known.select.is_empty() {
-        session.alert(&format!(
-            "warning: {name} is limited to {}, but all full members can read the new value; \
-             `raptor secret rotate` keeps the selector",
-            known.select
-        ));
-    }
+
+    let record = options.apply_to(known);
     Ok(replace_value(session, connection, document, name, record, Update::Replace, ask))
 }
 
@@ -260,7 +276,7 @@ async fn encrypt_again(
     let app = record.app().unwrap_or_default().to_owned();
     let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
     let text = || {
-        text.map(Into::into)
+        text.map(Zeroizing::new)
             .ok_or_else(|| CommandError::user(format!("this member cannot read {name}")))
     };
     let record =
@@ -373,18 +389,24 @@ fn replace_value(
     PlannedChange::new(plan, async move {
         // The connected member may be a stolen one, which is cut off and does not know why.
         warn_if_cut_off(session, &connection);
-        let old = secrets::decryptor(session, &document, connection.status.cluster_id)
+        let old = secrets::open_vault(session, &document, connection.status.cluster_id)
             .ok()
-            .and_then(|open| open(name.as_str()).ok());
+            .and_then(|vault| vault.decrypt_bytes(&vault.records(), name.as_str()).ok());
 
         let mut is_same = false;
         let ask = || {
-            let text = ask(&name)?;
-            is_same = old.as_ref() == Some(&text);
-            if is_quoted(&text) {
-                session.note("the value is in quotes, which are stored as part of the secret");
+            let value = ask(&name)?;
+            is_same = old.as_ref() == Some(&value);
+            match as_text(&value) {
+                Some(text) if is_quoted(text) => {
+                    session.note("the value is in quotes, which are stored as part of the secret");
+                }
+                Some(_) => {}
+                None => {
+                    session.note("the value is binary, so services can only mount it as a file");
+                }
             }
-            Ok(text)
+            Ok(value)
         };
         let mut record =
             secrets::with_encrypted_value(session, &connection, &document, &name, record, ask)
@@ -464,4 +486,21 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
         });
     }
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_value_keeps_the_selector_and_the_note_unless_they_are_given() {
+        let select = "zone=home".parse().unwrap();
+        let known = SecretRecord { select, note: "old".to_owned(), ..SecretRecord::default() };
+        assert_eq!(SetOptions::default().apply_to(&known), known);
+
+        let options = SetOptions { select: "zone=work".parse().ok(), note: Some(String::new()) };
+        let record = options.apply_to(&known);
+        assert_eq!(record.select.to_string(), "zone=work");
+        assert_eq!(record.note, "");
+    }
 }

@@ -263,8 +263,9 @@ async fn read_key(
     name: &str,
 ) -> Result<AgeIdentity, CommandError> {
     let unreadable = |reason: &str| CommandError::user(format!("the secret {name:?}: {reason}"));
-    let text = secrets::decrypt_and_audit(session, connection, document, name, unreadable).await?;
-    AgeIdentity::parse_key_file(&text).map_err(|_| {
+    let value = secrets::decrypt_and_audit(session, connection, document, name, unreadable).await?;
+    let key = str::from_utf8(&value).ok().and_then(|text| AgeIdentity::parse_key_file(text).ok());
+    key.ok_or_else(|| {
         CommandError::user(format!("the secret {name:?} is not a key for artefacts"))
             .with_hint("choose another name: raptor creates the secret")
     })

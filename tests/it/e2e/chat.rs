@@ -127,7 +127,7 @@ fn commands_record_what_operators_do_without_arguments_or_values() {
     sandbox.spawn(2);
     let raptor = |words: &[&str]| sandbox.raptor_at("local-1", words);
     raptor(&["secret", "set", "token"]).stdin("hidden-1").success();
-    raptor(&["secret", "get", "token"]).success().stdout_is("hidden-1\n");
+    raptor(&["secret", "get", "token"]).success().stdout_is("hidden-1");
     raptor(&["secret", "rm", "token", "--dry-run"]).success();
     raptor(&["chat", "--dry-run", "hidden-2"]).success();
     raptor(&["exec", "--dry-run", "--", "date"]).success();

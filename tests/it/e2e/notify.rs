@@ -85,7 +85,7 @@ fn target_leaves_a_foreign_secret_alone_and_a_mute_is_visible() {
         .run()
         .status(1)
         .stderr_contains("in use");
-    sandbox.raptor(["secret", "get", "notify-team"]).success().stdout_is("mine\n");
+    sandbox.raptor(["secret", "get", "notify-team"]).success().stdout_is("mine");
 
     sandbox.raptor(["notify", "mute", "2h"]).success();
     assert!(warnings(&sandbox).contains("notifications are muted until"));

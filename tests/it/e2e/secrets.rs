@@ -9,6 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::cloud::faults::Weather;
 use crate::cloud::{Dialect, Stub, TOKEN};
+use crate::e2e::services::Shop;
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
@@ -56,13 +57,13 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
     assert_eq!(row(&sandbox, "token")["recoverable"], true);
     // The operator who has the recovery key can read the secret, and so can a command on a member.
     let get = ["secret", "get", "token"];
-    sandbox.raptor(get).success().stdout_is(&format!("{secret}\n"));
+    sandbox.raptor(get).success().stdout_is(secret);
     let member = sandbox.machine("local-2").display().to_string();
     let read = wait_until(LIMIT, "the secret at local-2", || {
         let run = sandbox.raptor(["--home", &member]).args(get).run();
         if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
     });
-    read.stdout_is(&format!("{secret}\n"));
+    read.stdout_is(secret);
     let labelled = ["spawn", "--label", "zone=home"];
     sandbox.raptor(labelled).success();
     wait_for_row(
@@ -154,8 +155,11 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
     sandbox.raptor(["compute", "check", "rented"]).success();
     // The token is not stored unencrypted in any file, yet the agent can use it for a rule.
     assert_eq!(files_with(&sandbox, TOKEN), Vec::<String>::new());
-    let widened = sandbox.raptor(["secret", "set", "cloud"]).stdin(TOKEN).success();
-    widened.stderr_contains("all full members can read the new value");
+    sandbox.raptor(["secret", "set", "cloud"]).stdin(TOKEN).success();
+    assert_eq!(row(&sandbox, "cloud")["holders"], json!(["local-1"]));
+    // Either member may be the one that rents the machine.
+    let set = ["secret", "set", "cloud", "--select", "local-1,local-2"];
+    sandbox.raptor(set).stdin(TOKEN).success();
     let rule = ["rule", "add", "r", "--min", "1", "--max", "9", "--compute-type", "rented"];
     sandbox.raptor(rule).success();
     let wait_for_rented_machine = |sandbox: &Sandbox| {
@@ -169,6 +173,36 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
     sandbox.raptor(["config", "set", "fleet.paused", "true"]).success();
     let violations = stub.world().violations.clone();
     assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn binary_and_multi_line_secrets_reach_a_task_and_a_file_unchanged() {
+    let shop = Shop::new(1);
+    let sandbox = &shop.sandbox;
+    let secrets = [
+        ("binary", (0..=u8::MAX).rev().chain([b'\n']).collect()),
+        ("lines", b"first\r\nsecond\n".to_vec()),
+    ];
+    for (name, value) in &secrets {
+        sandbox.raptor(["secret", "set", name]).stdin(value.clone()).success();
+    }
+    let mounts = "    secrets: [binary, lines]
+secrets: {binary: {external: true}, lines: {external: true}}
+";
+    shop.write_web("hello", 1, mounts);
+    shop.deploy(&[]).success();
+
+    for (name, value) in &secrets {
+        let compare = format!(r#"cmp - "$CREDENTIALS_DIRECTORY/{name}""#);
+        let exec = ["service", "exec", "-T", "shop/web", "sh", "-c", &compare];
+        sandbox.raptor(exec).stdin(value.clone()).success();
+
+        let file = sandbox.path().join(name);
+        let get = ["-c", r#""$0" secret get "$1" > "$2""#, env!("CARGO_BIN_EXE_raptor"), name];
+        sandbox.program("sh").args(get).arg(&file).success();
+        assert_eq!(fs::read(file).unwrap(), *value);
+    }
 }
 
 #[test]

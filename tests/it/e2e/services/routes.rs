@@ -63,7 +63,7 @@ fn certificate_does_not_overwrite_a_secret_with_its_name() {
     shop.deploy(&[]).success();
     let error = wait_for_field("error");
     assert!(error.contains("`raptor secret rm tls-shop-test`"), "{error}");
-    raptor(&["secret", "get", "tls-shop-test"]).success().stdout_is("mine\n");
+    raptor(&["secret", "get", "tls-shop-test"]).success().stdout_is("mine");
 
     raptor(&["secret", "rm", "tls-shop-test"]).success();
     wait_for_field("expires_at");

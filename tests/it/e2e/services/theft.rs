@@ -204,7 +204,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
         2,
         "the old key is kept"
     );
-    sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first\n");
+    sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first");
 
     change_what_the_thief_knows(&shop, more);
     as_thief(sandbox, &["config", "set", "user.word", "third"]).run();
