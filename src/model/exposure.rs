@@ -105,6 +105,16 @@ impl MemberNetwork {
             || self.mesh.contains(&address)
     }
 
+    /// Returns whether the member seems to be at a provider, where other customers may have private
+    /// addresses too. That is so if it has a public address, or if all its IPv4 addresses are from
+    /// a carrier-grade NAT.
+    pub fn may_have_foreign_neighbours(&self) -> bool {
+        let own = self.addresses.difference(&self.mesh);
+        let mut ipv4 = own.filter(|address| address.is_ipv4() && !address.is_loopback()).peekable();
+        self.public_addresses().next().is_some()
+            || (ipv4.peek().is_some() && ipv4.all(|address| is_carrier_grade_nat(*address)))
+    }
+
     /// Returns the member's addresses that are routable on the internet.
     pub fn public_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.difference(&self.mesh).copied().filter(|address| is_public(*address))
@@ -165,16 +175,20 @@ impl RouteAccess {
 pub fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
-            let [first, second, ..] = address.octets();
-            let is_shared = first == 100 && (64..128).contains(&second);
             !address.is_private()
                 && !address.is_loopback()
                 && !address.is_link_local()
-                && !is_shared
+                && !is_carrier_grade_nat(address.into())
         }
         // Global unicast.
         IpAddr::V6(address) => address.segments()[0] & 0xe000 == 0x2000,
     }
+}
+
+/// Returns whether `address` is in 100.64.0.0/10, which providers share between customers (RFC
+/// 6598).
+fn is_carrier_grade_nat(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if matches!(address.octets(), [100, 64..128, ..]))
 }
 
 /// A group of a service's ports that several members open with the same address and scope.

@@ -69,9 +69,29 @@ impl<'a> ExposureContext<'a> {
             (_, Some(scope)) => scope,
             (None, None) if network.is_local => Scope::Loopback,
             _ if has_public_host || is_agreed => Scope::Public,
-            _ => return Some(PortReach { scope: Scope::Private, lacks_consent: true }),
+            _ => {
+                return Some(PortReach {
+                    scope: self.scope_without_consent(port),
+                    lacks_consent: true,
+                });
+            }
         };
         Some(PortReach { scope, lacks_consent: false })
+    }
+
+    /// Returns who may connect to `port` until a user opens it to the internet.
+    ///
+    /// At a provider, a private address may belong to another customer. Docker Compose would not
+    /// open the port on a member that does not run the service, so nobody expects it there. A
+    /// private host name, or an address in the Compose file, says that the port is for that network.
+    fn scope_without_consent(&self, port: &PublishedPort) -> Scope {
+        let has_address = port.host_ip.is_some_and(|address| !address.is_unspecified());
+        let is_expected = self.runs_service || has_address || host(port).is_some();
+        if !is_expected && self.network.may_have_foreign_neighbours() {
+            Scope::Mesh
+        } else {
+            Scope::Private
+        }
     }
 
     /// Returns the known public addresses at which clients reach the socket of `port`.
@@ -299,7 +319,11 @@ pub fn plan_exposure(
                     site.runs_service && !(is_public && (!is_plain || old_ports.contains(port)));
                 let is_asked = !is_expected && is_public && (is_plain || can_ask);
                 if is_asked {
-                    asked.push((site, port));
+                    // One question covers all members, whatever scope the port has there now.
+                    asked.push((
+                        ExposureContext { network, consent: None, runs_service: true },
+                        port,
+                    ));
                 }
                 if is_asked || (is_expected && is_plain) {
                     consent.ports.insert(label(port));

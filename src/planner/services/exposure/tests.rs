@@ -131,6 +131,26 @@ fn later_member_stays_closed_even_if_the_service_moves_there() {
 }
 
 #[test]
+fn member_at_a_provider_keeps_its_neighbours_from_a_service_that_runs_elsewhere() {
+    let mut world = World::new(json!({"published": 5432}));
+    assert_eq!(world.deploy(true), NONE);
+    world.join("pi", "192.168.1.3");
+    world.join("pi", "100.64.0.3");
+    world.join("shared", "100.64.0.4");
+    world.join("vps", "10.0.0.5");
+    world.join("vps", "203.0.113.5");
+    assert_eq!(
+        world.lines(),
+        [
+            "5432/tcp on shared: mesh only",
+            "5432/tcp on vps (203.0.113.5): mesh only",
+            "5432/tcp on pi: private networks only",
+            "5432/tcp on nas: open to all",
+        ]
+    );
+}
+
+#[test]
 fn private_host_name_needs_consent_everywhere_and_a_public_one_nowhere() {
     let mut world = World::new(json!({"http": {"host": "admin.home.arpa", "https": true}}));
     assert_eq!(world.deploy(true), NONE);

@@ -119,6 +119,8 @@ fn ports_stay_closed_on_a_new_public_address_until_the_operator_consents() {
         Ok::<_, String>(())
     });
     wait_for_ports(other, STRANGER, PUBLIC, "");
+    // The neighbour may now be another customer of the provider.
+    wait_for_ports(other, neighbour, vps_address, "80/tcp 8083/tcp");
     // Connect to the private address, as if through a cloud provider's NAT.
     wait_for_ports(other, STRANGER, vps_address, "");
     wait_until(WORK_LIMIT, "the question in the plan", || {
