@@ -14,7 +14,9 @@ use std::time::Duration;
 use raptor_agent::net::tcp_forward::copy_bidirectional;
 use raptor_api::ClientError;
 use raptor_client::error::{CommandError, format_distinct_causes};
-use raptor_sys::task::spawn;
+use raptor_sys::sockets::is_connection_of;
+use raptor_sys::task::{spawn, spawn_blocking};
+use rustix::process::geteuid;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -38,18 +40,28 @@ pub struct LocalListener {
     /// The address that the listener is bound to, including the port that the system chose for
     /// port 0.
     pub local: SocketAddr,
+    /// The users whose connections are accepted, or `None` if anybody may connect.
+    users: Option<Arc<[u32]>>,
 }
 
 impl LocalListener {
-    /// Binds to `wanted`, and warns the user if other hosts can reach that address.
+    /// Binds to `wanted`, and warns the user if other hosts can reach that address. A port on
+    /// loopback accepts only this user and root, because it leads into the cluster with this user's
+    /// rights.
     pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CommandError> {
         let listener =
             TcpListener::bind(wanted).await.map_err(|error| listen_error(wanted, &error))?;
         let local = listener.local_addr().map_err(|error| listen_error(wanted, &error))?;
-        if !local.ip().is_loopback() {
-            globals.note(&format!("{local} is open to everybody who can reach this computer"));
+        if local.ip().is_loopback() {
+            return Ok(Self { listener, local, users: Some(own_users()) });
         }
-        Ok(Self { listener, local })
+        globals.note(&format!("{local} is open to everybody who can reach this computer"));
+        Ok(Self { listener, local, users: None })
+    }
+
+    /// Accepts the connections of all users. The caller must make them log in.
+    pub fn accept_all_users(&mut self) {
+        self.users = None;
     }
 
     /// Calls `serve` for each connection on its own task, until the process exits.
@@ -61,12 +73,15 @@ impl LocalListener {
         loop {
             let permit = Arc::clone(&permits).acquire_owned().await;
             match self.listener.accept().await {
-                Ok((socket, _)) => {
+                Ok((socket, client)) => {
                     // Send small packets immediately, because the connection may be interactive.
                     let _ = socket.set_nodelay(true);
+                    let admission = admits(self.users.clone(), client, self.local);
                     let serving = serve(socket);
                     spawn(async move {
-                        serving.await;
+                        if admission.await {
+                            serving.await;
+                        }
                         drop(permit);
                     });
                 }
@@ -80,6 +95,28 @@ impl LocalListener {
             }
         }
     }
+}
+
+/// Returns the ids of root and of the user who runs this command, even through `sudo`.
+fn own_users() -> Arc<[u32]> {
+    let user = geteuid();
+    let sudo_user = std::env::var("SUDO_UID").ok().filter(|_| user.is_root());
+    let sudo_user = sudo_user.and_then(|id| id.parse().ok());
+    [0, user.as_raw()].into_iter().chain(sudo_user).collect()
+}
+
+/// Returns whether one of `users` has opened the connection from `client` to `local`. Tells the
+/// user if not.
+async fn admits(users: Option<Arc<[u32]>>, client: SocketAddr, local: SocketAddr) -> bool {
+    let Some(users) = users else { return true };
+    let checked = spawn_blocking(move || is_connection_of(&users, client, local)).await;
+    let reason = match checked.map_err(io::Error::other).flatten() {
+        Ok(true) => return true,
+        Ok(false) => "it is from another user, or is already closed".to_owned(),
+        Err(error) => format!("cannot run lsof to find its user: {error}"),
+    };
+    print_stderr_line(&format!("{local}: rejected a connection: {reason}"));
+    false
 }
 
 fn listen_error(wanted: SocketAddr, error: &io::Error) -> CommandError {

@@ -33,7 +33,8 @@ use crate::cli::tunnel::{
 /// members that have no direct connection to you. Each connection arrives on the member's loopback
 /// or mesh address. You do not need root.
 ///
-/// raptor prints a line for each forwarded port, and runs until you press Ctrl-C.
+/// raptor prints a line for each forwarded port, and runs until you press Ctrl-C. A port on
+/// loopback rejects other users of this computer, except root.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net forward 8080:web-1:80                   Reach port 80 of web-1 at 127.0.0.1:8080
@@ -133,7 +134,8 @@ const MESH_PREFIX: u8 = 0xfc;
 /// address. Let the proxy resolve host names, as `curl --socks5-hostname` does. The proxy rejects
 /// other destinations unless you pass `--direct`.
 ///
-/// You do not need root. The proxy runs until you press Ctrl-C.
+/// You do not need root. The proxy runs until you press Ctrl-C. Without `--login-file`, it rejects
+/// other users of this computer, except root.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor net proxy 1080                           Start the proxy on port 1080
@@ -193,7 +195,10 @@ pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> Comman
     let planned = ProxyAddress { cluster: cluster.clone(), local: wanted };
     let plan = async move { print_stream_item(&planned, globals.style()).map(|()| Outcome::ENDED) };
     Ok(Outcome::change_with_lazy_plan(plan, async move {
-        let listener = LocalListener::open(globals, wanted).await?;
+        let mut listener = LocalListener::open(globals, wanted).await?;
+        if login.is_some() {
+            listener.accept_all_users();
+        }
         print_stream_item(
             &ProxyAddress { cluster: cluster.clone(), local: listener.local },
             globals.style(),
