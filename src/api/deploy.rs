@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::gateway::ListenerError;
+use raptor_model::limits::{self, ReplicaLimitError};
 use raptor_model::service::Replicas;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, Name,
@@ -175,6 +176,37 @@ pub fn deploy_changes(
     }
     changes.extend(scale_changes(record, spec));
     (attempt, changes)
+}
+
+/// Checks the number of replicas that `change` asks for, if it sets one revision or the scale of
+/// one service.
+///
+/// A change that sets whole records is accepted, because that is how a backup is restored, with
+/// whatever revisions it has. The planner starts no tasks beyond the limits for those either.
+///
+/// # Errors
+///
+/// Fails if the change asks for too many replicas.
+pub fn check_replica_limits(change: &FieldChange) -> Result<(), ReplicaLimitError> {
+    let [section, _app, field, key] = change.path().keys() else { return Ok(()) };
+    if section != APPS_SECTION {
+        return Ok(());
+    }
+    let Some(json) = change.new_value() else { return Ok(()) };
+
+    // A value that cannot be parsed makes no tasks: its app counts as unreadable.
+    if field == "scale"
+        && let Ok(count) = serde_json::from_str(json.as_str())
+    {
+        return limits::check_replica_count(key, count);
+    }
+    if field == "revisions"
+        && let Ok(stored) = serde_json::from_str::<StoredSpec>(json.as_str())
+        && let Ok(spec) = stored.spec()
+    {
+        return limits::check_replicas(&spec.services);
+    }
+    Ok(())
 }
 
 /// Returns the changes that write the desired revision again, for a deploy that repeats it. Returns

@@ -1,6 +1,7 @@
 //! Reads `deploy`, `restart` and `scale`: a service's replicas, placement, restart policy and
 //! update policy.
 
+use raptor_model::limits::REPLICAS_MAX;
 use raptor_model::service::{
     Constraint, ConstraintSubject, FailureAction, Placement, Replicas, RestartCondition,
     RestartPolicy, Runtime, UpdateOrder, UpdatePolicy,
@@ -32,7 +33,7 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
         spec.restart = read_restart(node, diagnostics);
     }
     if let Some(node) = service.get("scale") {
-        spec.replicas = diagnostics.parse_number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = read_replicas(node, diagnostics);
     }
     read_machines(service, spec, diagnostics);
     let Some(map) = service.get("deploy").and_then(|node| diagnostics.parse_section(node, KEYS))
@@ -40,7 +41,7 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
         return;
     };
     if let Some(node) = map.get("replicas") {
-        spec.replicas = diagnostics.parse_number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = read_replicas(node, diagnostics);
     }
     let modes =
         [("replicated", false), ("replicated-job", false), ("global", true), ("global-job", true)];
@@ -66,6 +67,17 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
     }
     if let Some(node) = map.get("update_config") {
         spec.update = read_update(node, diagnostics);
+    }
+}
+
+/// Parses the value of `replicas` or `scale`.
+fn read_replicas(node: &Node, diagnostics: &mut Diagnostics) -> Replicas {
+    match node.text().and_then(|text| text.parse().ok()) {
+        Some(count) if count <= REPLICAS_MAX => Replicas::Count(count),
+        _ => {
+            let what = format!("a number of replicas from 0 to {REPLICAS_MAX}");
+            diagnostics.expected(node, &what).unwrap_or(Replicas::Unset)
+        }
     }
 }
 

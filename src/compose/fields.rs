@@ -92,7 +92,7 @@ impl Diagnostics {
     }
 
     /// Records the error "expected `what`, found ..." for `node`, and returns `None`.
-    fn expected<T>(&mut self, node: &Node, what: &str) -> Option<T> {
+    pub(super) fn expected<T>(&mut self, node: &Node, what: &str) -> Option<T> {
         let found = match &node.value {
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a map".to_owned(),

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use raptor_model::ServiceSpec;
 use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
+use raptor_model::{ServiceSpec, limits};
 
 use crate::dotenv::Variables;
 use crate::fields::{self, Diagnostics};
@@ -304,6 +304,15 @@ impl Reader<'_> {
     }
 
     fn check_replicas(&mut self, nodes: &Map) {
+        if let Err(error) = limits::check_replicas(&self.reading.app.services) {
+            let location = nodes.get(error.service()).map(|node| node.location).unwrap_or_default();
+            self.diagnostics.reject(
+                location,
+                error.to_string(),
+                "Lower `replicas`, or split the app",
+            );
+        }
+
         for (name, service) in &self.reading.app.services {
             let node = nodes.get(name).and_then(|node| node.get("container_name"));
             if let (Some(node), Replicas::Count(2..) | Replicas::Global) = (node, service.replicas)

@@ -4,6 +4,7 @@ mod compose_values;
 mod config;
 mod keys;
 mod kinds;
+mod limits;
 mod project;
 mod project_paths;
 mod published;

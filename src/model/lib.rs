@@ -64,6 +64,7 @@ pub mod job;
 pub mod json;
 pub mod label;
 pub mod lease;
+pub mod limits;
 pub mod machine;
 pub mod manifest;
 pub mod member;

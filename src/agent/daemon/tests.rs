@@ -364,6 +364,27 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
 }
 
 #[tokio::test]
+async fn write_that_asks_for_too_many_replicas_is_rejected() {
+    let machines = cluster(1).await;
+    let revision = |count: u32| {
+        json!({"name": "shop", "services": {"web": {"replicas": {"count": count}}}}).to_string()
+    };
+
+    for (path, value) in [
+        ("apps.shop.revisions.a", json!(revision(4_000_000_000))),
+        ("apps.shop.scale.web", json!(1001)),
+    ] {
+        let error = machines[0].set(path, value).await.unwrap_err();
+        assert!(
+            matches!(&error, AgentError::Invalid(why) if why.contains("at most 1000")),
+            "{error}"
+        );
+    }
+    assert_eq!(machines[0].document().await["apps"]["shop"], Value::Null);
+    machines[0].set("apps.shop.revisions.a", revision(1000)).await.unwrap();
+}
+
+#[tokio::test]
 async fn requests_get_the_same_responses_over_the_socket_the_mesh_and_in_the_process() {
     let machines = cluster(2).await;
     let node = machines[0].node;

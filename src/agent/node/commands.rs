@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::deploy::check_replica_limits;
 use raptor_api::error::format_error_chain;
 use raptor_api::{
     AgentError, AgentStatus, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo, TICKET_USES_MAX,
@@ -295,6 +296,10 @@ impl Core {
             if let Err(error) = FieldPath::from_keys(path.keys()) {
                 return send_reply(reply, Err(AgentError::Invalid(format!("{path}: {error}"))));
             }
+        }
+
+        if let Err(error) = request.changes.iter().try_for_each(check_replica_limits) {
+            return send_reply(reply, Err(AgentError::Invalid(error.to_string())));
         }
 
         let done = move |_: &mut Self, outcome| send_reply(reply, outcome);

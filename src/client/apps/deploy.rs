@@ -18,7 +18,7 @@ use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name, NodeId,
-    Progress, Revision, SecretRecords, Status,
+    Progress, Revision, SecretRecords, Status, limits,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -220,6 +220,11 @@ impl PreparedDeploy {
                     "choose a service from the Compose file",
                 )
             })?;
+        // With `only`, the other services come from a stored revision, which no reader has checked.
+        limits::check_replicas(&spec.services).map_err(|error| {
+            CommandError::user(error.to_string())
+                .with_hint("lower `replicas`, and deploy the whole app")
+        })?;
         exposure::reject_taken_port(&apps, old, &spec)?;
 
         let machines = machines(&document);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use raptor_model::limits::{REPLICAS_MAX, ReplicaLimitError, check_replicas};
 use raptor_model::service::{
     AppSpec, Dependency, DependencyCondition, FailureAction, HealthTest, Healthcheck,
     LifecycleCommand, Mount, MountSource, Placement, PublishedPort, Replicas, RestartCondition,
@@ -181,12 +182,14 @@ pub fn service_targets(
         dependents_by_service.entry(name).or_default().push(dependency);
     }
 
+    let excess = unaccepted_excess(app, spec);
     let mut targets = BTreeMap::new();
     for (name, service) in &spec.services {
         let dependents = dependents_by_service.get(name).map_or(&[][..], Vec::as_slice);
         let unnamed = unnamed_volumes(app, name, service);
+        let own_excess = excess.as_ref().filter(|excess| excess.service() == name);
         let target = ServiceTarget {
-            replicas: replicas(app, name, service),
+            replicas: if excess.is_some() { 0 } else { replicas(app, name, service) },
             is_global: service.replicas == Replicas::Global,
             needs_docker: matches!(service.runtime, Runtime::Docker { .. }),
             plugin: service.plugin.clone(),
@@ -211,10 +214,24 @@ pub fn service_targets(
             moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
+            defect: own_excess.map(ToString::to_string),
         };
         targets.insert(name.clone(), target);
     }
     targets
+}
+
+/// Returns how the stored revision `spec` exceeds the limits on replicas. Such a revision gets no
+/// tasks, and its deploy fails.
+///
+/// Returns `None` if the app has already become ready with the same excess, so that it keeps
+/// running.
+fn unaccepted_excess(app: &AppRecord, spec: &AppSpec) -> Option<ReplicaLimitError> {
+    let excess_of = |spec: &AppSpec| {
+        check_replicas(spec.services.iter().filter(|(name, _)| !is_pre_start(name))).err()
+    };
+    let last_good = app.observed.last_good.as_ref().and_then(|revision| app.spec(revision));
+    excess_of(spec).filter(|excess| last_good.and_then(excess_of).as_ref() != Some(excess))
 }
 
 /// Returns true if an old task of the service must stop before its successor starts.
@@ -280,7 +297,9 @@ fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
         Replicas::Count(count) => count,
         Replicas::Unset | Replicas::Global => 1,
     };
-    app.intent.scale.get(name).copied().unwrap_or(in_file)
+    // The planner allocates memory for each replica, so no stored number may exceed the limit.
+    let scaled = app.intent.scale.get(name).copied().filter(|count| *count <= REPLICAS_MAX);
+    scaled.unwrap_or(in_file.min(REPLICAS_MAX))
 }
 
 /// Returns a hash of everything that requires new tasks of the service `name` when it changes.
@@ -480,4 +499,43 @@ fn ready_timeout(check: &Healthcheck) -> Duration {
     let interval = check.interval_ms.unwrap_or(DEFAULT_CHECK_INTERVAL_MS);
     let start = check.start_period_ms.unwrap_or_default();
     Duration::from_millis(start.saturating_add(interval.saturating_mul(tries)).max(1_000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn app(services: &Value) -> AppSpec {
+        serde_json::from_value(json!({"name": "shop", "services": services})).unwrap()
+    }
+
+    fn targets(record: &AppRecord, spec: &AppSpec) -> BTreeMap<String, ServiceTarget> {
+        service_targets(record, spec, &|_| String::new())
+    }
+
+    #[test]
+    fn stored_revision_with_too_many_replicas_gets_no_tasks() {
+        let spec = app(&json!({"web": {"replicas": {"count": 4_000_000_000_u32}}}));
+        let web = &targets(&AppRecord::default(), &spec)["web"];
+        assert_eq!(web.replicas, 0);
+        assert!(web.defect.as_ref().unwrap().contains("at most 1000"));
+    }
+
+    #[test]
+    fn accepted_revision_with_too_many_replicas_keeps_running() {
+        let spec = app(&json!({"web": {"replicas": {"count": 1500}}}));
+        let mut record = AppRecord::default();
+        record.intent.revisions.insert(spec.revision(), spec.to_canonical_json().into());
+        record.observed.last_good = Some(spec.revision());
+
+        let web = &targets(&record, &spec)["web"];
+        assert_eq!((web.replicas, &web.defect), (1000, &None));
+    }
+
+    #[test]
+    fn stored_scale_above_the_limit_is_ignored() {
+        let mut record = AppRecord::default();
+        record.intent.scale.insert("web".to_owned(), 4_000_000_000);
+        assert_eq!(targets(&record, &app(&json!({"web": {}})))["web"].replicas, 1);
+    }
 }

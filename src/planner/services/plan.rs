@@ -232,6 +232,10 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     }
 
     let observed_runs = plan.job_runs.clone();
+    if let Some(failure) = failure::find_defect(view) {
+        return ServicePlan { steps: vec![failure], is_complete: false, is_settled: false, ..plan };
+    }
+
     let mut placer = Placer::new(view, members);
     let mut gate = FetchGate::new(view, members);
     let may_start = gate.may_start_tasks(&placer);

@@ -28,6 +28,20 @@ const START_TIME: Duration = Duration::from_secs(5);
 /// The time after which a service without a port or a health check is assumed to work.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
 
+/// Returns a [`Step::Fail`] if a service of the current attempt has a
+/// [defect](ServiceTarget::defect). The failure waits for any task that may be migrating data.
+pub(super) fn find_defect(view: &AppView) -> Option<Step> {
+    let services = view.revisions.get(view.target_revision())?;
+    let (name, reason) =
+        services.iter().find_map(|(name, target)| Some((name, target.defect.as_ref()?)))?;
+    if !view.is_deploying() || view.tasks.iter().any(|task| is_protected_from_stop(view, task)) {
+        return None;
+    }
+
+    let failure = AttemptFailure { service: name.clone(), reason: reason.clone() };
+    Some(Step::Fail { attempt: view.desired.clone(), task: None, failure })
+}
+
 /// Returns a [`Step::Fail`] if the current attempt cannot become ready.
 ///
 /// `obstacle` names a service for which no member has capacity, or whose fetch has failed.

@@ -284,6 +284,9 @@ pub struct ServiceTarget {
     pub job: Option<JobKind>,
     /// Whether the service would count as a job if its tasks exited with status 0.
     pub may_be_job: bool,
+    /// The reason why the service cannot run as specified, whatever the members do. A deploy of such
+    /// a service fails at once.
+    pub defect: Option<String>,
 }
 
 impl ServiceTarget {

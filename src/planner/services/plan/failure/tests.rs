@@ -59,6 +59,16 @@ fn failure_of_another_service_waits_for_a_task_that_migrates() {
 }
 
 #[test]
+fn defect_fails_a_deploy_before_any_task_stops() {
+    let defective = ServiceTarget { defect: Some("too many".to_owned()), ..target(0, "1") };
+    let mut view = update(target(1, "1"), defective, vec![ready(1, "1")]);
+    assert!(fails(&view));
+
+    view.failed.insert(view.desired.clone());
+    assert_eq!(plan(&view).steps, []);
+}
+
+#[test]
 fn first_exit_rolls_back_only_if_the_old_task_is_stopped() {
     assert!(fails(&update(with_data("1"), with_data("2"), vec![crashed(1)])));
     assert!(!fails(&update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), crashed(1)])));
