@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::interpolate::{TemplateError, interpolate};
+use crate::interpolate::{DEPTH_MAX, TemplateError, interpolate};
+use crate::text_budget::{TOO_MUCH_TEXT, TextBudget};
 
 pub(super) type Variables = BTreeMap<String, String>;
 
@@ -13,34 +14,38 @@ pub(super) struct DotenvError {
 }
 
 /// Parses the `KEY=VALUE` lines of an environment file. In substitutions, a variable that `outer`
-/// returns takes precedence over one that the file defines.
+/// returns takes precedence over one that the file defines. `outer` must charge what it returns to
+/// `budget`.
 pub(super) fn parse(
     text: &str,
     outer: &dyn Fn(&str) -> Option<String>,
+    budget: &TextBudget,
 ) -> Result<Variables, DotenvError> {
     let mut lines = DotenvCursor { text, rest: text.strip_prefix('\u{feff}').unwrap_or(text) };
     let mut found = Variables::new();
     while lines.next_statement() {
+        // Only an error needs the line number, and counting lines takes a pass over the file.
+        let statement = lines;
         let (key, has_value) = lines.key()?;
-        if !has_value {
-            // A bare `KEY` inherits its value from the outer environment.
-            if let Some(value) = outer(&key) {
-                found.insert(key, value);
+        let value = if has_value {
+            let lookup = |name: &str| outer(name).or_else(|| budget.copy(found.get(name)?));
+            match lines.value()? {
+                (template, true) => interpolate(&template, &lookup, &mut Vec::new())
+                    .map(Some)
+                    .map_err(|error| describe_template_error(&error, &template)),
+                (literal, false) => Ok(Some(literal)),
             }
-            continue;
-        }
-        let line = lines.line();
-        let (value, is_template) = lines.value()?;
-        let value = if is_template {
-            let lookup = |name: &str| outer(name).or_else(|| found.get(name).cloned());
-            interpolate(&value, &lookup, &mut Vec::new()).map_err(|error| DotenvError {
-                line,
-                reason: describe_template_error(&error, &value),
-            })?
         } else {
-            value
+            // A bare `KEY` inherits its value from the outer environment.
+            Ok(outer(&key))
         };
-        found.insert(key, value);
+
+        if budget.is_exceeded() {
+            return statement.fail(TOO_MUCH_TEXT.to_owned());
+        }
+        if let Some(value) = value.or_else(|reason| statement.fail(reason))? {
+            found.insert(key, value);
+        }
     }
     Ok(found)
 }
@@ -50,6 +55,9 @@ pub(super) fn describe_template_error(error: &TemplateError, text: &str) -> Stri
     match error {
         TemplateError::Syntax => {
             format!("{text:?} is not a valid template; write `$$` for a literal `$`")
+        }
+        TemplateError::TooDeep => {
+            format!("`${{...}}` is nested deeper than {DEPTH_MAX} levels; use a separate variable")
         }
         TemplateError::Required { variable, message } if message.is_empty() => {
             format!("the variable {variable} needs a value")
@@ -61,6 +69,7 @@ pub(super) fn describe_template_error(error: &TemplateError, text: &str) -> Stri
 }
 
 /// A cursor over the text of an environment file.
+#[derive(Clone, Copy)]
 struct DotenvCursor<'t> {
     text: &'t str,
     /// The suffix of `text` that has not been parsed yet.
@@ -205,7 +214,7 @@ mod tests {
             "D='$A \\n'\nE=${A:-x}$OUTER\nF=\nOUTER\nNONE\nG: yaml\nH=a#b\nI=\"\\$A\"\nJ='it\\'s'\n",
             "K=\"two\nlines\"\nL=a=b:c"
         );
-        let found = parse(text, &outer).unwrap();
+        let found = parse(text, &outer, &TextBudget::default()).unwrap();
         let expected = [
             ("A", "1"),
             ("B", "two words"),
@@ -228,14 +237,18 @@ mod tests {
     #[test]
     fn errors_name_their_line() {
         for (text, line) in [("A=1\n\nB C=1", 3), ("A='x\ny", 1), ("A=1\nB=${", 2), ("=1", 1)] {
-            assert_eq!(parse(text, &outer).unwrap_err().line, line, "{text:?}");
+            assert_eq!(
+                parse(text, &outer, &TextBudget::default()).unwrap_err().line,
+                line,
+                "{text:?}"
+            );
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_never_panics(text in "[A=:#'\"\\\\$\\{\\} \né]{0,40}") {
-            let _ = parse(&text, &outer);
+            let _ = parse(&text, &outer, &TextBudget::default());
         }
     }
 }

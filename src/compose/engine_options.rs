@@ -134,10 +134,8 @@ pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut
         let Some(path) = path.filter(|path| !["unconfined", "builtin"].contains(path)) else {
             continue;
         };
-        let reason = match reader
-            .files
-            .read(&resolve_lexically(reader.diagnostics.base_directory_at(item.location), path))
-        {
+        let full = resolve_lexically(reader.diagnostics.base_directory_at(item.location), path);
+        let reason = match reader.diagnostics.budget.read(reader.files, &full) {
             Ok(Some(text)) if text.trim_start().starts_with('{') => {
                 let profile: String = text.lines().map(str::trim).collect();
                 let written = format!("--security-opt={option}");

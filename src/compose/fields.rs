@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use crate::deploy;
 use crate::dotenv::Variables;
+use crate::text_budget::{TOO_MUCH_TEXT, TOO_MUCH_TEXT_ADVICE, TextBudget};
 use crate::yaml::{Location, Map, Node, Value};
 
 /// A warning or an error about a line of a Compose file or environment file.
@@ -57,9 +58,33 @@ pub(super) struct Diagnostics {
     pub sources: Vec<SourceFile>,
     pub warnings: BTreeSet<Finding>,
     pub errors: BTreeSet<Finding>,
+    pub budget: TextBudget,
+    /// The first place at which the budget was found to be exceeded.
+    budget_exceeded_at: Option<Location>,
 }
 
 impl Diagnostics {
+    /// Returns `None` if the text budget is exceeded. The error then points at `location`, unless
+    /// an earlier check has failed.
+    pub(super) fn check_budget(&mut self, location: Location) -> Option<()> {
+        if !self.budget.is_exceeded() {
+            return Some(());
+        }
+        self.budget_exceeded_at.get_or_insert(location);
+        None
+    }
+
+    /// If the text budget is exceeded, replaces all findings with that error. The other findings
+    /// may be its consequences, such as variables that seem to be unset.
+    pub(super) fn report_exceeded_budget(&mut self) {
+        if self.budget.is_exceeded() {
+            self.warnings.clear();
+            self.errors.clear();
+            let location = self.budget_exceeded_at.unwrap_or_default();
+            self.reject(location, TOO_MUCH_TEXT, TOO_MUCH_TEXT_ADVICE);
+        }
+    }
+
     pub(super) fn warn(&mut self, location: Location, reason: impl Into<String>, advice: &str) {
         let finding = self.finding(location, reason.into(), advice);
         self.warnings.insert(finding);
@@ -88,7 +113,7 @@ impl Diagnostics {
 
     /// Looks up the variable `name` in the environment of the file that contains `location`.
     pub(super) fn lookup_variable(&self, location: Location, name: &str) -> Option<String> {
-        self.sources.get(location.source)?.variables.get(name).cloned()
+        self.budget.copy(self.sources.get(location.source)?.variables.get(name)?)
     }
 
     /// Records the error "expected `what`, found ..." for `node`, and returns `None`.

@@ -1,12 +1,15 @@
 //! Substitutes variables in strings: `$A`, `${A}`, `${A:-default}`, `${A-default}`,
 //! `${A:?message}`, `${A?message}`, `${A:+other}`, `${A+other}` and `$$`.
 
-const DEPTH_MAX: usize = 16;
+/// The maximum number of `${...}` that may enclose another one.
+pub(super) const DEPTH_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TemplateError {
-    /// The template is malformed, such as `${A B}`, or nested too deeply.
+    /// The template is malformed, such as `${A B}`.
     Syntax,
+    /// Substitutions are nested deeper than [`DEPTH_MAX`].
+    TooDeep,
     /// A variable that is marked as required, as in `${A:?message}`, has no value.
     Required { variable: String, message: String },
 }
@@ -28,7 +31,7 @@ fn substitute(
     depth: usize,
 ) -> Result<String, TemplateError> {
     if depth > DEPTH_MAX {
-        return Err(TemplateError::Syntax);
+        return Err(TemplateError::TooDeep);
     }
     let mut result = String::with_capacity(text.len());
     let mut rest = text;
@@ -179,7 +182,7 @@ mod tests {
         assert_eq!(interpolate(text, &lookup, &mut unset), required("EMPTY", "set it to value"));
         assert_eq!(interpolate("${NONE?}", &lookup, &mut unset), required("NONE", ""));
         let deep = "${A:-".repeat(10_000) + &"}".repeat(10_000);
-        assert_eq!(interpolate(&deep, &lookup, &mut unset), Err(TemplateError::Syntax));
+        assert_eq!(interpolate(&deep, &lookup, &mut unset), Err(TemplateError::TooDeep));
     }
 
     proptest! {

@@ -10,7 +10,8 @@
 //! # Tour
 //!
 //! 1. `load` finds the files and merges them into one tree, resolving `include` and `extends`. It
-//!    uses `yaml` to parse them, and `dotenv` and `interpolate` for variables.
+//!    uses `yaml` to parse them, and `dotenv` and `interpolate` for variables. `text_budget` bounds
+//!    what they expand to.
 //! 2. `read` walks the tree, and checks the rules that involve several services. `resources` reads
 //!    the top-level volumes, networks, configs and secrets.
 //! 3. `service` reads one service, with help from `deploy`, `ports`, `mounts`, `project_paths`,
@@ -32,6 +33,7 @@ mod project_paths;
 mod read;
 mod resources;
 mod service;
+mod text_budget;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};

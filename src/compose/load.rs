@@ -9,6 +9,7 @@ use std::rc::Rc;
 use crate::dotenv::{self, Variables};
 use crate::fields::{Diagnostics, SourceFile};
 use crate::interpolate::{TemplateError, interpolate};
+use crate::text_budget::TextBudget;
 use crate::yaml::{self, Location, Map, MergeTag, NODES_MAX, Node, Value};
 use crate::{ProjectFiles, ReadRequest};
 
@@ -20,6 +21,7 @@ const FILES_MAX: usize = 200;
 const MISSING_FILE_ADVICE: &str = "Check the file's name, extension and directory";
 /// The advice shown when `include` or `extends` refers to a remote file.
 const REMOTE_FILE_ADVICE: &str = "Copy it to this computer, and write its path";
+/// The maximum number of `extends` in a row.
 const EXTENDS_MAX: usize = 32;
 
 /// Reads, interpolates and merges the Compose files of one request.
@@ -96,7 +98,7 @@ impl<'r> Loader<'r> {
         let mut found = Variables::new();
         for EnvFile { path, required } in env_files {
             let location = self.register_source(path, directory, &Rc::default());
-            let text = match self.files.read(path) {
+            let text = match self.diagnostics.budget.read(self.files, path) {
                 Ok(Some(text)) => text,
                 Ok(None) if !required => continue,
                 Ok(None) => {
@@ -108,19 +110,22 @@ impl<'r> Loader<'r> {
                     continue;
                 }
             };
-            let lookup = |name: &str| outer.get(name).or_else(|| found.get(name)).cloned();
-            match dotenv::parse(&text, &lookup) {
+            let budget = &self.diagnostics.budget;
+            let lookup = |name: &str| budget.copy(outer.get(name).or_else(|| found.get(name))?);
+            match dotenv::parse(&text, &lookup, budget) {
                 Ok(more) => found.extend(more),
                 Err(error) => {
-                    self.diagnostics.reject(
-                        Location { line: error.line, ..location },
-                        error.reason,
-                        "",
-                    );
+                    let location = Location { line: error.line, ..location };
+                    self.diagnostics.check_budget(location);
+                    self.diagnostics.reject(location, error.reason, "");
                 }
             }
         }
-        found.extend(outer.iter().map(|(key, value)| (key.clone(), value.clone())));
+
+        let budget = &self.diagnostics.budget;
+        let copy =
+            |(key, value): (&String, &String)| Some((budget.copy(key)?, budget.copy(value)?));
+        found.extend(outer.iter().map_while(copy));
         found
     }
 
@@ -134,7 +139,8 @@ impl<'r> Loader<'r> {
             let line = text.lines().find(|line| line.starts_with("name:")).unwrap_or_default();
             let documents = yaml::parse(&text, 0).or_else(|_| yaml::parse(line, 0)).ok()?;
             let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
-            interpolate(name, &|name| variables.get(name).cloned(), &mut Vec::new()).ok()
+            let lookup = |name: &str| self.diagnostics.budget.copy(variables.get(name)?);
+            interpolate(name, &lookup, &mut Vec::new()).ok()
         });
         names.last()
     }
@@ -194,10 +200,11 @@ impl<'r> Loader<'r> {
     fn documents(&mut self, path: &str, project: &LoadContext) -> Option<Vec<Node>> {
         let location = self.register_source(path, &project.directory, &project.variables);
         if location.source > FILES_MAX {
-            self.diagnostics.reject(location, "the app has more than 200 files", "");
+            let reason = format!("the app loads more than {FILES_MAX} Compose and `.env` files");
+            self.diagnostics.reject(location, reason, "Use fewer `include` and `extends`");
             return None;
         }
-        let text = match self.files.read(path) {
+        let text = match self.diagnostics.budget.read(self.files, path) {
             Ok(Some(text)) => text,
             Ok(None) => {
                 self.diagnostics.reject(location, "there is no such file", MISSING_FILE_ADVICE);
@@ -227,6 +234,7 @@ impl<'r> Loader<'r> {
                 return None;
             }
             self.substitute_variables(document, &project.variables);
+            self.diagnostics.check_budget(location)?;
         }
         Some(documents)
     }
@@ -247,15 +255,19 @@ impl<'r> Loader<'r> {
             }
             Value::Text(text) if text.contains('$') => {
                 let mut unset = Vec::new();
-                let lookup = |name: &str| variables.get(name).cloned();
-                match interpolate(text, &lookup, &mut unset) {
+                let lookup = |name: &str| self.diagnostics.budget.copy(variables.get(name)?);
+                let substituted = interpolate(text, &lookup, &mut unset);
+                if self.diagnostics.check_budget(location).is_none() {
+                    return;
+                }
+                match substituted {
                     Ok(substituted) => *text = substituted,
                     Err(error) => {
                         let advice = match &error {
                             TemplateError::Required { variable, .. } => {
                                 format!("Set it in `.env`, or: raptor deploy --set {variable}=...")
                             }
-                            TemplateError::Syntax => String::new(),
+                            TemplateError::Syntax | TemplateError::TooDeep => String::new(),
                         };
                         self.diagnostics.reject(
                             location,
@@ -332,7 +344,7 @@ impl<'r> Loader<'r> {
             if let Value::Map(map) = &mut included.value {
                 map.retain(|key, _| !["name", "version"].contains(&key.as_str()));
             }
-            self.charge_budget(item.location, included.count_nodes())?;
+            self.charge_budget(item.location, &included)?;
             let location = document.location;
             document = match merge(included, document, &[]) {
                 Ok(merged) => Node { location, ..merged },
@@ -380,13 +392,18 @@ impl<'r> Loader<'r> {
         chain: &mut Vec<(String, String)>,
     ) -> Option<Node> {
         let mut service = siblings.services.get(name)?.clone();
-        self.charge_budget(service.location, service.count_nodes())?;
+        self.charge_budget(service.location, &service)?;
         let Value::Map(map) = &mut service.value else { return Some(service) };
         let Some(extends) = map.remove("extends") else { return Some(service) };
         let location = extends.location;
         let link = (siblings.path.to_owned(), name.to_owned());
-        if chain.contains(&link) || chain.len() >= EXTENDS_MAX {
+        if chain.contains(&link) {
             self.diagnostics.reject(location, format!("the service {name} extends itself"), "");
+            return None;
+        }
+        if chain.len() >= EXTENDS_MAX {
+            let reason = format!("a chain of `extends` is longer than {EXTENDS_MAX} links");
+            self.diagnostics.reject(location, reason, "Merge some of the services in that chain");
             return None;
         }
         chain.push(link);
@@ -444,15 +461,18 @@ impl<'r> Loader<'r> {
         None
     }
 
-    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an
-    /// error and returns `None` if the budget is exceeded.
-    fn charge_budget(&mut self, location: Location, nodes: usize) -> Option<()> {
-        let Some(left) = self.budget.checked_sub(nodes) else {
-            self.diagnostics.reject(location, "the app has more than 1,000,000 values", "");
+    /// Charges the nodes and the text of `copied` to the budgets, so that a small file cannot
+    /// exhaust memory. Records an error and returns `None` if a budget is exceeded.
+    fn charge_budget(&mut self, location: Location, copied: &Node) -> Option<()> {
+        let Some(left) = self.budget.checked_sub(copied.count_nodes()) else {
+            let reason = "`include` and `extends` copy more than 1,000,000 values";
+            self.diagnostics.reject(location, reason, "Split the app");
             return None;
         };
         self.budget = left;
-        Some(())
+
+        self.diagnostics.budget.charge(copied.text_bytes());
+        self.diagnostics.check_budget(location)
     }
 }
 
@@ -633,12 +653,13 @@ pub(super) fn locate_compose_files(request: &ReadRequest, files: &dyn ProjectFil
     }
 
     let outer = request.variables.clone();
+    let budget = TextBudget::default();
     let mut variables = Variables::new();
     for EnvFile { path, .. } in env_files_of(&request) {
         // Errors are ignored here, because the loader reads these files again and reports them.
-        let text = files.read(&path).ok().flatten().unwrap_or_default();
-        let lookup = |name: &str| outer.get(name).cloned();
-        variables.extend(dotenv::parse(&text, &lookup).unwrap_or_default());
+        let text = budget.read(files, &path).ok().flatten().unwrap_or_default();
+        let lookup = |name: &str| budget.copy(outer.get(name)?);
+        variables.extend(dotenv::parse(&text, &lookup, &budget).unwrap_or_default());
     }
     variables.extend(outer);
 

@@ -390,6 +390,10 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
                 reason,
                 &format!("Write NAME:TARGET for them in {other}"),
             );
+            reader.diagnostics.budget.charge(serde_json::json!(source.mounts).to_string().len());
+            if reader.diagnostics.check_budget(item.location).is_none() {
+                return;
+            }
             service.depends_on.entry(other.to_owned()).or_default();
             for mount in &source.mounts {
                 let read_only = mount.read_only || mode == "ro";

@@ -123,11 +123,14 @@ pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
         } else {
             reader.read(&profiles);
         }
-        reader.reading.config = config::render(&reader);
+        if !reader.diagnostics.budget.is_exceeded() {
+            reader.reading.config = config::render(&reader);
+        }
         diagnostics = reader.diagnostics;
         reading = reader.reading;
     }
 
+    diagnostics.report_exceeded_budget();
     reading.warnings = diagnostics.warnings.into_iter().collect();
     reading.errors = diagnostics.errors.into_iter().collect();
     reading
@@ -198,6 +201,9 @@ impl Reader<'_> {
             if is_active {
                 check_name(&mut self.diagnostics, name, node.location);
                 let service = service::read(self, name, node);
+                if self.diagnostics.check_budget(node.location).is_none() {
+                    return;
+                }
                 self.reading.app.services.insert(name.clone(), service);
                 if !wanted.is_empty() {
                     self.reading.behind_profile.insert(name.clone());

@@ -328,7 +328,9 @@ fn grants_of<'r>(
 /// `environment` names.
 fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
     if let Some(node) = declared.get("content") {
-        return reader.diagnostics.parse_text(node);
+        let text = reader.diagnostics.parse_text(node)?;
+        reader.diagnostics.budget.charge(text.len());
+        return Some(text);
     }
     let node = declared.get("environment")?;
     let name = reader.diagnostics.parse_text(node)?;
@@ -342,6 +344,9 @@ fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
 
 pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
     for grant in grants(reader, service, "configs") {
+        if reader.diagnostics.check_budget(grant.location).is_none() {
+            return;
+        }
         let source = if let Some(node) = grant.declared.get("file") {
             let Some(source) = config_file(reader, &grant, node) else { continue };
             source
@@ -380,7 +385,7 @@ fn config_file(
     if project_paths::is_absolute(&written) {
         // The file is on the user's host but outside the project directory, so its contents are
         // inlined.
-        let text = reader.files.read(&path).unwrap_or_else(|reason| {
+        let text = reader.diagnostics.budget.read(reader.files, &path).unwrap_or_else(|reason| {
             let advice = "Move it into the project directory, and use a relative path";
             reader.diagnostics.reject(node.location, format!("{written}: {reason}"), advice);
             None
@@ -396,6 +401,9 @@ fn config_file(
 
 pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
     for grant in grants(reader, service, "secrets") {
+        if reader.diagnostics.check_budget(grant.location).is_none() {
+            return;
+        }
         let (is_external, name) = external(reader, grant.declared);
         let target = resolve_lexically("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
         if let Some((directory, name)) = target.rsplit_once('/')

@@ -328,7 +328,7 @@ fn read_files(
         let Some(path) = reader.diagnostics.parse_text(path_node) else { continue };
         let required = item.get("required").and_then(|node| reader.diagnostics.parse_bool(node));
         let full = resolve_lexically(reader.diagnostics.base_directory_at(item.location), &path);
-        let text = match reader.files.read(&full) {
+        let text = match reader.diagnostics.budget.read(reader.files, &full) {
             Ok(Some(text)) => text,
             Ok(None) if required == Some(false) => continue,
             Ok(None) => {
@@ -352,13 +352,12 @@ fn read_files(
             found.extend(pairs.map(|(key, value)| (key.trim().to_owned(), value.to_owned())));
             continue;
         }
+        let diagnostics = &reader.diagnostics;
         let lookup = |name: &str| {
-            reader
-                .diagnostics
-                .lookup_variable(item.location, name)
-                .or_else(|| own.get(name).cloned())
+            let outer = diagnostics.lookup_variable(item.location, name);
+            outer.or_else(|| diagnostics.budget.copy(own.get(name)?))
         };
-        match dotenv::parse(&text, &lookup) {
+        match dotenv::parse(&text, &lookup, &diagnostics.budget) {
             Ok(more) => found.extend(more),
             Err(error) => {
                 let reason = format!("{path}, line {}: {}", error.line, error.reason);

@@ -28,6 +28,8 @@ const QUOTE_INDENTATION: &str = ": invalid indentation in quoted scalar";
 const INDENTATION: &str = "                                                                ";
 /// The maximum number of indentation repairs per file. Each repair parses the whole file again.
 const INDENTED_LINES_MAX: usize = 200;
+/// The maximum number of bytes that the repairs of one file may parse again.
+const REPARSED_BYTES_MAX: usize = 4 * TEXT_SIZE_MAX;
 
 /// The file and line at which a value was written. The default refers to the first Compose file as
 /// a whole.
@@ -111,6 +113,11 @@ impl Node {
         }
     }
 
+    /// Returns the total length of all keys and scalars in this tree.
+    pub(super) fn text_bytes(&self) -> usize {
+        weigh(self).text_bytes
+    }
+
     /// Returns the number of nodes in this tree, including the node itself.
     pub(super) fn count_nodes(&self) -> usize {
         1 + match &self.value {
@@ -140,7 +147,7 @@ pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     }
     let mut result = parse_strictly(text, source);
     let mut indented = text.to_owned();
-    for _ in 0..INDENTED_LINES_MAX {
+    for _ in 0..INDENTED_LINES_MAX.min(REPARSED_BYTES_MAX / text.len().max(1)) {
         let Err(error) = &result else { break };
         let Some(more) = indent(&indented, error) else { break };
         indented = more;
@@ -315,11 +322,14 @@ impl TreeBuilder {
         if too_deep {
             return fail(location, "nested deeper than 64 levels");
         }
-        if self.nodes > NODES_MAX || self.repeated_text > TEXT_SIZE_MAX {
+        if self.nodes > NODES_MAX {
             return fail(
                 location,
                 "the file has more than 100,000 values, counting those of aliases",
             );
+        }
+        if self.repeated_text > TEXT_SIZE_MAX {
+            return fail(location, "the file's anchors and aliases repeat more than 4 MiB of text");
         }
         Ok(())
     }
