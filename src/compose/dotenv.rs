@@ -21,7 +21,7 @@ pub(super) fn parse(
     outer: &dyn Fn(&str) -> Option<String>,
     budget: &TextBudget,
 ) -> Result<Variables, DotenvError> {
-    let mut lines = DotenvCursor { text, rest: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let mut lines = DotenvCursor { text, rest: text };
     let mut found = Variables::new();
     while lines.next_statement() {
         // Only an error needs the line number, and counting lines takes a pass over the file.
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn values_are_those_of_compose() {
         let text = concat!(
-            "\u{feff}# comment\nA=1\nexport B = two words # comment\nC=\"x\\ny $A\" # comment\n",
+            "# comment\nA=1\nexport B = two words # comment\nC=\"x\\ny $A\" # comment\n",
             "D='$A \\n'\nE=${A:-x}$OUTER\nF=\nOUTER\nNONE\nG: yaml\nH=a#b\nI=\"\\$A\"\nJ='it\\'s'\n",
             "K=\"two\nlines\"\nL=a=b:c"
         );

@@ -74,15 +74,9 @@ pub struct ReadRequest {
 /// The reason why a project file cannot be used. The message omits the path, which the caller adds.
 #[derive(Debug, thiserror::Error)]
 pub enum ProjectFileError {
-    /// The operating system could not read the file.
+    /// The file cannot be read, is too large, or is not text.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The file exceeds the size limit.
-    #[error("it is larger than {} MiB", limit_bytes >> 20)]
-    TooLarge {
-        /// The largest file size that is accepted.
-        limit_bytes: u64,
-    },
     /// A symlink in the path points outside the project directory.
     #[error(
         "a link points outside the project directory, to {}; if that is intended, name its target in the \
@@ -97,12 +91,28 @@ pub enum ProjectFileError {
 
 /// Read access to the files of the user's Compose project. All paths are absolute.
 pub trait ProjectFiles {
-    /// Returns the text of a file, or `None` if there is no such file.
+    /// Returns the decoded text of a file, without a byte order mark, or `None` if there is no such
+    /// file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, is not text, or is too large.
+    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError>;
+
+    /// Returns the unchanged content of a file that a service will get, or `None` if there is no
+    /// such file.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be read, is not UTF-8, or is too large.
-    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError>;
+    fn read_verbatim(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
+        self.read(path)
+    }
+
+    /// Returns the names of the entries of `directory`, or nothing if it cannot be listed.
+    fn list(&self, _directory: &str) -> Vec<String> {
+        Vec::new()
+    }
 
     /// Returns the contents and permissions of a secret's file, or `None` if there is no such file.
     ///

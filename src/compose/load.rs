@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use raptor_model::text_decoding::is_same_file_name;
+
 use crate::dotenv::{self, Variables};
 use crate::fields::{Diagnostics, SourceFile};
 use crate::interpolate::{TemplateError, interpolate};
@@ -702,17 +704,23 @@ fn env_files_of(request: &ReadRequest) -> Vec<EnvFile> {
 }
 
 /// Searches `start` and its ancestors for a Compose file with a default name. Returns its path,
-/// followed by that of the override file beside it, if any. The result is empty if no file is
-/// found.
+/// followed by that of the override file beside it, if any. The extensions may have any letter
+/// case. The result is empty if no file is found.
 fn find_default_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
     let mut directory = start;
     loop {
-        let exists =
-            |name: &&str| !matches!(files.read(&resolve_lexically(directory, name)), Ok(None));
-        let first = |names: &[&'static str]| names.iter().copied().find(exists);
-        if let Some(name) = first(&DEFAULT_FILE_NAMES) {
-            let names = std::iter::once(name).chain(first(&OVERRIDE_NAMES));
-            return names.map(|name| resolve_lexically(directory, name)).collect();
+        let exists = |path: &String| !matches!(files.read(path), Ok(None));
+        let entries = files.list(directory);
+        let find = |name: &str| {
+            let listed = entries.iter().map(String::as_str);
+            let spellings = listed.filter(|entry| is_same_file_name(entry, name));
+            let candidates = std::iter::once(name).chain(spellings);
+            candidates.map(|name| resolve_lexically(directory, name)).find(exists)
+        };
+        if let Some(path) = DEFAULT_FILE_NAMES.into_iter().find_map(find) {
+            return std::iter::once(path)
+                .chain(OVERRIDE_NAMES.into_iter().find_map(find))
+                .collect();
         }
         if directory == "/" {
             return Vec::new();

@@ -52,6 +52,15 @@ impl ProjectFiles for ConfinedFiles<'_> {
         self.files.read(path)
     }
 
+    fn read_verbatim(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
+        self.check_links(&self.directory, path)?;
+        self.files.read_verbatim(path)
+    }
+
+    fn list(&self, directory: &str) -> Vec<String> {
+        self.files.list(directory)
+    }
+
     fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, ProjectFileError> {
         self.check_links(&self.directory, path)?;
         self.files.read_secret(path)

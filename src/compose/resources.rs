@@ -385,12 +385,13 @@ fn config_file(
     if project_paths::is_absolute(&written) {
         // The file is on the user's host but outside the project directory, so its contents are
         // inlined.
-        let text = reader.diagnostics.budget.read(reader.files, &path).unwrap_or_else(|reason| {
+        let text = reader.files.read_verbatim(&path).unwrap_or_else(|reason| {
             let advice = "Move it into the project directory, and use a relative path";
             reader.diagnostics.reject(node.location, format!("{written}: {reason}"), advice);
             None
-        });
-        return Some(inline_config(grant, text?));
+        })?;
+        reader.diagnostics.budget.charge(text.len());
+        return Some(inline_config(grant, text));
     }
     if grant.mode.or(grant.uid).or(grant.gid).is_some() {
         let reason = "`uid`, `gid` and `mode` are ignored for a config from a file, as in Compose";

@@ -346,8 +346,7 @@ fn read_files(
             }
         };
         if item.get("format").and_then(Node::text) == Some("raw") {
-            let lines =
-                text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#'));
+            let lines = text.lines().filter(|line| !line.starts_with('#'));
             let pairs = lines.filter_map(|line| line.split_once('='));
             found.extend(pairs.map(|(key, value)| (key.trim().to_owned(), value.to_owned())));
             continue;

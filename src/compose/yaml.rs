@@ -203,7 +203,7 @@ fn line_start(text: &str, line: u32) -> Option<usize> {
 
 fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     let mut builder = TreeBuilder { source, ..TreeBuilder::default() };
-    let mut parser = Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text));
+    let mut parser = Parser::new_from_str(text);
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| YamlError {
             line: line(error.marker().line()),

@@ -6,12 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_model::text_decoding::decode_with_unix_newlines;
 use raptor_model::{ClusterId, Name};
 use raptor_store::document::RECOVERY_KEYS_SECTION;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_directory, write_atomic};
+use raptor_sys::text_file;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
@@ -74,8 +74,8 @@ pub fn load(path: &Path) -> Result<Option<AgeIdentity>, RecoveryKeyError> {
     let Some(content) = identity_file::read_raw(path)? else { return Ok(None) };
     let malformed =
         |source| RecoveryKeyError::Malformed { path: path.display().to_string(), source };
-    let text = decode_with_unix_newlines(&content).map_err(|_| malformed(SealError::NoText))?;
-    let text = Zeroizing::new(text.into_owned());
+    let text = text_file::read_from(content.as_slice(), text_file::SIZE_MAX);
+    let text = Zeroizing::new(text.map_err(FileError::new("read", path))?);
     AgeIdentity::parse_key_file(&text).map(Some).map_err(malformed)
 }
 

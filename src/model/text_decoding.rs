@@ -1,40 +1,30 @@
-//! Tolerant decoding of text that users have saved or pasted: byte order marks, UTF-16, Windows
-//! line endings, and tokens with quotes or invisible characters around them.
+//! Decodes text that users have saved or pasted: byte order marks, Windows line endings, and tokens
+//! with quotes or invisible characters around them.
 
 use std::borrow::Cow;
 
-/// Why bytes cannot be decoded as text.
+/// The error for bytes that are neither UTF-8, nor UTF-16 with a byte order mark.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TextEncodingError {
-    /// The text is UTF-16, but is truncated or has an unpaired surrogate.
-    #[error("it is damaged UTF-16: save it as UTF-8")]
-    Utf16,
-    /// The text is UTF-32, which is not supported.
-    #[error("it is UTF-32: save it as UTF-8")]
-    Utf32,
-    /// The text is neither UTF-16 nor valid UTF-8.
-    #[error("line {line} is not UTF-8: save it as UTF-8")]
-    Other {
-        /// The line of the first invalid byte.
-        line: usize,
-    },
+#[error("line {line} is not UTF-8: save it as UTF-8")]
+pub struct TextEncodingError {
+    /// The line of the first invalid byte, starting at 1.
+    pub line: usize,
 }
 
-/// Decodes `bytes` as UTF-8 or UTF-16, with or without a byte order mark.
+/// Decodes `bytes` as UTF-8, or as UTF-16 if they start with its byte order mark. The mark is
+/// removed.
 ///
 /// # Errors
 ///
-/// Fails if the bytes are UTF-32, or are invalid in the detected encoding.
+/// Fails if the bytes are invalid in that encoding, or if the text contains a NUL character. UTF-32
+/// and UTF-16 without a mark would otherwise pass as text with NULs between the letters.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextEncodingError::Utf32),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // Text contains no zero bytes, and the first character of a file is usually ASCII.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
-        _ => utf8(bytes),
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    let is_invalid =
+        |character| character == '\0' || (has_errors && character == char::REPLACEMENT_CHARACTER);
+    match text.find(is_invalid) {
+        Some(offset) => Err(TextEncodingError { line: text[..offset].split('\n').count() }),
+        None => Ok(text),
     }
 }
 
@@ -42,27 +32,17 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
 ///
 /// # Errors
 ///
-/// Fails if the bytes are UTF-32, or are invalid in the detected encoding.
+/// Fails as [`decode`] does.
 pub fn decode_with_unix_newlines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     let text = decode(bytes)?;
     if text.contains("\r\n") { Ok(Cow::Owned(text.replace("\r\n", "\n"))) } else { Ok(text) }
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
-    std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
-        let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
-        let line = before.split(|byte| *byte == b'\n').count();
-        TextEncodingError::Other { line }
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextEncodingError> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    if !rest.is_empty() {
-        return Err(TextEncodingError::Utf16);
-    }
-    let characters = char::decode_utf16(units.iter().map(|pair| unit(*pair)));
-    characters.collect::<Result<String, _>>().map(Cow::Owned).map_err(|_| TextEncodingError::Utf16)
+/// Returns whether the file name `name` equals `expected`, apart from the letter case of its
+/// extension.
+pub fn is_same_file_name(name: &str, expected: &str) -> bool {
+    let stem = expected.rsplit_once('.').map_or(expected, |(stem, _)| stem);
+    name.starts_with(stem) && name.eq_ignore_ascii_case(expected)
 }
 
 /// Returns whether `character` is whitespace or invisible. Nobody puts such a character around a
@@ -216,8 +196,6 @@ mod tests {
             format!("\u{feff}{windows}").into_bytes(),
             utf16(&windows, true, u16::to_le_bytes),
             utf16(&windows, true, u16::to_be_bytes),
-            utf16(expected, false, u16::to_le_bytes),
-            utf16(expected, false, u16::to_be_bytes),
         ] {
             assert_eq!(decode_with_unix_newlines(&saved).unwrap(), expected, "{saved:?}");
         }
@@ -227,11 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_text_error_names_the_encoding() {
+    fn other_encodings_are_rejected_and_not_guessed() {
         let message = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
         assert_eq!(message(b"{\n\"a\": \"fr\xfch\"}"), "line 2 is not UTF-8: save it as UTF-8");
-        assert_eq!(message(&[0xff, 0xfe, b'a']), "it is damaged UTF-16: save it as UTF-8");
-        assert_eq!(message(&[0xff, 0xfe, 0, 0]), "it is UTF-32: save it as UTF-8");
+        for saved in [
+            utf16("a", false, u16::to_le_bytes),
+            utf16("a", false, u16::to_be_bytes),
+            b"\xff\xfea".to_vec(),
+            b"\xff\xfe\0\0a\0\0\0".to_vec(),
+        ] {
+            assert_eq!(message(&saved), "line 1 is not UTF-8: save it as UTF-8", "{saved:?}");
+        }
+        assert_eq!(decode("\u{fffd}".as_bytes()).unwrap(), "\u{fffd}");
     }
 
     #[test]

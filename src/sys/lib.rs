@@ -32,6 +32,7 @@ pub mod systemd;
 pub mod task;
 #[doc(hidden)]
 pub mod testing;
+pub mod text_file;
 pub mod untrusted_files;
 pub mod usage;
 pub mod wait;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::files::read_bounded;
+use raptor_sys::text_file;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -707,9 +709,6 @@ fn show_progress(
     }
 }
 
-/// The maximum size in bytes of a text file that the Compose reader may load.
-const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
-
 /// Gives the Compose reader access to the project's files on the local file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LocalProjectFiles;
@@ -727,17 +726,28 @@ impl ProjectFiles for LocalProjectFiles {
     }
 
     fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
-        let file = match fs::File::open(path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let mut text = String::new();
-        file.take(TEXT_SIZE_MAX + 1).read_to_string(&mut text)?;
-        if text.len() as u64 > TEXT_SIZE_MAX {
-            return Err(ProjectFileError::TooLarge { limit_bytes: TEXT_SIZE_MAX });
-        }
-        Ok(Some(text))
+        none_if_missing(text_file::read(path.as_ref(), text_file::SIZE_MAX))
+    }
+
+    fn read_verbatim(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
+        let bytes = read_bounded(path.as_ref(), text_file::SIZE_MAX).map_err(|error| error.source);
+        none_if_missing(bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)))
+    }
+
+    fn list(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        names.sort();
+        names
+    }
+}
+
+fn none_if_missing(content: io::Result<String>) -> Result<Option<String>, ProjectFileError> {
+    match content {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -756,4 +766,45 @@ fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CommandError> {
     mark_nested_mounts(spec).map_err(|error| {
         to_user_error(&error).with_hint("mount that directory by its path instead of a volume")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_compose::ReadRequest;
+    use raptor_model::service::MountSource;
+
+    use super::*;
+
+    #[test]
+    fn project_that_was_saved_on_windows_is_read_but_its_configs_stay_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().to_str().unwrap();
+        let save_as_utf16 = |name: &str, text: &str| {
+            let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            fs::write(directory.path().join(name), bytes).unwrap();
+        };
+        save_as_utf16(
+            "compose.YAML",
+            "name: shop\nservices:\n  web: {image: x, environment: [A]}\n",
+        );
+        save_as_utf16(
+            "compose.override.Yml",
+            &format!("services: {{web: {{configs: [c]}}}}\nconfigs: {{c: {{file: {root}/c}}}}\n"),
+        );
+        save_as_utf16(".env", "A=\"früh\nspät\"\n");
+        let config = "\u{feff}a\r\n";
+        fs::write(directory.path().join("c"), config).unwrap();
+
+        let request = ReadRequest { directory: root.to_owned(), ..ReadRequest::default() };
+        let reading = raptor_compose::read(&request, &LocalProjectFiles);
+
+        assert_eq!(reading.errors, []);
+        assert_eq!(reading.app.name, "shop");
+        let web = &reading.app.services["web"];
+        assert_eq!(web.environment["A"], "früh\nspät");
+        assert!(
+            matches!(&web.mounts[0].source, MountSource::Inline { text, .. } if text == config)
+        );
+    }
 }

@@ -3,12 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use raptor_model::text_decoding::decode_with_unix_newlines;
 use raptor_model::{JumpHosts, Label, Labels, Name, Role, SshDestination};
 use raptor_planner::machines::spawn::SlaveTarget;
+use raptor_sys::text_file;
 use serde::Deserialize;
 
 use crate::error::CommandError;
+
+/// The maximum number of machines in one inventory.
+const MACHINES_MAX: usize = 1_000;
 
 #[derive(Debug, thiserror::Error)]
 enum InventoryError {
@@ -57,19 +60,25 @@ struct InventoryFile {
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be read, is invalid, or has no machines.
+/// Fails if the file cannot be read, is invalid or too large, or has no machines.
 pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CommandError> {
-    let bytes =
-        std::fs::read(path).map_err(|error| CommandError::file_operation("read", path, &error))?;
-    let text = decode_with_unix_newlines(&bytes)
-        .map_err(|error| CommandError::config(format!("{}: {error}", path.display())))?;
-    let is_toml = path.extension().is_some_and(|extension| extension == "toml");
-    parse_inventory(&text, is_toml).map_err(|error| {
+    let text = text_file::read(path, text_file::SIZE_MAX)
+        .map_err(|error| CommandError::file_operation("read", path, &error))?;
+    let is_toml = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
+    let targets = parse_inventory(&text, is_toml).map_err(|error| {
         CommandError::config(format!("{}: {error}", path.display())).with_hint(
             "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?, role?}, \
              in TOML below [[hosts]]",
         )
-    })
+    })?;
+
+    if targets.len() > MACHINES_MAX {
+        let count = targets.len();
+        let message =
+            format!("{} has {count} machines; the limit is {MACHINES_MAX}", path.display());
+        return Err(CommandError::config(message).with_hint("split it into several inventories"));
+    }
+    Ok(targets)
 }
 
 fn parse_inventory(text: &str, is_toml: bool) -> Result<Vec<SlaveTarget>, InventoryError> {
@@ -146,5 +155,25 @@ mod tests {
             let message = parse_inventory(text, false).unwrap_err().to_string();
             assert!(message.contains(words), "{text}: {message}");
         }
+    }
+
+    fn read(name: &str, text: &str) -> Result<Vec<SlaveTarget>, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        read_inventory(&path).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn extension_of_an_inventory_may_have_any_letter_case() {
+        assert_eq!(read("hosts.Toml", "[[hosts]]\ndst='a'").unwrap().len(), 1);
+    }
+
+    #[test]
+    fn inventory_has_a_limited_size() {
+        let hosts = |count| read("hosts.toml", &"[[hosts]]\ndst='a'\n".repeat(count));
+        assert_eq!(hosts(1000).unwrap().len(), 1000);
+        assert!(hosts(1001).unwrap_err().contains("has 1001 machines; the limit is 1000"));
+        assert!(hosts(300_000).unwrap_err().contains("it is larger than 4 MiB"));
     }
 }

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use raptor_machines::config::durations::convert_to_milliseconds;
 use raptor_machines::config::jsonc::{self, find_inexact_number};
-use raptor_model::text_decoding::decode;
+use raptor_machines::config::load;
 use raptor_model::{FieldChange, FieldPath};
+use raptor_sys::text_file;
 use serde_json::{Map, Value};
 
 use crate::configuration;
@@ -158,10 +159,11 @@ fn conflict_error(
 
 /// Parses the edited text in `file`, and computes how its values differ from `before`.
 fn read_edited(file: &Path, before: &Value) -> Result<EditedConfig, CommandError> {
-    let bytes =
-        std::fs::read(file).map_err(|error| CommandError::file_operation("read", file, &error))?;
-    let text = decode(&bytes).map_err(|error| {
-        CommandError::config(format!("the configuration cannot be read: {error}"))
+    let text = text_file::read(file, load::FILE_SIZE_MAX).map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge => {
+            CommandError::config(format!("the configuration cannot be read: {error}"))
+        }
+        _ => CommandError::file_operation("read", file, &error),
     })?;
     let mut after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
         CommandError::config(format!("the configuration is not valid JSON: {error}"))
@@ -171,7 +173,7 @@ fn read_edited(file: &Path, before: &Value) -> Result<EditedConfig, CommandError
         return Err(CommandError::config("the configuration must be a JSON object"));
     }
     convert_to_milliseconds(&FieldPath::root(), &mut after);
-    Ok(EditedConfig { text: text.into_owned(), changes: diff(before, &after) })
+    Ok(EditedConfig { text, changes: diff(before, &after) })
 }
 
 /// Rejects a text that contains a number with too many digits to be stored exactly.

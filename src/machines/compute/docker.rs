@@ -20,6 +20,8 @@ use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::retry::retry_until;
+use raptor_sys::task::spawn_blocking;
+use raptor_sys::text_file;
 use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -850,12 +852,11 @@ async fn has_image(client: &DockerClient, name: &str) -> Result<bool, ComputeCau
 }
 
 async fn read_dockerfile(path: Option<&PathBuf>) -> Result<String, ComputeCause> {
-    match path {
-        None => Ok(DOCKERFILE.to_owned()),
-        Some(path) => tokio::fs::read_to_string(path)
-            .await
-            .map_err(|source| ComputeCause::io("read", path, source)),
-    }
+    let Some(path) = path else { return Ok(DOCKERFILE.to_owned()) };
+    let file = path.clone();
+    let reading = spawn_blocking(move || text_file::read(&file, text_file::SIZE_MAX));
+    let text = reading.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+    text.map_err(|source| ComputeCause::io("read", path, source))
 }
 
 fn built_image_name(dockerfile: &str, base_image: &str) -> String {

@@ -1,17 +1,17 @@
 //! Reads files that contain secrets, after checking that other users cannot access them.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use raptor_model::text_decoding::{TextEncodingError, decode};
+use raptor_sys::text_file;
 use zeroize::Zeroizing;
 
 /// The reason why a file with a secret is rejected. The caller adds the path to the message.
 #[derive(Debug, thiserror::Error)]
 pub enum PrivateFileError {
-    /// The file cannot be opened or read.
+    /// The file cannot be opened or read, or is not text.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The file's permissions give its group or other users access.
@@ -23,9 +23,6 @@ pub enum PrivateFileError {
     /// The file exceeds the caller's size limit.
     #[error("it is too long for a secret")]
     TooLong,
-    /// The file's content cannot be decoded as text.
-    #[error(transparent)]
-    Encoding(#[from] TextEncodingError),
 }
 
 /// Reads a text file that only its owner may access, and that has at most `length_max` bytes.
@@ -37,12 +34,11 @@ pub(super) fn read(path: &Path, length_max: u64) -> Result<Zeroizing<String>, Pr
         return Err(PrivateFileError::NotPrivate { mode });
     }
 
-    let mut bytes = Zeroizing::new(Vec::new());
-    let length = file.take(length_max + 1).read_to_end(&mut bytes)?;
-    if length as u64 > length_max {
-        return Err(PrivateFileError::TooLong);
+    match text_file::read_from(file, length_max) {
+        Ok(text) => Ok(Zeroizing::new(text)),
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => Err(PrivateFileError::TooLong),
+        Err(error) => Err(error.into()),
     }
-    Ok(Zeroizing::new(decode(&bytes)?.into_owned()))
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use raptor_model::{FieldPath, text_decoding};
-use raptor_sys::files::{FileError, read_bounded};
+use raptor_model::FieldPath;
+use raptor_sys::files::FileError;
+use raptor_sys::text_file;
 use serde_json::{Map, Value};
 
 use crate::config::durations::convert_to_milliseconds;
@@ -19,7 +20,7 @@ use crate::config::schema::{AcceptConfig, Config};
 use crate::config::usable::BaseLayers;
 
 /// The maximum number of bytes to read from a configuration file. Real files are much smaller.
-const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
+pub const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
 /// A validated configuration, together with the layers and modules that it was merged from.
 #[derive(Debug, Clone)]
@@ -169,28 +170,30 @@ pub fn read_accept_section(home: &Home) -> AcceptConfig {
             }
             None => AcceptConfig::default(),
         },
-        Err(_) if std::fs::read_to_string(&path).is_ok_and(|text| text.contains("accept")) => {
-            deny_all
-        }
+        Err(_) if may_mention_accept(&path) => deny_all,
         Ok(None) | Err(_) => AcceptConfig::default(),
+    }
+}
+
+/// Returns whether the file at `path` contains the word "accept", or has an encoding that hides
+/// whether it does.
+fn may_mention_accept(path: &Path) -> bool {
+    match text_file::read(path, FILE_SIZE_MAX) {
+        Ok(text) => text.contains("accept"),
+        Err(error) => {
+            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge)
+        }
     }
 }
 
 /// Parses the configuration file at `path` into a layer. Returns `None` if it is missing and
 /// `must_exist` is false.
 fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError> {
-    let content = match read_bounded(path, FILE_SIZE_MAX) {
-        Ok(content) => content,
-        Err(error) if !must_exist && error.source.kind() == io::ErrorKind::NotFound => {
-            return Ok(None);
-        }
-        Err(error) => return Err(error.into()),
+    let text = match text_file::read(path, FILE_SIZE_MAX) {
+        Ok(text) => text,
+        Err(error) if !must_exist && error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(FileError::new("read", path)(error).into()),
     };
-    let text = text_decoding::decode_with_unix_newlines(&content).map_err(|error| {
-        let wrong = io::Error::new(io::ErrorKind::InvalidData, error);
-        FileError::new("read", path)(wrong)
-    })?;
-    let text = text.into_owned();
     let source = LayerSource::File(path.to_owned());
     let mut value = parse(&text, &source)?;
     raptor_model::migration::convert_settings(&mut value);

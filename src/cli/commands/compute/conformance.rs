@@ -1,6 +1,5 @@
 //! `raptor compute conformance`: tests a driver plug-in by creating and destroying real machines.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,6 +16,7 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::{own_public_key, spawned_key_file};
 use raptor_machines::ssh::{Command, Host, KnownHosts, OpenSshHost, SshTarget};
 use raptor_model::{Machine, MachineAccess};
+use raptor_sys::text_file;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -157,7 +157,7 @@ fn open_plugin(
     let settings = match &arguments.settings {
         None => Map::new(),
         Some(file) => {
-            let text = fs::read_to_string(file)
+            let text = text_file::read(file, text_file::SIZE_MAX)
                 .map_err(|error| CommandError::file_operation("read", file, &error))?;
             match serde_json::from_str(&text) {
                 Ok(Value::Object(settings)) => settings,

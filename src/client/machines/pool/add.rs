@@ -1,7 +1,7 @@
 //! Adds spare hosts: authorises the pool's key on each host, and records the host's own key.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raptor_api::error::format_error_chain;
 use raptor_api::fleet::{ChangePoolKey, VisitPurpose};
@@ -12,6 +12,7 @@ use raptor_machines::ssh::{SshCause, SshTarget, resolved_destination};
 use raptor_model::SshDestination;
 use raptor_model::pool::{MacAddress, SPARE_HOSTS_MAX, SpareHost, SpareState, spare_host_name};
 use raptor_sys::clock::wall_clock;
+use raptor_sys::text_file;
 use serde_json::json;
 
 use crate::change::PlannedChange;
@@ -45,7 +46,13 @@ pub struct NewHosts {
 /// Parses a public host key from `argument`, or from the file that it names. Also accepts a line of
 /// `ssh-keyscan`, which starts with the host's name.
 fn parse_host_key(argument: &str) -> Result<String, CommandError> {
-    let text = std::fs::read_to_string(argument).unwrap_or_else(|_| argument.to_owned());
+    let path = Path::new(argument);
+    let text = if path.exists() {
+        text_file::read(path, text_file::SIZE_MAX)
+            .map_err(|error| CommandError::file_operation("read", path, &error))?
+    } else {
+        argument.to_owned()
+    };
     let without_host = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
     let mut keys = text.lines().chain(without_host).flat_map(host_key_parser::parse);
     keys.next().ok_or_else(|| {

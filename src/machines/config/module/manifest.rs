@@ -1,11 +1,11 @@
 //! Parses and validates the manifest in a module's directory, `module.toml` or `module.json`,
 //! including the provisioning steps that it defines.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use raptor_model::text_decoding::decode_with_unix_newlines;
-use raptor_model::{FieldPath, MachineCapabilities, TextEncodingError};
+use raptor_model::text_decoding::is_same_file_name;
+use raptor_model::{FieldPath, MachineCapabilities};
+use raptor_sys::text_file;
 use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -315,15 +315,14 @@ pub(super) fn load_module<M: Manifest>(
     source: impl Fn(&str) -> LayerSource,
     files: Files,
 ) -> Result<Module<M>, ConfigError> {
-    let (name, content) = [TOML, JSON]
-        .into_iter()
-        .find_map(|name| files.get(name).map(|content| (name, content)))
-        .ok_or_else(|| missing_manifest_error(&source(TOML)))?;
+    let (name, content) =
+        find_manifest(&files).ok_or_else(|| missing_manifest_error(&source(TOML)))?;
+    let is_toml = is_same_file_name(name, TOML);
     let source = source(name);
     let text = read_text(content, &source)?;
-    let manifest: M = parse(&text, name == TOML, &source)?;
+    let manifest: M = parse(&text, is_toml, &source)?;
     // The lines of keys can only be looked up in JSON.
-    let json = if name == JSON { Some(text.as_str()) } else { None };
+    let json = if is_toml { None } else { Some(text.as_str()) };
     let problems = validate(&manifest, directory_name, &files, &source, json);
     if problems.is_empty() {
         Ok(Module { manifest, source, files })
@@ -343,11 +342,10 @@ pub(super) fn read_name_and_kind(
         kind: String,
         name: String,
     }
-    let found = [TOML, JSON].into_iter().find_map(|name| Some((name, files.get(name)?)));
-    let Some((name, content)) = found else { return Ok(None) };
+    let Some((name, content)) = find_manifest(files) else { return Ok(None) };
     let source = source(name);
     let text = read_text(content, &source)?;
-    let head: ManifestHeader = parse(&text, name == TOML, &source)?;
+    let head: ManifestHeader = parse(&text, is_same_file_name(name, TOML), &source)?;
     let kinds = [ProvisioningManifest::KIND, ComputeTypeManifest::KIND];
     let Some(kind) = kinds.into_iter().find(|kind| *kind == head.kind) else {
         let root = FieldPath::root();
@@ -358,13 +356,18 @@ pub(super) fn read_name_and_kind(
     Ok(Some((head.name, kind)))
 }
 
+/// Returns the file name and the content of the manifest among `files`.
+fn find_manifest(files: &Files) -> Option<(&str, &[u8])> {
+    let find = |expected| files.iter().rfind(|(name, _)| is_same_file_name(name, expected));
+    let (name, content) = find(TOML).or_else(|| find(JSON))?;
+    Some((name.as_str(), content.as_ref()))
+}
+
 fn read_text(content: &[u8], source: &LayerSource) -> Result<String, ConfigError> {
     let root = FieldPath::root();
     let location = ValueLocation { source, text: None, path: &root };
-    let to_error = |error: TextEncodingError| {
-        ConfigError::from_problem(location.problem(&root, error.to_string()))
-    };
-    decode_with_unix_newlines(content).map(Cow::into_owned).map_err(to_error)
+    text_file::read_from(content, text_file::SIZE_MAX)
+        .map_err(|error| ConfigError::from_problem(location.problem(&root, error.to_string())))
 }
 
 fn missing_manifest_error(source: &LayerSource) -> ConfigError {

@@ -80,6 +80,16 @@ fn installed_module_replaces_a_bundled_module_of_the_same_name() {
 }
 
 #[test]
+fn extension_of_a_module_manifest_may_have_any_letter_case() {
+    let (_directory, home) = home_with(&[
+        ("provisioning/web/module.TOML", WEB),
+        ("provisioning/web/install.sh", "apt-get install nginx"),
+    ]);
+    let modules = Modules::load(&home).unwrap();
+    assert_eq!(modules.find_provisioning("web").unwrap().manifest.name, "web");
+}
+
+#[test]
 fn module_manifest_reads_the_same_from_toml_and_json() {
     let manifest: ProvisioningManifest = manifest::parse(WEB, true, &LayerSource::Merged).unwrap();
     let json = serde_json::to_string(&manifest).unwrap();
