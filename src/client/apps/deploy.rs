@@ -1,6 +1,8 @@
 //! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for
 //! its effect. The rules are in [`raptor_api::deploy`].
 
+mod write_size;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -32,6 +34,7 @@ use tokio::time::Instant;
 
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::copies::{self, PreDeploySnapshot};
+use crate::apps::deploy::write_size::check_write_size;
 use crate::apps::effects::ObservedEffects;
 use crate::apps::exposure::{self, MemberNetworks};
 use crate::apps::failover::require_witness;
@@ -192,7 +195,7 @@ impl PreparedDeploy {
     /// # Errors
     ///
     /// Fails if the cluster is unreachable, if a file or image cannot be read, or if the revision
-    /// conflicts with the cluster, for example over a port or a volume.
+    /// is too large or conflicts with the cluster, for example over a port or a volume.
     pub async fn prepare(
         session: &Session,
         connection: Connection,
@@ -280,6 +283,7 @@ impl PreparedDeploy {
             && files.upload.is_empty()
             && !surveyed.intent.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
+        check_write_size(&spec.name, &[writes.as_slice(), &data_writes].concat())?;
 
         let mut pruning =
             deploy::revision_pruning_changes(&spec.name, &surveyed, attempt.revision());
@@ -477,6 +481,10 @@ impl PreparedDeploy {
     ) -> Result<Deployed, CommandError> {
         let client = &self.connection.client;
         let app = &self.spec.name;
+        // The consents for ports have been added since the size was first checked.
+        let changes = [self.writes.as_slice(), &self.data_writes].concat();
+        check_write_size(app, &changes)?;
+
         for image in &self.images {
             push_image(session, &self.connection, image, progress).await?;
         }
@@ -495,10 +503,7 @@ impl PreparedDeploy {
             client.write_document(&WriteRequest { note, changes: self.pruning.clone() }).await?;
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
-        let request = WriteRequest {
-            note,
-            changes: [self.writes.clone(), self.data_writes.clone()].concat(),
-        };
+        let request = WriteRequest { note, changes };
         let revision = self.attempt.revision();
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));

@@ -152,11 +152,16 @@ impl MountedFiles {
     ) -> Result<Self, CommandError> {
         let is_chosen = |name: &String| only.is_empty() || only.contains(name);
         let mut scan = Scan::new(directory)?;
+        let mut paths = Vec::new();
         for source in mount_sources(spec, &is_chosen) {
             if let MountSource::Project { path, .. } = source {
                 *path = scan.resolve(path)?;
-                scan.add(path)?;
+                paths.push(path.clone());
             }
+        }
+        scan.check_size(&paths)?;
+        for path in &paths {
+            scan.add(path)?;
         }
 
         let written = [writable_paths(spec), earlier.data_paths.clone()].concat();

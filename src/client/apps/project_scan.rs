@@ -12,7 +12,11 @@ use raptor_sys::files::copy_with_sha256;
 
 use crate::error::CommandError;
 
+/// The maximum number of files, directories and links in all mounted paths together.
 const ENTRIES_MAX: usize = 1_000_000;
+
+/// The maximum size of all mounted files together. Any one of them therefore fits into a pack.
+const BYTES_MAX: u64 = PACK_BYTES_MAX;
 
 const ON_A_MEMBER: &str = "to mount a path on a member, use its absolute path";
 
@@ -76,6 +80,38 @@ impl Scan {
         Ok(format!("./{}", utf8_name(inside, &local)?).trim_end_matches('/').to_owned())
     }
 
+    /// Fails if `paths`, which must come from [`Self::resolve`], together contain too much to be
+    /// uploaded. This reads no file, so call it before [`Self::add`].
+    pub fn check_size(&self, paths: &[String]) -> Result<(), CommandError> {
+        let mut roots: Vec<(PathBuf, &String)> =
+            paths.iter().map(|path| (self.local(path), path)).collect();
+        roots.sort();
+        roots.dedup_by(|(inner, _), (outer, _)| inner.starts_with(outer));
+
+        let mut entries = 0;
+        let mut bytes: u64 = 0;
+        for (root, path) in roots {
+            // `add` reports the entries that cannot be read.
+            for found in walkdir::WalkDir::new(root).into_iter().flatten() {
+                entries += 1;
+                if found.file_type().is_file() {
+                    bytes = bytes.saturating_add(found.metadata().map_or(0, |file| file.len()));
+                }
+
+                let limit = if entries > ENTRIES_MAX {
+                    "a million files"
+                } else if bytes > BYTES_MAX {
+                    "64 GiB"
+                } else {
+                    continue;
+                };
+                let message = format!("with {path}, the mounted paths have more than {limit}");
+                return Err(CommandError::usage(message).with_hint(ON_A_MEMBER));
+            }
+        }
+        Ok(())
+    }
+
     /// Scans everything at and below `path`, which must come from [`Self::resolve`]. Does nothing
     /// if the path does not exist.
     pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
@@ -109,10 +145,6 @@ impl Scan {
                 continue;
             };
             self.tree.insert(format!("{top}/{inner}").trim_end_matches('/').to_owned(), entry);
-            if self.tree.len() > ENTRIES_MAX {
-                let error = CommandError::usage(format!("{path} has more than a million files"));
-                return Err(error.with_hint(ON_A_MEMBER));
-            }
         }
         Ok(())
     }
@@ -128,9 +160,6 @@ impl Scan {
             EntryContent::Link(utf8_name(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
         } else if !metadata.is_file() {
             return Ok(None);
-        } else if metadata.len() > PACK_BYTES_MAX {
-            let error = CommandError::usage(format!("{} is larger than 64 GiB", path.display()));
-            return Err(error.with_hint(ON_A_MEMBER));
         } else {
             let mut size = 0;
             let count = |bytes: &[u8]| {
@@ -187,4 +216,24 @@ pub fn unreadable_file_error(path: &Path, error: &io::Error) -> CommandError {
     CommandError::user(format!("cannot read {}: {error}", path.display())).with_hint(
         "a deploy copies everything in a mounted path: make it readable, or move it away",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mounted_paths_have_a_total_size_in_which_each_file_counts_once() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["a", "b"] {
+            fs::create_dir(directory.path().join(name)).unwrap();
+            let sparse = File::create(directory.path().join(name).join("file")).unwrap();
+            sparse.set_len(40 << 30).unwrap();
+        }
+        let scan = Scan::new(directory.path()).unwrap();
+
+        scan.check_size(&["./a/file", "./a", "./a", "./missing"].map(str::to_owned)).unwrap();
+        let error = scan.check_size(&["./a", "./b"].map(str::to_owned)).unwrap_err();
+        assert_eq!(error.message(), "with ./b, the mounted paths have more than 64 GiB");
+    }
 }

@@ -58,3 +58,25 @@ fn memory_that_one_app_reserves_is_unavailable_to_another() {
     write(2000);
     shop.deploy(&["--app", "first"]).success();
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn revision_that_is_too_large_is_rejected_before_its_files_are_uploaded() {
+    let shop = Shop::new(1);
+    // Encrypted, the variable fits into one write, and so does the long alias list, but not both.
+    shop.write("large.env", &format!("A={}", "x".repeat(600_000)));
+    let aliases: Vec<String> = (0..2000).map(|number| format!("a{number:0>200}")).collect();
+    let networks = format!("{{default: {{aliases: [{}]}}}}", aliases.join(", "));
+    shop.write_web("one", 1, &format!("    env_file: large.env\n    networks: {networks}\n"));
+
+    let has_uploads = || {
+        let files = shop.sandbox.files();
+        files.iter().any(|file| file.parent().is_some_and(|parent| parent.ends_with("packs")))
+    };
+    shop.deploy(&[]).run().status(1).stderr_contains("the limit is 1024 KiB");
+    assert!(!has_uploads());
+
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    assert!(has_uploads());
+}
