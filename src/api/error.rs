@@ -7,7 +7,6 @@ use std::time::Duration;
 use hyper::StatusCode;
 use raptor_model::NodeId;
 use raptor_model::root_cause::innermost_message;
-use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
 /// Why an agent has rejected a request or could not perform it. The caller gets the same variant,
@@ -24,6 +23,9 @@ pub enum AgentError {
     /// The request is malformed, or has an invalid value.
     #[error("{0}")]
     Invalid(String),
+    /// The request's body exceeds [`crate::BODY_SIZE_MAX`].
+    #[error("{0}")]
+    TooLarge(String),
     /// Something that the agent contacted for the request has refused, such as a TCP port or the
     /// Docker engine.
     #[error("{0}")]
@@ -55,6 +57,7 @@ impl AgentError {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) => StatusCode::CONFLICT,
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
+            Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Refused(_) => StatusCode::BAD_GATEWAY,
             Self::Unavailable(_) | Self::Stopping => StatusCode::SERVICE_UNAVAILABLE,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,
@@ -69,6 +72,7 @@ impl AgentError {
             Self::Unavailable(_) | Self::Stopping => {
                 Some("run `raptor status` to see the problems")
             }
+            Self::TooLarge(_) => Some("split it into several smaller requests"),
             Self::Bug(_) => Some("please report this with the agent's log"),
             Self::Conflict(_) | Self::Invalid(_) | Self::Refused(_) | Self::Forbidden(_) => None,
         }
@@ -90,6 +94,7 @@ impl From<AgentError> for ErrorBody {
             AgentError::NotFound(_) => "not_found",
             AgentError::Conflict(_) => "conflict",
             AgentError::Invalid(_) => "invalid",
+            AgentError::TooLarge(_) => "too_large",
             AgentError::Refused(_) => "refused",
             AgentError::Unavailable(_) => "unavailable",
             AgentError::Stopping => "stopping",
@@ -107,6 +112,7 @@ impl From<ErrorBody> for AgentError {
             "not_found" => Self::NotFound(message),
             "conflict" => Self::Conflict(message),
             "invalid" => Self::Invalid(message),
+            "too_large" => Self::TooLarge(message),
             "refused" => Self::Refused(message),
             "unavailable" => Self::Unavailable(message),
             "stopping" => Self::Stopping,
@@ -153,7 +159,7 @@ pub enum ClientError {
         cause: UnreachableCause,
     },
     /// The request was not sent, because its body exceeds [`crate::BODY_SIZE_MAX`].
-    #[error("the change has {bytes} bytes; the limit is {BATCH_SIZE_MAX}")]
+    #[error("the request has {bytes} bytes; the limit is {} MiB", crate::BODY_SIZE_MAX >> 20)]
     TooLarge {
         /// The size of the encoded body.
         bytes: usize,
@@ -251,7 +257,7 @@ impl From<ClientError> for AgentError {
                 Self::Unavailable("the agent of another member is stopping".to_owned())
             }
             ClientError::Rejected(rejection) => rejection,
-            ClientError::TooLarge { .. } => Self::Invalid(error.to_string()),
+            ClientError::TooLarge { .. } => Self::TooLarge(error.to_string()),
             _ => Self::Unavailable(error.to_string()),
         }
     }

@@ -279,6 +279,7 @@ impl From<ClientError> for CommandError {
                     AgentError::NotFound(_)
                     | AgentError::Conflict(_)
                     | AgentError::Forbidden(_)
+                    | AgentError::TooLarge(_)
                     | AgentError::Refused(_) => ErrorKind::User,
                     AgentError::Invalid(_) => ErrorKind::Config,
                     AgentError::Unavailable(_) | AgentError::Stopping => ErrorKind::Remote,

@@ -385,6 +385,26 @@ async fn write_that_asks_for_too_many_replicas_is_rejected() {
 }
 
 #[tokio::test]
+async fn body_over_the_limit_gets_an_error_that_names_the_limit() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let machines = cluster(1).await;
+    machines[0].serve();
+    let socket = tokio::net::UnixStream::connect(machines[0].home().socket_file()).await;
+    let mut socket = socket.unwrap();
+
+    let size = raptor_api::BODY_SIZE_MAX + 1;
+    let head = format!("POST /v1/document HTTP/1.0\r\nContent-Length: {size}\r\n\r\n");
+    socket.write_all((head + &" ".repeat(size)).as_bytes()).await.unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+
+    for part in ["413", "\"too_large\"", "the limit of 4 MiB"] {
+        assert!(response.contains(part), "{response}");
+    }
+}
+
+#[tokio::test]
 async fn requests_get_the_same_responses_over_the_socket_the_mesh_and_in_the_process() {
     let machines = cluster(2).await;
     let node = machines[0].node;

@@ -18,6 +18,7 @@ use axum::routing::{MethodFilter, MethodRouter, get, on};
 use axum::{Extension, Json, Router};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
+use http_body_util::LengthLimitError;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -259,7 +260,14 @@ async fn fields_as_json(
     http: &mut HttpRequest,
 ) -> Result<Vec<u8>, AgentError> {
     let body = to_bytes(std::mem::take(http.body_mut()), BODY_SIZE_MAX).await;
-    let body = body.map_err(|error| invalid("body", &error))?;
+    let body = body.map_err(|error| {
+        let cause = error.into_inner();
+        if !cause.is::<LengthLimitError>() {
+            return invalid("body", &cause);
+        }
+        let limit = BODY_SIZE_MAX >> 20;
+        AgentError::TooLarge(format!("the request's body is larger than the limit of {limit} MiB"))
+    })?;
     if in_path.iter().next().is_none() {
         return Ok(body.into());
     }
