@@ -90,6 +90,25 @@ fn extension_of_a_module_manifest_may_have_any_letter_case() {
 }
 
 #[test]
+fn firewall_module_accepts_only_ports() {
+    let (_directory, home) = home_with(&[]);
+    let modules = Modules::load(&home).unwrap();
+    let variables = &modules.find_provisioning("firewall").unwrap().manifest.variables;
+
+    for name in ["ssh_ports", "tcp_ports", "udp_ports"] {
+        let resolve =
+            |item| variables[name].resolve_to_string(Some(&serde_json::json!(["1", item])));
+        assert_eq!(resolve("8000-65535").unwrap(), "1, 8000-65535");
+        for item in
+            ["80 } accept; tcp dport { 1-65535", "80\n", "", "0", "080", "+1", "65536", "9-8"]
+        {
+            let error = resolve(item).unwrap_err().to_string();
+            assert!(error.contains("is not a port"), "{name}: {error}");
+        }
+    }
+}
+
+#[test]
 fn module_manifest_reads_the_same_from_toml_and_json() {
     let manifest: ProvisioningManifest = manifest::parse(WEB, true, &LayerSource::Merged).unwrap();
     let json = serde_json::to_string(&manifest).unwrap();

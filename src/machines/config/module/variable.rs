@@ -30,6 +30,8 @@ pub enum VariableType {
     Boolean,
     /// A list of strings. Scripts receive them as one string, joined by the variable's `separator`.
     List,
+    /// A list in which each string is a port, such as `80`, or a range, such as `8000-8010`.
+    Ports,
 }
 
 /// The declaration of a module variable. In a manifest, a bare value declares both the type and the
@@ -117,6 +119,9 @@ pub enum VariableError {
         /// The rejected string.
         found: String,
     },
+    /// An item of a list of ports is neither a port nor a range of ports.
+    #[error("{0:?} is not a port from 1 to 65535, or a range such as \"8000-8010\"")]
+    NotAPort(String),
     /// The value cannot be passed in an environment variable, because it is too long or contains a
     /// NUL byte.
     #[error("expected at most {VALUE_LENGTH_MAX} bytes and no NUL")]
@@ -129,7 +134,7 @@ impl VariableType {
             Self::Text => "a string",
             Self::Boolean => "true or false",
             Self::Integer => "a whole number",
-            Self::List => "a list of strings",
+            Self::List | Self::Ports => "a list of strings",
         }
     }
 }
@@ -181,12 +186,15 @@ impl Variable {
                 }
                 number.to_string()
             }
-            VariableType::List => {
+            VariableType::List | VariableType::Ports => {
                 let items = value.as_array().ok_or_else(wrong_type)?;
                 let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
                 let texts = texts.ok_or_else(wrong_type)?;
                 for text in &texts {
                     self.check_choice(text)?;
+                    if self.kind == VariableType::Ports && !is_port_or_range(text) {
+                        return Err(VariableError::NotAPort((*text).to_owned()));
+                    }
                 }
                 texts.join(&self.separator)
             }
@@ -204,6 +212,16 @@ impl Variable {
         }
         Err(VariableError::NotAChoice { choices: self.choices.clone(), found: text.to_owned() })
     }
+}
+
+fn is_port_or_range(text: &str) -> bool {
+    // nftables reads a number with a leading zero as octal.
+    let port = |digits: &str| {
+        let is_decimal = digits.starts_with(|first| matches!(first, '1'..='9'));
+        digits.parse::<u16>().ok().filter(|_| is_decimal)
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    matches!((port(first), port(last)), (Some(first), Some(last)) if first <= last)
 }
 
 /// Returns whether a module may declare a variable called `name`. It must be a valid shell variable
