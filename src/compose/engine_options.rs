@@ -22,6 +22,8 @@ enum FlagSyntax {
     Each,
     /// One `--flag=KEY=VALUE` for each entry of a map or of a list of pairs.
     Pairs,
+    /// `--flag=NAME`, for a name that Docker writes into the container's hosts file.
+    HostName,
     /// One `--flag=HOST:ADDRESS` for each entry of `extra_hosts`.
     Hosts,
     /// One `--flag=NAME=SOFT:HARD` for each entry of `ulimits`.
@@ -52,11 +54,11 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("dns", "dns", FlagSyntax::Each),
     ("dns_opt", "dns-option", FlagSyntax::Each),
     ("dns_search", "dns-search", FlagSyntax::Each),
-    ("domainname", "domainname", FlagSyntax::Text),
+    ("domainname", "domainname", FlagSyntax::HostName),
     ("extra_hosts", "add-host", FlagSyntax::Hosts),
     ("gpus", "gpus", FlagSyntax::Gpus),
     ("group_add", "group-add", FlagSyntax::Each),
-    ("hostname", "hostname", FlagSyntax::Text),
+    ("hostname", "hostname", FlagSyntax::HostName),
     ("init", "init", FlagSyntax::Switch),
     ("ipc", "ipc", FlagSyntax::Text),
     ("isolation", "isolation", FlagSyntax::Text),
@@ -168,7 +170,17 @@ fn values(node: &Node, syntax: FlagSyntax, diagnostics: &mut Diagnostics) -> Vec
             .into_iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect(),
-        FlagSyntax::Hosts => read_hosts(node, diagnostics),
+        FlagSyntax::HostName => diagnostics.parse_host_name(node).into_iter().collect(),
+        FlagSyntax::Hosts => {
+            let hosts = read_hosts(node, diagnostics);
+            // Docker checks only the address. It allows several names with spaces between them.
+            for name in hosts.iter().filter_map(|host| host.split(':').next()) {
+                for word in name.split(' ') {
+                    diagnostics.check_host_name(node.location, word);
+                }
+            }
+            hosts
+        }
         FlagSyntax::Limits => read_limits(node, diagnostics),
         FlagSyntax::Devices => read_devices(node, diagnostics),
         FlagSyntax::Gpus => read_gpu_flag_values(node, diagnostics),

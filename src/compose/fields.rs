@@ -6,6 +6,8 @@ use std::fmt;
 use std::rc::Rc;
 use std::str::FromStr;
 
+use raptor_model::name::is_host_name;
+
 use crate::deploy;
 use crate::dotenv::Variables;
 use crate::text_budget::{TOO_MUCH_TEXT, TOO_MUCH_TEXT_ADVICE, TextBudget};
@@ -133,6 +135,38 @@ impl Diagnostics {
             Some(text) => Some(text.to_owned()),
             None => self.expected(node, "text"),
         }
+    }
+
+    /// Records an error like [`Self::reject`] about the value `text`, unless a variable in it could
+    /// not be substituted, which is an error already.
+    pub(super) fn reject_value(
+        &mut self,
+        location: Location,
+        text: &str,
+        what: &str,
+        advice: &str,
+    ) {
+        if text.contains('$') && !self.errors.is_empty() {
+            return;
+        }
+        self.reject(location, format!("{text:?} is not a valid {what}"), advice);
+    }
+
+    /// Returns `name` if it can be written into a hosts file, and records an error otherwise. An
+    /// empty name, which an unset variable gives, is skipped.
+    pub(super) fn check_host_name(&mut self, location: Location, name: &str) -> Option<String> {
+        if is_host_name(name) {
+            return Some(name.to_owned());
+        }
+        if !name.is_empty() {
+            self.reject_value(location, name, "host name", "Use letters, digits, `.`, `_` and `-`");
+        }
+        None
+    }
+
+    pub(super) fn parse_host_name(&mut self, node: &Node) -> Option<String> {
+        let name = self.parse_text(node)?;
+        self.check_host_name(node.location, &name)
     }
 
     pub(super) fn parse_bool(&mut self, node: &Node) -> Option<bool> {

@@ -511,6 +511,7 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     }
 
     let name = root.get("name").and_then(Node::text).unwrap_or("main").to_owned();
+    check_name(diagnostics, &name, root.get("name").map_or(location, |node| node.location));
     reader.reading.app.networks.entry("default".to_owned()).or_default();
     reader.reading.app.services.insert(name, spec);
 }

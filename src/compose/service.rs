@@ -453,7 +453,7 @@ fn unpublish_host_bound_ports(
 fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
     let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("container_name") {
-        spec.aliases.extend(diagnostics.parse_text(node));
+        spec.aliases.extend(diagnostics.parse_host_name(node));
     } else if spec.runtime != Runtime::Process {
         // Compose's name for the first container.
         spec.aliases.insert(format!("{}-{service}-1", reader.reading.app.name));
@@ -474,7 +474,8 @@ fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut S
                 };
                 if let Some(aliases) = settings.get("aliases") {
                     let known = spec.network_aliases.entry(name.clone()).or_default();
-                    known.extend(diagnostics.parse_string_list(aliases));
+                    let items = aliases.items().iter();
+                    known.extend(items.filter_map(|alias| diagnostics.parse_host_name(alias)));
                 }
             }
         }
@@ -586,14 +587,15 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
         }
         None => {}
     }
-    let links =
-        map.get("links").map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
-    for link in links {
+    for item in map.get("links").into_iter().flat_map(Node::items) {
+        let Some(link) = diagnostics.parse_text(item) else { continue };
         let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
         let dependency = Dependency { restart: true, ..Dependency::default() };
         spec.depends_on.entry(name.to_owned()).or_insert(dependency);
-        if alias != name {
-            reader.link_aliases.push((name.to_owned(), alias.to_owned()));
+        if alias != name
+            && let Some(alias) = diagnostics.check_host_name(item.location, alias)
+        {
+            reader.link_aliases.push((name.to_owned(), alias));
         }
     }
 }

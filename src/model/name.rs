@@ -9,6 +9,15 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a DNS label (RFC 1035, section 2.3.4).
 const LENGTH_MAX: usize = 63;
 
+/// The maximum length of a whole DNS name as text (RFC 1035, section 2.3.4).
+const HOST_NAME_LENGTH_MAX: usize = 253;
+
+/// Returns whether `text` can be the name of a container in a hosts file and in Docker's DNS.
+pub fn is_host_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (1..=HOST_NAME_LENGTH_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
 /// The name of a machine, a cluster or a secret. It is a lower-case DNS label: letters, digits and
 /// inner hyphens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

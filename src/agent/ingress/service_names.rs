@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use raptor_api::error::format_error_chain;
 use raptor_model::gateway::{ContainerNetwork, Listener, SAME_PORT_AS_CLIENT};
+use raptor_model::name::is_host_name;
 use raptor_model::{AppSpec, ClusterId, ServiceSpec, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
@@ -400,7 +401,24 @@ fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<
     let given = app.networks.get(key).and_then(|network| network.name.clone());
     let network = given.unwrap_or_else(|| format!("{}_{key}", app.name));
     let names = [name].into_iter().chain(service.aliases_in(key)).chain(hostname(service));
-    names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]).collect()
+    let names = names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]);
+    names.filter(|name| is_fit_for_hosts_file(name)).collect()
+}
+
+/// Returns whether `name` may be written into hosts files, which include those of other apps. A
+/// stored revision can have any text as an alias or as the name of a network.
+fn is_fit_for_hosts_file(name: &str) -> bool {
+    // Docker writes these names itself, and an entry for one of them would replace its line.
+    const RESERVED: [&str; 7] = [
+        "localhost",
+        "ip6-localhost",
+        "ip6-loopback",
+        "ip6-localnet",
+        "ip6-mcastprefix",
+        "ip6-allnodes",
+        "ip6-allrouters",
+    ];
+    is_host_name(name) && !RESERVED.iter().any(|reserved| name.eq_ignore_ascii_case(reserved))
 }
 
 /// Returns the service's `hostname`, which Docker's DNS also resolves. Returns `None` if it is
@@ -408,8 +426,7 @@ fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<
 fn hostname(service: &ServiceSpec) -> Option<&str> {
     let name =
         service.engine_options.iter().find_map(|option| option.strip_prefix("--hostname="))?;
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    (!["", "localhost"].contains(&name) && name.bytes().all(is_allowed)).then_some(name)
+    is_fit_for_hosts_file(name).then_some(name)
 }
 
 fn service_key(app: &AppSpec, service: &str) -> String {
@@ -443,6 +460,17 @@ mod tests {
         assert_eq!(one.number("br-0", "shop/api"), Some(3));
         assert_eq!(other.number("br-0", "shop/db"), Some(2));
         assert_eq!(one.number("br-1", "shop/web"), Some(2));
+    }
+
+    #[test]
+    fn stored_names_that_would_break_a_hosts_file_are_left_out() {
+        let aliases = ["ok", "a\n10.0.0.6\tbank", "a:b", "a b", "localhost"].map(str::to_owned);
+        let service = ServiceSpec { aliases: aliases.into(), ..ServiceSpec::default() };
+        let networks = serde_json::json!({"default": {"name": "x\ny"}});
+        let networks = serde_json::from_value(networks).unwrap();
+        let app = AppSpec { networks, ..AppSpec::default() };
+
+        assert_eq!(names_in(&app, "web", &service, "default"), ["web", "ok"]);
     }
 
     #[test]

@@ -114,6 +114,34 @@ fn typing_mistakes_get_advice() {
 }
 
 #[test]
+fn names_that_would_break_a_hosts_file_are_rejected() {
+    for key in [
+        "container_name: \"NAME\"",
+        "hostname: \"NAME\"",
+        "domainname: \"NAME\"",
+        "networks: {default: {aliases: [\"NAME\"]}}",
+        "links: [\"db:NAME\"]",
+        "extra_hosts: [\"NAME=10.0.0.1\"]",
+    ] {
+        let file = |name| {
+            let key = key.replace("NAME", name);
+            format!("services: {{db: {{image: x}}, web: {{image: x, {key}}}}}")
+        };
+        accept(&file("Web_1.example-org"));
+        for name in ["a\\n10.0.0.6\\tbank", "a#b"] {
+            let found = rejections(&file(name));
+            assert!(
+                found.len() == 1 && found[0].contains("not a valid host name"),
+                "{key}: {found:?}"
+            );
+        }
+    }
+
+    let single = rejections(r#"{"name": "a b", "provider": "docker", "params": {"image": "x"}}"#);
+    assert!(single[0].contains("not a valid service name"), "{single:?}");
+}
+
+#[test]
 fn invalid_line_of_an_environment_file_is_not_quoted() {
     let files =
         [("compose.yaml", "services: {web: {image: x}}"), (".env", "A=1\nPASSWORD hunter2\n")];
