@@ -6,6 +6,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::str::FromStr;
 
+use raptor_model::ImageReference;
 use raptor_model::name::is_host_name;
 
 use crate::deploy;
@@ -167,6 +168,15 @@ impl Diagnostics {
     pub(super) fn parse_host_name(&mut self, node: &Node) -> Option<String> {
         let name = self.parse_text(node)?;
         self.check_host_name(node.location, &name)
+    }
+
+    /// Parses the reference of an image. It may be empty, as it is after an unset variable.
+    pub(super) fn parse_image(&mut self, node: &Node) -> Option<String> {
+        let image = self.parse_text(node)?;
+        if !image.is_empty() && !ImageReference::has_valid_characters(&image) {
+            self.reject_value(node.location, &image, "image", "Write [REGISTRY/]NAME[:TAG]");
+        }
+        Some(image)
     }
 
     pub(super) fn parse_bool(&mut self, node: &Node) -> Option<bool> {

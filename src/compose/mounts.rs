@@ -23,6 +23,9 @@ const SOCKET_ADVICE: &str = "raptor's containers lack their `container_name` and
                              `com.docker.compose.*`: find them by the labels `raptor.app` and \
                              `raptor.service`";
 
+/// The propagation modes of a bind mount.
+const PROPAGATIONS: [&str; 6] = ["shared", "rshared", "slave", "rslave", "private", "rprivate"];
+
 /// A parsed entry of `volumes`, in the short or long syntax, whose source has not been resolved
 /// yet.
 #[derive(Default)]
@@ -113,8 +116,8 @@ fn parse_short_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMoun
         match option {
             "ro" => written.read_only = true,
             "rw" => written.read_only = false,
-            "z" | "Z" | "nocopy" | "shared" | "rshared" | "slave" | "rslave" | "private"
-            | "rprivate" => written.options.push(option.to_owned()),
+            "z" | "Z" | "nocopy" => written.options.push(option.to_owned()),
+            _ if PROPAGATIONS.contains(&option) => written.options.push(option.to_owned()),
             // Compose ignores all other options, such as `cached`.
             _ => {}
         }
@@ -161,8 +164,11 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
         map.get("read_only").and_then(|node| diagnostics.parse_bool(node)).unwrap_or(false);
     let bind = ["create_host_path", "propagation", "recursive", "selinux"];
     if let Some(bind) = map.get("bind").and_then(|node| diagnostics.parse_section(node, &bind)) {
-        let options = ["propagation", "selinux"].map(|key| bind.get(key).and_then(Node::text));
-        written.options.extend(options.into_iter().flatten().map(str::to_owned));
+        for (key, words) in [("propagation", PROPAGATIONS.as_slice()), ("selinux", &["z", "Z"])] {
+            let Some(node) = bind.get(key).filter(|node| node.is_set()) else { continue };
+            let words: Vec<(&str, &str)> = words.iter().map(|word| (*word, *word)).collect();
+            written.options.extend(diagnostics.parse_enum(node, &words).map(str::to_owned));
+        }
         if kind == MountKind::Bind {
             written.options.extend(bind_options(bind, diagnostics));
         }

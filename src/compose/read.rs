@@ -463,7 +463,7 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     match root.get("provider").and_then(Node::text) {
         Some("docker") => {
             let image =
-                param("image").and_then(|node| diagnostics.parse_text(node)).unwrap_or_default();
+                param("image").and_then(|node| diagnostics.parse_image(node)).unwrap_or_default();
             if image.is_empty() {
                 diagnostics.reject(
                     location,

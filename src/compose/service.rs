@@ -166,7 +166,7 @@ fn read_runtime(
         read_process(reader, provider, spec);
         return;
     }
-    let image = map.get("image").and_then(|node| reader.diagnostics.parse_text(node));
+    let image = map.get("image").and_then(|node| reader.diagnostics.parse_image(node));
     let pull = map.get("pull_policy").and_then(|node| pull_policy(node, &mut reader.diagnostics));
     let built = map.get("build").and_then(|node| image_build::read(reader, node));
     if image.is_none() && built.is_none() {
@@ -622,7 +622,7 @@ fn read_lifecycle(
         }
         let command =
             map.get("command").and_then(|node| diagnostics.parse_command(node)).unwrap_or_default();
-        let image = map.get("image").and_then(|node| diagnostics.parse_text(node));
+        let image = map.get("image").and_then(|node| diagnostics.parse_image(node));
         if command.is_empty() && image.is_none() {
             diagnostics.reject(item.location, "this needs a `command`", "");
         }

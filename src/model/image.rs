@@ -38,6 +38,15 @@ impl<'a> ImageReference<'a> {
         }
     }
 
+    /// Returns whether `text` has only the characters of a reference, and cannot be mistaken for an
+    /// option of `docker`. The engine checks the rest of the grammar.
+    pub fn has_valid_characters(text: &str) -> bool {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:@[]".contains(&byte);
+        // The registry may be an IPv6 address in brackets.
+        text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
+            && text.bytes().all(is_allowed)
+    }
+
     /// Returns the host of the registry by Docker's rules. The default is `docker.io`.
     pub fn registry(&self) -> &'a str {
         match self.repository.split_once('/') {

@@ -142,6 +142,24 @@ fn names_that_would_break_a_hosts_file_are_rejected() {
 }
 
 #[test]
+fn values_that_docker_would_read_as_options_are_rejected() {
+    accept("services: {web: {image: '[::1]:5000/a/b_c-d:1.2@sha256:0f'}}");
+    let bind = |option| {
+        format!("image: x, volumes: [{{type: bind, source: /a, target: /a, bind: {{{option}}}}}]")
+    };
+    for (keys, reason) in [
+        ("image: --privileged".to_owned(), "not a valid image"),
+        ("image: a b".to_owned(), "not a valid image"),
+        ("image: x, pre_start: [{image: -v/:/host}]".to_owned(), "not a valid image"),
+        (bind("propagation: source=/etc"), "expected one of `shared`"),
+        (bind("selinux: 'z,rw'"), "expected one of `z`"),
+    ] {
+        let found = rejections(&format!("services: {{web: {{{keys}}}}}"));
+        assert!(found.len() == 1 && found[0].contains(reason), "{keys}: {found:?}");
+    }
+}
+
+#[test]
 fn invalid_line_of_an_environment_file_is_not_quoted() {
     let files =
         [("compose.yaml", "services: {web: {image: x}}"), (".env", "A=1\nPASSWORD hunter2\n")];

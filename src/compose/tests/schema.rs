@@ -46,7 +46,7 @@ const FILES: &[(&str, &str)] = &[
     (".env", "a=1"),
     ("a", "A='$HOME'"),
     ("b", "B=2"),
-    ("one.yaml", "services: {one: {image: 'x:${A:-0}', env_file: [b]}}"),
+    ("one.yaml", "services: {one: {image: x, command: ['${A:-0}'], env_file: [b]}}"),
     ("two.yaml", "services: {a: {image: z, user: z}, b: {image: z}}"),
     ("sub/b", "B=3"),
 ];

@@ -168,7 +168,8 @@ pub(super) fn container_create_arguments(
         arguments.push(format!("--entrypoint={program}"));
         command.splice(0..0, rest.iter().cloned());
     }
-    arguments.push(image.to_owned());
+    // Without `--`, an image that begins with a dash would be read as an option.
+    arguments.extend(["--".to_owned(), image.to_owned()]);
     arguments.extend(command);
     Ok(ContainerArguments { arguments, environment_file, environment })
 }
@@ -231,6 +232,18 @@ fn field(key: &str, value: &str) -> String {
     text
 }
 
+/// Formats `FLAG=PATH:...:OPTIONS` from `parts`. This syntax has no quoting, so a path with a colon
+/// is an error. The options come last, and may have colons, as a security context does.
+fn colon_separated(flag: &str, parts: &[&str], mount: &Mount) -> Result<String, TaskErrorCause> {
+    if let Some(path) = parts.iter().rev().skip(1).find(|path| path.contains(':')) {
+        let message = format!(
+            "this mount needs `{flag}`, which cannot have the colon in {path:?}: rename that path"
+        );
+        return Err(TaskErrorCause::Settings { path: mount.target.clone(), message });
+    }
+    Ok(format!("{flag}={}", parts.join(":")))
+}
+
 fn mount_argument(
     spec: &TaskSpec,
     mount: &Mount,
@@ -258,7 +271,7 @@ fn mount_argument(
             if mount.read_only {
                 options.push("ro".to_owned());
             }
-            return Ok(format!("--tmpfs={}:{}", mount.target, options.join(",")));
+            return colon_separated("--tmpfs", &[&mount.target, &options.join(",")], mount);
         }
         MountSource::Tmpfs { size_bytes, mode } => {
             let mut fields = vec!["type=tmpfs".to_owned()];
@@ -290,8 +303,7 @@ fn mount_argument(
         if mount.read_only {
             options.push("ro");
         }
-        let options = options.join(",");
-        return Ok(format!("--volume={source}:{}:{options}", mount.target));
+        return colon_separated("--volume", &[&source, &mount.target, &options.join(",")], mount);
     }
 
     fields.push(field("target", &mount.target));
@@ -327,8 +339,12 @@ fn podman_volume_argument(
             let message = "Podman supports `nocopy` only for a whole named volume".to_owned();
             return Err(TaskErrorCause::Settings { path: mount.target.clone(), message });
         }
-        let mode = if mount.read_only { "ro" } else { "rw" };
-        return Ok(format!("--volume={}:{}:nocopy,{mode}", volume_name(spec, key), mount.target));
+        let options = if mount.read_only { "nocopy,ro" } else { "nocopy,rw" };
+        return colon_separated(
+            "--volume",
+            &[&volume_name(spec, key), &mount.target, options],
+            mount,
+        );
     }
 
     let mut fields = vec!["type=volume".to_owned(), field("target", &mount.target)];

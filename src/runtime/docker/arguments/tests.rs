@@ -59,7 +59,7 @@ fn container_gets_name_labels_network_and_command() {
     ] {
         assert!(words.iter().any(|found| found == word), "{word} in {words:?}");
     }
-    assert!(words.ends_with(&["web:1", "serve", "-v"].map(str::to_owned)), "{words:?}");
+    assert!(words.ends_with(&["--", "web:1", "serve", "-v"].map(str::to_owned)), "{words:?}");
     assert!(!words.iter().any(|word| word.starts_with("--publish") || word.starts_with("-p")));
 }
 
@@ -110,6 +110,30 @@ fn mounts_survive_commas_and_quotes_in_their_paths() {
 }
 
 #[test]
+fn colon_in_a_path_never_separates_the_fields_of_a_mount() {
+    let argument = |source, target: &str, options: &[&str], is_podman| {
+        let options = options.iter().map(|option| (*option).to_owned()).collect();
+        let mount = Mount { target: target.to_owned(), source, read_only: false, options };
+        mount_argument(&spec(), &mount, EngineProfile { is_podman, ..EngineProfile::default() })
+    };
+    let host = |path: &str| MountSource::HostPath { path: path.to_owned() };
+    let volume = MountSource::Volume { name: "db".to_owned(), subpath: None };
+
+    for rejected in [
+        argument(host("/a:/b"), "/data", &["z"], false),
+        argument(host("/a"), "/data:rw", &["z"], false),
+        argument(MountSource::Tmpfs { size_bytes: 0, mode: 0 }, "/a:suid", &["exec"], false),
+        argument(volume, "/a:b", &["nocopy"], true),
+    ] {
+        assert!(rejected.unwrap_err().to_string().contains("cannot have the colon"));
+    }
+    assert_eq!(
+        argument(host("/a:b"), "/c:d", &[], false).unwrap(),
+        "--mount=type=bind,source=/a:b,target=/c:d"
+    );
+}
+
+#[test]
 fn volume_is_named_as_compose_names_it() {
     let mut spec = spec();
     let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
@@ -134,7 +158,7 @@ fn first_word_of_the_entrypoint_is_an_option_and_the_rest_begins_the_command() {
     let mut spec = spec();
     spec.service.entrypoint = Some(["/bin/sh", "-c"].map(str::to_owned).to_vec());
     let words = arguments(&spec).arguments;
-    let end = ["--entrypoint=/bin/sh", "web:1", "-c", "serve", "-v"].map(str::to_owned);
+    let end = ["--entrypoint=/bin/sh", "--", "web:1", "-c", "serve", "-v"].map(str::to_owned);
     assert!(words.ends_with(&end), "{words:?}");
     spec.service.entrypoint = Some(Vec::new());
     assert!(has(&spec, "--entrypoint="));
