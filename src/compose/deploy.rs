@@ -201,7 +201,7 @@ fn read_placement(node: &Node, placement: &mut Placement, diagnostics: &mut Diag
 }
 
 /// Parses a placement constraint such as `node.labels.zone == home`. Returns `None` if it is
-/// ignored or invalid.
+/// invalid. A constraint is never ignored, because its service and data could then go anywhere.
 fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> {
     let text = diagnostics.parse_text(node)?;
     let (subject, negated, value) = match (text.split_once("=="), text.split_once("!=")) {
@@ -216,6 +216,13 @@ fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> 
             return None;
         }
     };
+    // No member has such a value, so `!=` would allow all members.
+    if value.starts_with(['=', '"', '\'']) {
+        let advice = "Write `==` or `!=`, and then the value without quotes";
+        diagnostics.reject(node.location, format!("{text:?} is not a constraint"), advice);
+        return None;
+    }
+
     let mut value = value.to_owned();
     let subject = match subject {
         "node.hostname" | "node.name" => ConstraintSubject::Name,
@@ -250,9 +257,15 @@ fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> 
             });
         }
         _ => {
-            let Some(label) = subject.strip_prefix("node.labels.") else {
-                let advice = "Use node.labels.LABEL, node.name, node.id or node.platform.arch";
-                diagnostics.warn(node.location, format!("`{subject}` is ignored"), advice);
+            let is_key = |key: &&str| !key.is_empty() && !key.contains([' ', '!', '=']);
+            let Some(label) = subject.strip_prefix("node.labels.").filter(is_key) else {
+                let advice =
+                    "Use node.labels.LABEL, node.name, node.id, node.role or node.platform.arch";
+                diagnostics.reject(
+                    node.location,
+                    format!("a constraint cannot test `{subject}`"),
+                    advice,
+                );
                 return None;
             };
             ConstraintSubject::Label(label.to_owned())

@@ -86,7 +86,7 @@ fn loose_values_mean_what_compose_makes_of_them() {
         "{image: x, restart: '', platform: '', working_dir: '', user: 0, ports: ['0:80', '81:81/'],
           devices: ['/dev/a:/dev/x', '/dev/b:/dev/x'], volumes: ['/srv:/srv:ro,rslave'],
           environment: {DAY: 2024-01-02, TEXT: \"a\nb\"},
-          deploy: {restart_policy: {condition: always}, placement: {constraints: [engine.a == b]}}}",
+          deploy: {restart_policy: {condition: always}}}",
     );
     assert_eq!(web.restart.condition, RestartCondition::Always);
     assert_eq!(web.engine_options, ["--device=/dev/b:/dev/x", "--user=0"]);

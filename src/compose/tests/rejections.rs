@@ -160,6 +160,21 @@ fn values_that_docker_would_read_as_options_are_rejected() {
 }
 
 #[test]
+fn constraint_that_would_not_constrain_is_rejected() {
+    for (constraint, reason) in [
+        ("node.label.zone == home", "cannot test `node.label.zone`"),
+        ("engine.labels.x == y", "cannot test `engine.labels.x`"),
+        ("node.labels. != a", "cannot test `node.labels.`"),
+        ("node.labels.zone != \"home\"", "without quotes"),
+        ("node.labels.zone !== home", "cannot test `node.labels.zone !`"),
+    ] {
+        let deploy = format!("{{placement: {{constraints: ['{constraint}']}}}}");
+        let found = rejections(&format!("services: {{web: {{image: x, deploy: {deploy}}}}}"));
+        assert!(found.len() == 1 && found[0].contains(reason), "{constraint}: {found:?}");
+    }
+}
+
+#[test]
 fn invalid_line_of_an_environment_file_is_not_quoted() {
     let files =
         [("compose.yaml", "services: {web: {image: x}}"), (".env", "A=1\nPASSWORD hunter2\n")];
