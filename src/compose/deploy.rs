@@ -43,10 +43,12 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
     if let Some(node) = map.get("replicas") {
         spec.replicas = read_replicas(node, diagnostics);
     }
-    let modes =
-        [("replicated", false), ("replicated-job", false), ("global", true), ("global-job", true)];
-    if map.get("mode").and_then(|node| diagnostics.parse_enum(node, &modes)) == Some(true) {
-        spec.replicas = Replicas::Global;
+    let modes = ["replicated", "replicated-job", "global", "global-job"].map(|mode| (mode, mode));
+    if let Some(mode) = map.get("mode").and_then(|node| diagnostics.parse_enum(node, &modes)) {
+        spec.is_job = mode.ends_with("-job");
+        if mode.starts_with("global") {
+            spec.replicas = Replicas::Global;
+        }
     }
     if let Some(node) = map.get("placement") {
         read_placement(node, &mut spec.placement, diagnostics);

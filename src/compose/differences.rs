@@ -33,11 +33,6 @@ const SERVICE: &[UnsupportedKeyGroup] = &[
         message: "cannot fail a deploy: if it fails or takes longer than 60 s, the agent only logs it",
     },
     UnsupportedKeyGroup {
-        keys: &["deploy.mode"],
-        supported_values: &["replicated", "global"],
-        message: "is read without `-job`, as in Compose",
-    },
-    UnsupportedKeyGroup {
         keys: &["deploy.endpoint_mode"],
         supported_values: &["vip"],
         message: "is ignored: a service's name has one address",

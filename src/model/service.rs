@@ -44,6 +44,7 @@ const DEFAULT_NETWORK: &str = "default";
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent settings")]
 pub struct ServiceSpec {
     /// Whether the service runs as a container or as a plain process.
     #[serde_with(skip_apply)]
@@ -76,6 +77,9 @@ pub struct ServiceSpec {
     pub exclusive: bool,
     /// The times at which the service runs as a job. `None` if the service is not scheduled.
     pub schedule: Option<Schedule>,
+    /// Whether the Compose file declares the service as a job: `mode: replicated-job` or
+    /// `global-job`.
+    pub is_job: bool,
 
     /// The ports that the gateways publish for the service.
     pub ports: Vec<PublishedPort>,

@@ -200,6 +200,20 @@ services:
 }
 
 #[test]
+fn mode_can_declare_a_job() {
+    for (mode, is_job, is_global) in [
+        ("replicated", false, false),
+        ("replicated-job", true, false),
+        ("global", false, true),
+        ("global-job", true, true),
+    ] {
+        let web = service(&format!("{{image: x, deploy: {{mode: {mode}}}}}"));
+        assert_eq!(web.is_job, is_job, "{mode}");
+        assert_eq!(web.replicas == raptor_model::service::Replicas::Global, is_global, "{mode}");
+    }
+}
+
+#[test]
 fn settings_that_endanger_data_get_a_warning() {
     let text = "services:
   backup: {image: x, volumes_from: [db]}

@@ -103,6 +103,9 @@ fn classify_job(
     if service.schedule.is_some() {
         return Some(JobKind::Scheduled);
     }
+    if service.is_job {
+        return Some(JobKind::Awaited);
+    }
     if app.observed.observed_jobs.contains_key(name) && may_be_job(app, name, service) {
         return Some(JobKind::Observed);
     }
@@ -537,5 +540,16 @@ mod tests {
         let mut record = AppRecord::default();
         record.intent.scale.insert("web".to_owned(), 4_000_000_000);
         assert_eq!(targets(&record, &app(&json!({"web": {}})))["web"].replicas, 1);
+    }
+
+    #[test]
+    fn declared_job_is_awaited_unless_it_has_a_schedule() {
+        let spec = app(&json!({
+            "once": {"is_job": true},
+            "nightly": {"is_job": true, "schedule": {"cron": "0 3 * * *"}},
+        }));
+        let targets = targets(&AppRecord::default(), &spec);
+        assert_eq!(targets["once"].job, Some(JobKind::Awaited));
+        assert_eq!(targets["nightly"].job, Some(JobKind::Scheduled));
     }
 }

@@ -310,7 +310,8 @@ impl ServiceTarget {
 /// running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobKind {
-    /// Another service waits for the job to succeed, and so does a deploy.
+    /// A deploy waits for the job to succeed, because another service waits for it or because its
+    /// `mode` declares it as a job.
     Awaited,
     /// Only the job's schedule or a user starts it.
     Scheduled,

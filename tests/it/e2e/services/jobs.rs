@@ -134,3 +134,14 @@ fn stopped_schedule_is_a_warning_until_it_is_started() {
     let status = shop.sandbox.raptor(["status"]).success().stdout;
     assert!(!status.contains("shop/slow"), "{status}");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn service_in_a_job_mode_fails_its_deploy_and_is_not_repeated() {
+    let shop = Shop::new(1);
+    let job = logged_service(&shop, "once", "false", "    deploy: {mode: replicated-job}\n");
+    shop.write("compose.yaml", &format!("services:\n{job}"));
+
+    shop.deploy(&["--set", "V=1"]).run().status(1).stderr_contains("once: exited 1");
+    assert_eq!(count_runs(&shop, "once"), 1);
+}
