@@ -247,6 +247,7 @@ impl DockerRuntime {
             container.arguments.insert(0, format!("--network=container:{name}"));
         }
 
+        let _label_file = container.write_label_file()?;
         let _profiles = seccomp::write_profiles(&mut container.arguments, &spec.service)?;
         self.check_external_volumes(spec).await?;
         if profile.is_podman {

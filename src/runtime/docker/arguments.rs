@@ -1,7 +1,8 @@
 //! Builds the arguments of `docker create` for a task. The values of environment variables never
-//! appear on the command line.
+//! appear on the command line, and those of labels only if a label file cannot express them.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 
 use raptor_model::service::{
     HealthTest, Mount, MountSource, NetworkMode, NetworkSpec, RestartCondition, RestartPolicy,
@@ -9,8 +10,10 @@ use raptor_model::service::{
 };
 use raptor_model::{ClusterId, NodeId, TaskSpec};
 use raptor_sys::engine_profile::EngineProfile;
+use raptor_sys::error::SystemError;
 use raptor_sys::systemd::TASK_SLICE;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 
 use crate::docker::status::{
     CLOUD_METADATA_LABEL, FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL,
@@ -19,9 +22,11 @@ use crate::docker::status::{
 use crate::process::{declared_ports, missing_content_error};
 use crate::{LEASE_MARKER, TaskErrorCause, network_name, volume_name};
 
-/// The longest line that the Docker CLI can read from an environment file (Go's
+/// The longest line that the Docker CLI can read from an environment or label file (Go's
 /// `bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
+/// A directory that exists if Docker is installed as a snap, whose CLI cannot see the host's `/tmp`.
+const DOCKER_SNAP_DIRECTORY: &str = "/var/snap/docker/common";
 /// The log rotation options, which match the limits of the `process` runtime.
 const LOG_OPTIONS: [&str; 2] = ["--log-opt=max-size=10m", "--log-opt=max-file=3"];
 
@@ -34,6 +39,24 @@ pub(super) struct ContainerArguments {
     /// The variables that an environment file cannot express. They are set in the Docker CLI's own
     /// environment.
     pub(super) environment: Vec<(String, String)>,
+    /// The contents of a `--label-file` with the service's labels, for [`Self::write_label_file`].
+    pub(super) label_file: String,
+}
+
+impl ContainerArguments {
+    /// Writes the service's labels to a private temporary file, and adds that file to the
+    /// arguments. The caller must keep the result until the container has been created.
+    pub(super) fn write_label_file(&mut self) -> Result<Option<NamedTempFile>, SystemError> {
+        if self.label_file.is_empty() {
+            return Ok(None);
+        }
+        let failed = |error| SystemError::io("write labels to", std::env::temp_dir(), error);
+        let file = NamedTempFile::new_in(DOCKER_SNAP_DIRECTORY).or_else(|_| NamedTempFile::new());
+        let mut file = file.map_err(failed)?;
+        file.write_all(self.label_file.as_bytes()).map_err(failed)?;
+        self.arguments.insert(0, format!("--label-file={}", file.path().display()));
+        Ok(Some(file))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,7 +141,10 @@ pub(super) fn container_create_arguments(
         "--no-healthcheck".to_owned(),
         "--env-file=/dev/stdin".to_owned(),
     ];
-    arguments.extend(labels(spec, node, readiness));
+    let (label_file, other_labels) = key_value_file(&service.labels);
+    arguments.extend(other_labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+    // These override the labels above, and those in the label file.
+    arguments.extend(own_labels(spec, node, readiness));
     if service.cloud_metadata {
         let names: Vec<String> = networks(spec).into_iter().map(|network| network.name).collect();
         arguments.push(format!("--label={CLOUD_METADATA_LABEL}={}", names.join(" ")));
@@ -154,7 +180,7 @@ pub(super) fn container_create_arguments(
         arguments.push(format!("--cgroup-parent={TASK_SLICE}"));
     }
 
-    let (environment_file, environment) = environment(&spec.environment);
+    let (environment_file, environment) = key_value_file(&spec.environment);
     arguments.extend(environment.iter().map(|(name, _)| format!("--env={name}")));
     // The Compose file's own options come last, so that they override raptor's defaults.
     arguments.extend(service.engine_options.iter().cloned());
@@ -171,7 +197,7 @@ pub(super) fn container_create_arguments(
     // Without `--`, an image that begins with a dash would be read as an option.
     arguments.extend(["--".to_owned(), image.to_owned()]);
     arguments.extend(command);
-    Ok(ContainerArguments { arguments, environment_file, environment })
+    Ok(ContainerArguments { arguments, environment_file, environment, label_file })
 }
 
 fn restart(policy: &RestartPolicy) -> String {
@@ -186,7 +212,7 @@ fn restart(policy: &RestartPolicy) -> String {
     }
 }
 
-fn labels(spec: &TaskSpec, node: &NodeId, readiness: &ReadinessCheck) -> Vec<String> {
+fn own_labels(spec: &TaskSpec, node: &NodeId, readiness: &ReadinessCheck) -> Vec<String> {
     // Serialisation cannot fail, because all fields are strings and numbers.
     let readiness = serde_json::to_string(readiness).unwrap_or_default();
     let own = [
@@ -201,9 +227,7 @@ fn labels(spec: &TaskSpec, node: &NodeId, readiness: &ReadinessCheck) -> Vec<Str
         ("raptor.service", spec.id.service().to_owned()),
         ("raptor.slot", spec.id.slot().to_string()),
     ];
-    let given = spec.service.labels.iter();
-    let given = given.map(|(key, value)| format!("--label={key}={value}"));
-    given.chain(own.map(|(key, value)| format!("--label={key}={value}"))).collect()
+    own.map(|(key, value)| format!("--label={key}={value}")).into()
 }
 
 fn network_arguments(spec: &TaskSpec) -> Vec<String> {
@@ -442,9 +466,9 @@ fn secret_argument(
     Ok(format!("--mount=type=bind,{source},{target},readonly"))
 }
 
-/// Returns the contents of an environment file for `variables`, and the variables that such a file
-/// cannot express.
-fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, String)>) {
+/// Returns the contents of an environment or label file for `variables`, and the entries that such
+/// a file cannot express.
+fn key_value_file(variables: &BTreeMap<String, String>) -> (String, Vec<(String, String)>) {
     let mut file = String::new();
     let mut others = Vec::new();
     for (name, value) in variables {

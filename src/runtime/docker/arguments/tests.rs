@@ -80,6 +80,20 @@ fn values_of_variables_are_never_on_the_command_line() {
 }
 
 #[test]
+fn values_of_labels_are_in_a_file() {
+    let mut spec = spec();
+    let labels = [("auth", "u:hunter2"), ("empty", ""), ("text", "two\nlines")];
+    spec.service.labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let mut found = arguments(&spec);
+    let file = found.write_label_file().unwrap().unwrap();
+
+    assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "auth=u:hunter2\nempty=\n");
+    assert_eq!(found.arguments[0], format!("--label-file={}", file.path().display()));
+    assert!(!found.arguments.join(" ").contains("hunter2"));
+    assert!(has(&spec, "--label=text=two\nlines"));
+}
+
+#[test]
 fn restart_policy_is_docker_s() {
     let policy = |condition, max_attempts| {
         restart(&RestartPolicy { condition, max_attempts, ..RestartPolicy::default() })
