@@ -386,29 +386,52 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
                 );
                 continue;
             };
-            // Always warn, because only the member that pulls the image knows whether it has a
-            // `VOLUME`.
-            let reason = format!(
-                "`volumes_from` does not share the unnamed volumes of {other}, nor a VOLUME of its image"
-            );
-            reader.diagnostics.warn(
-                item.location,
-                reason,
-                &format!("Write NAME:TARGET for them in {other}"),
-            );
             reader.diagnostics.budget.charge(serde_json::json!(source.mounts).to_string().len());
             if reader.diagnostics.check_budget(item.location).is_none() {
                 return;
             }
             service.depends_on.entry(other.to_owned()).or_default();
+            service.volumes_from.insert(other.to_owned());
             for mount in &source.mounts {
                 let read_only = mount.read_only || mode == "ro";
                 add_or_replace(&mut mounts, Mount { read_only, ..mount.clone() });
             }
         }
+        reject_unshared_mounts(service, &mounts, services, node.location, &mut reader.diagnostics);
         for mount in std::mem::take(&mut service.mounts) {
             add_or_replace(&mut mounts, mount);
         }
         service.mounts = mounts;
+    }
+}
+
+/// Records an error for data that `service` would get through `volumes_from` in Compose, but not
+/// here. `borrowed` are the mounts of the services that it names.
+///
+/// The planner checks the `VOLUME`s of their images, because only the members know those.
+fn reject_unshared_mounts(
+    service: &ServiceSpec,
+    borrowed: &[Mount],
+    services: &Map,
+    location: Location,
+    diagnostics: &mut Diagnostics,
+) {
+    for Mount { target, source, .. } in borrowed {
+        let is_unnamed = matches!(source, MountSource::Volume { name, .. } if name.is_empty());
+        if is_unnamed && service.mounts.iter().all(|own| own.target != *target) {
+            let reason = format!("`volumes_from` cannot share the unnamed volume at {target}");
+            diagnostics.reject(location, reason, &format!("Give it a name: NAME:{target}"));
+        }
+    }
+
+    for other in &service.volumes_from {
+        let inherited = services.get(other).and_then(|node| node.get("volumes_from"));
+        for text in inherited.into_iter().flat_map(Node::items).filter_map(Node::text) {
+            let third = text.split_once(':').map_or(text, |(name, _)| name);
+            if !service.volumes_from.contains(third) {
+                let reason = format!("`volumes_from` cannot share what {other} has from {third}");
+                diagnostics.reject(location, reason, &format!("Add {third} to this list"));
+            }
+        }
     }
 }

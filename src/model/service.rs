@@ -106,6 +106,8 @@ pub struct ServiceSpec {
 
     /// The volumes, host paths, project files and other mounts of each task.
     pub mounts: Vec<Mount>,
+    /// The services whose mounts [`Self::mounts`] includes, because `volumes_from` names them.
+    pub volumes_from: BTreeSet<String>,
     /// The mounts whose source a task of the app could replace with a symbolic link. The key is the
     /// mount's target, and the value is the outermost writable path above its source.
     ///

@@ -216,12 +216,9 @@ fn mode_can_declare_a_job() {
 #[test]
 fn settings_that_endanger_data_get_a_warning() {
     let text = "services:
-  backup: {image: x, volumes_from: [db]}
   db: {image: x, volumes: [/srv/db:/db, /cache], deploy: {update_config: {order: start-first}}}";
     let warnings = format!("{:?}", Project::new(&[("compose.yaml", text)]).read().warnings);
-    for part in ["does not share the unnamed volumes of db", "two tasks of db write"] {
-        assert!(warnings.contains(part), "{warnings}");
-    }
+    assert!(warnings.contains("two tasks of db write"), "{warnings}");
 }
 
 #[test]

@@ -175,6 +175,29 @@ fn constraint_that_would_not_constrain_is_rejected() {
 }
 
 #[test]
+fn volumes_from_that_would_lack_data_is_rejected() {
+    let file = |backup: &str| {
+        format!(
+            "services:
+  db: {{image: x, volumes: ['/srv:/srv']}}
+  cache: {{image: x, volumes: [/cache]}}
+  peer: {{image: x, volumes_from: [db]}}
+  backup: {{image: x, {backup}}}"
+        )
+    };
+    for (backup, reason) in [
+        ("volumes_from: [cache]", "the unnamed volume at /cache"),
+        ("volumes_from: [peer]", "what peer has from db"),
+    ] {
+        let found = rejections(&file(backup));
+        assert!(found.len() == 1 && found[0].contains(reason), "{found:?}");
+    }
+
+    let reading = accept(&file("volumes_from: [cache, db, peer], tmpfs: /cache"));
+    assert_eq!(reading.app.services["backup"].volumes_from.len(), 3);
+}
+
+#[test]
 fn invalid_line_of_an_environment_file_is_not_quoted() {
     let files =
         [("compose.yaml", "services: {web: {image: x}}"), (".env", "A=1\nPASSWORD hunter2\n")];

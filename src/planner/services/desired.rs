@@ -217,7 +217,7 @@ pub fn service_targets(
             moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
-            defect: own_excess.map(ToString::to_string),
+            defect: own_excess.map(ToString::to_string).or_else(|| unshared_volume(app, service)),
         };
         targets.insert(name.clone(), target);
     }
@@ -235,6 +235,21 @@ fn unaccepted_excess(app: &AppRecord, spec: &AppSpec) -> Option<ReplicaLimitErro
     };
     let last_good = app.observed.last_good.as_ref().and_then(|revision| app.spec(revision));
     excess_of(spec).filter(|excess| last_good.and_then(excess_of).as_ref() != Some(excess))
+}
+
+/// Describes a volume that `service` expects through `volumes_from`, but does not get: a `VOLUME`
+/// of the other service's image. Such a volume is known once that service has started.
+fn unshared_volume(app: &AppRecord, service: &ServiceSpec) -> Option<String> {
+    let volume = app.ownership.unnamed_volumes.values().find(|volume| {
+        service.volumes_from.contains(&volume.service)
+            && service.mounts.iter().all(|mount| mount.target != volume.target)
+    })?;
+    Some(format!(
+        "`volumes_from` cannot share the VOLUME {target} of the image of {other}: mount a named \
+         volume at {target} in {other}, or replace `volumes_from` with `volumes`",
+        target = volume.target,
+        other = volume.service,
+    ))
 }
 
 /// Returns true if an old task of the service must stop before its successor starts.
@@ -350,6 +365,7 @@ fn fingerprint_input(
     task.placement = Placement::default();
     task.update = UpdatePolicy::default();
     task.depends_on.clear();
+    task.volumes_from.clear();
     task.schedule = None;
     task.hash_key = None;
     task.reserved_memory_bytes = 0;
@@ -551,5 +567,25 @@ mod tests {
         let targets = targets(&AppRecord::default(), &spec);
         assert_eq!(targets["once"].job, Some(JobKind::Awaited));
         assert_eq!(targets["nightly"].job, Some(JobKind::Scheduled));
+    }
+
+    #[test]
+    fn volumes_from_is_defective_if_it_lacks_a_volume_of_the_image() {
+        let mount = json!({"target": "/data", "source": {"type": "volume", "name": "data"}});
+        let spec = app(&json!({
+            "db": {},
+            "lacking": {"volumes_from": ["db"]},
+            "complete": {"volumes_from": ["db"], "mounts": [mount]},
+        }));
+        let mut record = AppRecord::default();
+        let volume = json!({"service": "db", "slot": 1, "target": "/data"});
+        record
+            .ownership
+            .unnamed_volumes
+            .insert("v".to_owned(), serde_json::from_value(volume).unwrap());
+
+        let targets = targets(&record, &spec);
+        assert!(targets["lacking"].defect.as_ref().unwrap().contains("VOLUME /data"));
+        assert_eq!((&targets["db"].defect, &targets["complete"].defect), (&None, &None));
     }
 }

@@ -13,7 +13,11 @@ services:
       - named:/again:ro
   peer:
     extends: {file: base.yaml, service: idle}
-    volumes_from: [db]
+    volumes_from: [lender]
+    profiles: [peer]
+  lender:
+    extends: {file: base.yaml, service: idle}
+    volumes: [named:/named]
     profiles: [peer]
 volumes:
   named: {labels: {purpose: test}}

@@ -44,8 +44,6 @@ look "stop and start"
 up --profile peer
 inside peer <<'END'
 see "named volume through volumes_from" kept /named/file
-see "unnamed volume through volumes_from" kept /unnamed/file
-see "VOLUME of the image through volumes_from" kept /image/file
 END
 
 unnamed() { inspect db '{{range .Mounts}}{{if eq .Destination "/unnamed"}}{{.Name}}{{end}}{{end}}'; }
