@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_model::gateway::ListenerError;
 use raptor_model::limits::{self, ReplicaLimitError};
-use raptor_model::service::Replicas;
+use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, Name,
     NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp,
@@ -403,6 +403,34 @@ pub fn merge_selected_services<'n>(
     Ok(spec)
 }
 
+/// Adds to `spec` the services of `old` that are in `inactive`, with their volumes and networks.
+/// Returns their names.
+///
+/// `inactive` names the services of the Compose file whose profile is not active. As in Compose,
+/// they stay as they are until they leave the file.
+pub fn keep_inactive_services(
+    spec: &mut AppSpec,
+    old: &AppSpec,
+    inactive: &BTreeSet<String>,
+) -> BTreeSet<String> {
+    let mut kept = BTreeSet::new();
+    for (name, service) in old.services.iter().filter(|(name, _)| inactive.contains(*name)) {
+        for key in service.mounts.iter().filter_map(Mount::volume) {
+            if let Some(volume) = old.volumes.get(key) {
+                spec.volumes.entry(key.to_owned()).or_insert_with(|| volume.clone());
+            }
+        }
+        for key in &service.networks {
+            if let Some(network) = old.networks.get(key) {
+                spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
+            }
+        }
+        spec.services.insert(name.clone(), service.clone());
+        kept.insert(name.clone());
+    }
+    kept
+}
+
 /// Returns the changes that store `plan` in the app's record. The plan says on which members the
 /// app's volumes and host paths were found before the deploy, and which Compose project the app
 /// takes over.
@@ -677,5 +705,29 @@ mod tests {
         assert!(!unset(&spec));
         spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
         assert!(unset(&spec));
+    }
+
+    #[test]
+    fn service_of_an_inactive_profile_stays_until_it_leaves_the_file() {
+        let app = |value| serde_json::from_value::<AppSpec>(value).unwrap();
+        let mount = serde_json::json!({"target": "/m", "source": {"type": "volume", "name": "m"}});
+        let old = app(serde_json::json!({
+            "services": {"web": {}, "monitor": {"mounts": [mount], "networks": ["n"]}},
+            "volumes": {"m": {"name": "metrics"}},
+            "networks": {"n": {"internal": true}},
+        }));
+        let active = app(serde_json::json!({"services": {"web": {}}}));
+
+        let mut spec = active.clone();
+        let inactive = ["monitor", "never-deployed"].map(str::to_owned).into();
+        assert_eq!(
+            keep_inactive_services(&mut spec, &old, &inactive),
+            ["monitor".to_owned()].into()
+        );
+        assert_eq!(spec, old);
+
+        let mut spec = active.clone();
+        keep_inactive_services(&mut spec, &old, &BTreeSet::new());
+        assert_eq!(spec, active);
     }
 }

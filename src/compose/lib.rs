@@ -145,6 +145,9 @@ pub struct ParsedProject {
     /// The names of the app's services that are included only because one of their profiles is
     /// active.
     pub behind_profile: BTreeSet<String>,
+    /// The names of the services that the files define, but that `app` lacks because none of their
+    /// profiles is active.
+    pub inactive: BTreeSet<String>,
     /// The absolute path of the project directory.
     pub directory: String,
     /// The absolute paths of the project's Compose files, in the order in which they were merged.

@@ -238,14 +238,14 @@ impl Reader<'_> {
             }
         }
         self.check_dependencies(services, &inactive);
+        self.reading.inactive = inactive.into_iter().map(str::to_owned).collect();
         self.check_replicas(services);
         self.drop_unused();
         resources::check_failover(self);
         differences::warn_of_unsupported_keys(self);
     }
 
-    /// Warns of each active profile that no service has, because a deploy removes the services of
-    /// inactive profiles.
+    /// Warns of each active profile that no service has, because it is probably misspelt.
     fn warn_of_unknown_profiles(
         &mut self,
         active: &BTreeSet<String>,

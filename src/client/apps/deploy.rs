@@ -19,8 +19,8 @@ use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name, NodeId,
-    Progress, Revision, SecretRecords, Status, limits,
+    AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name,
+    NodeId, Progress, Revision, SecretRecords, Status, limits,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -215,22 +215,7 @@ impl PreparedDeploy {
         let mut secrets =
             AppSecrets::load(session, &connection, &document, &reading.app.name).await?;
         secrets.name_compose_secrets(&mut reading)?;
-        let mut spec =
-            deploy::merge_selected_services(old, &reading.app, only).map_err(|name| {
-                let known = reading.app.services.keys().map(String::as_str);
-                CommandError::unknown_name(
-                    "service",
-                    name,
-                    known,
-                    "choose a service from the Compose file",
-                )
-            })?;
-        // With `only`, the other services come from a stored revision, which no reader has checked.
-        limits::check_replicas(&spec.services).map_err(|error| {
-            CommandError::user(error.to_string())
-                .with_hint("lower `replicas`, and deploy the whole app")
-        })?;
-        exposure::reject_taken_port(&apps, old, &spec)?;
+        let (mut spec, renewed) = select_services(&apps, old, &reading, only)?;
 
         let machines = machines(&document);
         let members = client.members().await?;
@@ -253,7 +238,7 @@ impl PreparedDeploy {
             &reading.directory,
             &surveyed,
             &mut spec,
-            only,
+            &renewed,
             &mut secrets,
         )
         .await?;
@@ -261,7 +246,7 @@ impl PreparedDeploy {
         protect_nested_mounts(&mut spec)?;
         let images = pin_images(session, client, &mut spec, old, &mut warnings).await?;
         let added = changes(None, &spec);
-        secrets.seal_sensitive_settings(&mut spec, only)?;
+        secrets.seal_sensitive_settings(&mut spec, &renewed)?;
         let mut writes =
             secrets.changes_to_store_new(session, &connection, &document, &spec).await?;
 
@@ -273,7 +258,8 @@ impl PreparedDeploy {
         let by = DeployRecord::new(operator_name(), wall_clock(), replaces);
 
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
-        let selection = ServiceSelection { only, behind_profile: &reading.behind_profile };
+        let behind_profile = &reading.behind_profile | &reading.inactive;
+        let selection = ServiceSelection { only, behind_profile: &behind_profile };
         let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
         writes.extend(
             jobs.iter().flat_map(|job| trigger_changes(&spec.name, job, attempt.revision(), by.at)),
@@ -610,6 +596,49 @@ impl PreparedDeploy {
             running,
         }
     }
+}
+
+/// Combines the services of `reading` with those of the running revision `old` that the deploy
+/// leaves alone: the services outside `only`, or else those of inactive profiles.
+///
+/// Also returns the names of the services that come from `reading`. That list is empty if all do.
+fn select_services(
+    apps: &AppRecords,
+    old: Option<&AppSpec>,
+    reading: &ParsedProject,
+    only: &[String],
+) -> Result<(AppSpec, Vec<String>), CommandError> {
+    let mut spec = deploy::merge_selected_services(old, &reading.app, only).map_err(|name| {
+        let known = reading.app.services.keys().map(String::as_str);
+        CommandError::unknown_name("service", name, known, "choose a service from the Compose file")
+    })?;
+    let kept = match old {
+        Some(old) if only.is_empty() => {
+            deploy::keep_inactive_services(&mut spec, old, &reading.inactive)
+        }
+        _ => BTreeSet::new(),
+    };
+
+    // Some services may come from a stored revision, which no reader has checked.
+    limits::check_replicas(&spec.services).map_err(|error| {
+        CommandError::user(error.to_string())
+            .with_hint(format!("lower `replicas`, and deploy {} again", error.service()))
+    })?;
+    exposure::reject_taken_port(apps, old, &spec).map_err(|error| {
+        let publishers = kept.iter().filter(|name| !spec.services[*name].ports.is_empty());
+        publishers.fold(error, |error, name| {
+            error.with_detail(format!(
+                "{name} keeps its ports without its profile, until you remove it from the Compose file"
+            ))
+        })
+    })?;
+
+    let renewed = if kept.is_empty() {
+        only.to_vec()
+    } else {
+        reading.app.services.keys().cloned().collect()
+    };
+    Ok((spec, renewed))
 }
 
 /// Returns the member that the app's first deploy was connected to, if it is still a member. The

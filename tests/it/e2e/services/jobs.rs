@@ -145,3 +145,29 @@ fn service_in_a_job_mode_fails_its_deploy_and_is_not_repeated() {
     shop.deploy(&["--set", "V=1"]).run().status(1).stderr_contains("once: exited 1");
     assert_eq!(count_runs(&shop, "once"), 1);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn deploy_without_a_profile_neither_removes_nor_reruns_its_services() {
+    let shop = Shop::new(1);
+    let web = logged_service(&shop, "web", "exec sleep 1000", "");
+    let more = "    profiles: [extra]\n    volumes: ['./server.pl:server.pl:ro']\n";
+    let monitor = logged_service(&shop, "monitor", "exec sleep 1000", more);
+    let more = "    profiles: [extra]\n    deploy: {mode: replicated-job}\n";
+    let seed = logged_service(&shop, "seed", "true", more);
+    shop.write("compose.yaml", &format!("services:\n{web}{monitor}{seed}"));
+    shop.deploy(&["--set", "V=1", "--profile", "extra"]).success();
+    let tasks = shop.tasks("monitor");
+
+    shop.deploy(&["--set", "V=1"]).success().stdout_contains("already deployed");
+    shop.deploy(&["--set", "V=2"]).success();
+    assert_eq!(shop.tasks("monitor"), tasks);
+    assert_eq!(["web", "monitor", "seed"].map(|name| count_runs(&shop, name)), [2, 1, 1]);
+
+    shop.write("compose.yaml", &format!("services:\n{web}"));
+    shop.deploy(&["--set", "V=2"]).success();
+    wait_until(LIMIT, "the removal of the profile's services", || {
+        let services = shop.sandbox.raptor(["services"]).success().stdout;
+        if services.contains("monitor") { Err(services) } else { Ok(()) }
+    });
+}
