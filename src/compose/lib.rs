@@ -16,7 +16,8 @@
 //!    the top-level volumes, networks, configs and secrets.
 //! 3. `service` reads one service, with help from `deploy`, `ports`, `mounts`, `project_paths`,
 //!    `image_build` and `engine_options`. `fields` parses single values and collects the findings.
-//! 4. `differences` warns about keys that raptor ignores, and `config` renders the merged file.
+//! 4. `differences` and `proxy_labels` warn about what raptor ignores, and `config` renders the
+//!    merged file.
 
 mod config;
 mod deploy;
@@ -30,6 +31,7 @@ mod load;
 mod mounts;
 mod ports;
 mod project_paths;
+mod proxy_labels;
 mod read;
 mod resources;
 mod service;

@@ -14,7 +14,7 @@ use crate::fields::{self, Diagnostics, PairValue};
 use crate::load::resolve_lexically;
 use crate::read::{self, Reader};
 use crate::yaml::{Location, Map, Node, Value};
-use crate::{Build, deploy, dotenv, engine_options, image_build, mounts, ports};
+use crate::{Build, deploy, dotenv, engine_options, image_build, mounts, ports, proxy_labels};
 
 /// The service keys that raptor rejects, each with advice on what to do instead.
 const UNSUPPORTED_KEYS: [(&str, &str); 4] = [
@@ -371,9 +371,18 @@ fn read_labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     if let Some(node) = map.get("label_file") {
         spec.labels = read_files(reader, node, &BTreeMap::new());
     }
-    let Some(node) = map.get("labels") else { return };
-    spec.labels.extend(reader.diagnostics.parse_plain_pairs(node));
-    warn_of_proxy_labels(&spec.labels, node.location, reader);
+    if let Some(node) = map.get("labels") {
+        spec.labels.extend(reader.diagnostics.parse_plain_pairs(node));
+    }
+    if let Some(node) = map.get("labels").or_else(|| map.get("label_file")) {
+        proxy_labels::warn(reader, &spec.labels, node.location);
+    }
+
+    // Under Swarm, the proxies read the labels in `deploy`.
+    if let Some(node) = map.get("deploy").and_then(|deploy| deploy.get("labels")) {
+        let labels = reader.diagnostics.parse_plain_pairs(node);
+        proxy_labels::warn(reader, &labels, node.location);
+    }
 }
 
 /// The valid keys of one entry in a service's `networks` map.
@@ -770,87 +779,4 @@ fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -
     let parsed = diagnostics.parse_text(key)?.parse::<HashKey>();
     let advice = "Use `path`, `uri`, `client`, `header:NAME` or `cookie:NAME`";
     parsed.inspect_err(|error| diagnostics.reject(key.location, error.to_string(), advice)).ok()
-}
-
-/// Warns that Traefik or Caddy labels have no effect, and suggests the equivalent `x-ports` entry.
-/// There is no warning if the app runs that reverse proxy itself.
-pub(super) fn warn_of_proxy_labels(
-    labels: &BTreeMap<String, String>,
-    location: Location,
-    reader: &mut Reader<'_>,
-) {
-    let Some(ProxyRoute { label_pattern: proxy, host, port }) = proxy_route(labels) else { return };
-    let image_name = proxy.trim_end_matches(['.', '*']);
-    let services = reader.root.get("services").and_then(Node::map).into_iter().flatten();
-    let mut images = services.filter_map(|(_, service)| service.get("image")?.text());
-    if images.any(|image| image.contains(image_name)) {
-        return;
-    }
-    let host = host.unwrap_or("HOST");
-    let port = port.unwrap_or("PORT");
-    let advice = format!("Use this instead: x-ports: [\"{host}:{port}/https\"]");
-    reader.diagnostics.warn(location, format!("no proxy reads the labels `{proxy}` here"), &advice);
-}
-
-/// The route that a service's Traefik or Caddy labels describe.
-#[derive(Debug, PartialEq)]
-struct ProxyRoute<'l> {
-    /// The pattern that matches the reverse proxy's labels, such as `traefik.*`.
-    label_pattern: &'static str,
-    host: Option<&'l str>,
-    port: Option<&'l str>,
-}
-
-fn proxy_route(labels: &BTreeMap<String, String>) -> Option<ProxyRoute<'_>> {
-    // Returns the value of the first label with this prefix and suffix.
-    let value = |start: &str, end: &str| {
-        let mut found = labels.iter().filter(|(key, _)| key.starts_with(start));
-        found.find(|(key, _)| key.ends_with(end)).map(|(_, value)| value.as_str())
-    };
-    if labels.keys().any(|key| key.starts_with("traefik.")) {
-        if labels.get("traefik.enable").is_some_and(|value| value == "false") {
-            return None;
-        }
-        let rule = value("traefik.http.routers.", ".rule");
-        let host = rule.and_then(|rule| rule.split_once("Host(")?.1.split(['`', '"', '\'']).nth(1));
-        let port = value("traefik.http.services.", ".loadbalancer.server.port");
-        return Some(ProxyRoute { label_pattern: "traefik.*", host, port });
-    }
-    let host = labels.get("caddy")?;
-    let upstream = value("caddy.", "reverse_proxy");
-    let port = upstream.and_then(|text| {
-        text.split(|character: char| !character.is_ascii_digit()).find(|part| !part.is_empty())
-    });
-    Some(ProxyRoute { label_pattern: "caddy*", host: Some(host), port })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_and_port_are_found_in_the_labels() {
-        let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
-        };
-        let traefik = labels(&[
-            ("traefik.enable", "true"),
-            ("traefik.http.routers.web.rule", "Host(`a.org`) && PathPrefix(`/x`)"),
-            ("traefik.http.services.web.loadbalancer.server.port", "8000"),
-        ]);
-        assert_eq!(
-            proxy_route(&traefik),
-            Some(ProxyRoute {
-                label_pattern: "traefik.*",
-                host: Some("a.org"),
-                port: Some("8000")
-            })
-        );
-        let caddy = labels(&[("caddy", "a.org"), ("caddy.reverse_proxy", "{{upstreams 80}}")]);
-        assert_eq!(
-            proxy_route(&caddy),
-            Some(ProxyRoute { label_pattern: "caddy*", host: Some("a.org"), port: Some("80") })
-        );
-        assert_eq!(proxy_route(&labels(&[("team", "web")])), None);
-    }
 }

@@ -7,6 +7,7 @@ mod kinds;
 mod limits;
 mod project;
 mod project_paths;
+mod proxy_labels;
 mod published;
 mod rejections;
 mod schema;
