@@ -133,12 +133,17 @@ const READ_SIZE: usize = 32 * 1024;
 /// How often a followed log is polled for new lines. Users do not notice this delay.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
+const GAP_NOTICE: &str =
+    "raptor: some lines are skipped, because the log was rotated before they were read";
+
 /// A read position in a log that is split over numbered files.
 struct LogReader {
     number: u64,
     file: File,
     /// The beginning of a line whose end has not been read.
     rest: Vec<u8>,
+    /// The time of the last line that was read.
+    last_at: Timestamp,
 }
 
 /// Streams the lines of a log that has the format of a task's log but never finishes, such as a
@@ -186,8 +191,9 @@ async fn send_until(
         tokio::time::sleep(FOLLOW_INTERVAL).await;
     };
     loop {
-        let is_next_there = file_path(directory, reader.number + 1).exists();
-        // Only the newest file is written to. If the next file already existed, this one is
+        let is_next_there =
+            file_numbers(directory).last().is_some_and(|last| *last > reader.number);
+        // Only the newest file is written to. If a later file already existed, this one is
         // therefore complete.
         while let Some(found) = reader.read()? {
             for line in found.into_iter().filter(|line| query.since.is_none_or(|at| line.at >= at))
@@ -198,7 +204,10 @@ async fn send_until(
             }
         }
         if is_next_there {
-            reader.next_file(directory)?;
+            let has_skipped = reader.next_file(directory)?;
+            if has_skipped && lines.send(reader.gap_notice()).await.is_err() {
+                return Ok(());
+            }
         } else if is_over {
             return Ok(());
         } else {
@@ -221,12 +230,12 @@ impl LogReader {
         let mut missing = tail.unwrap_or(usize::MAX);
         let mut reader = None;
         for number in numbers.into_iter().rev() {
-            let mut file = File::open(file_path(directory, number))?;
+            let Some(mut file) = open_unless_rotated(directory, number)? else { break };
             if tail.is_some() {
                 let start = tail_start(&file, &mut missing)?;
                 file.seek(SeekFrom::Start(start))?;
             }
-            reader = Some(Self { number, file, rest: Vec::new() });
+            reader = Some(Self { number, file, rest: Vec::new(), last_at: Timestamp::default() });
             if missing == 0 {
                 break;
             }
@@ -245,15 +254,37 @@ impl LogReader {
         let end = self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         let rest = self.rest.split_off(end);
         let whole = mem::replace(&mut self.rest, rest);
-        Ok(Some(whole.split(|byte| *byte == b'\n').filter_map(parse).collect()))
+        let lines: Vec<LogLine> = whole.split(|byte| *byte == b'\n').filter_map(parse).collect();
+        self.last_at = lines.last().map_or(self.last_at, |line| line.at);
+        Ok(Some(lines))
     }
 
     /// Switches to the next log file, or to the oldest remaining one if rotation has deleted it.
-    fn next_file(&mut self, directory: &Path) -> io::Result<()> {
-        let later = file_numbers(directory).into_iter().find(|number| *number > self.number);
-        let number = later.unwrap_or(self.number + 1);
-        *self = Self { number, file: File::open(file_path(directory, number))?, rest: Vec::new() };
-        Ok(())
+    /// Returns whether it has skipped a file.
+    fn next_file(&mut self, directory: &Path) -> io::Result<bool> {
+        for number in file_numbers(directory).into_iter().filter(|number| *number > self.number) {
+            let Some(file) = open_unless_rotated(directory, number)? else { continue };
+            let has_skipped = number > self.number + 1;
+            self.number = number;
+            self.file = file;
+            self.rest.clear();
+            return Ok(has_skipped);
+        }
+        Ok(false)
+    }
+
+    /// Returns the line that stands for skipped files. It has the time of the last line that was
+    /// read, so that it keeps its place among the lines of several tasks.
+    fn gap_notice(&self) -> LogLine {
+        LogLine { at: self.last_at, stream: LogStream::Stderr, text: GAP_NOTICE.to_owned() }
+    }
+}
+
+/// Opens a log file. Returns `None` if rotation has deleted it since it was listed.
+fn open_unless_rotated(directory: &Path, number: u64) -> io::Result<Option<File>> {
+    match File::open(file_path(directory, number)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
     }
 }
 
@@ -381,5 +412,23 @@ mod tests {
         text.extend(b"nonsense\n2026-12-22T23:53:09Z err  \xff\n2026-12-22T23:53:09Z out unfini");
         fs::write(&path, text).unwrap();
         assert_eq!(read(&directory, LogQuery::default()).await, ["line 1", " \u{fffd}"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_that_fell_behind_the_rotation_continues_with_a_notice() {
+        let directory = log(&[&[1]]);
+        let query = LogQuery { follow: true, ..LogQuery::default() };
+        let mut lines = stream_endless_log(directory.path().to_owned(), query);
+        let mut next = async || {
+            let line = tokio::time::timeout(Duration::from_secs(60), lines.recv()).await;
+            line.unwrap().unwrap().text
+        };
+        assert_eq!(next().await, "line 1");
+
+        fs::write(file_path(directory.path(), 8), "2026-12-22T23:53:09Z out tick\n").unwrap();
+        fs::remove_file(file_path(directory.path(), 4)).unwrap();
+
+        assert_eq!(next().await, GAP_NOTICE);
+        assert_eq!(next().await, "tick");
     }
 }
