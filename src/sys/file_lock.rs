@@ -2,7 +2,7 @@
 //! exits.
 
 use std::fs::{File, TryLockError};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ impl FileLock {
     /// # Errors
     ///
     /// Fails with [`LockError::Held`] if another process has the lock, in which case the file is
-    /// unchanged. Also fails if the file cannot be opened or written.
+    /// unchanged. Also fails if the file cannot be opened, or cannot be written although the disk
+    /// has space.
     pub fn acquire(path: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::Io { path: path.to_owned(), source };
         let mut file = open_or_create(path).map_err(failed)?;
@@ -60,9 +61,17 @@ impl FileLock {
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
 
-        file.set_len(0).map_err(failed)?;
-        writeln!(file, "{}", std::process::id()).map_err(failed)?;
-        Ok(Self { file })
+        // The id is only for messages, so a full disk must not prevent the lock. Overwriting the old
+        // id before truncating needs no new space.
+        let id = format!("{}\n", std::process::id());
+        match file.write_all(id.as_bytes()).and_then(|()| file.set_len(id.len() as u64)) {
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            {
+                Err(failed(error))
+            }
+            _ => Ok(Self { file }),
+        }
     }
 
     /// Waits for the lock on the file at `path`, without blocking the thread. A missing file is

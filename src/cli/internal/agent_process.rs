@@ -231,10 +231,10 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
         CommandError::user("the system does not report the start times of processes (/proc)")
     })?;
     spawn(stop_when_home_is_deleted(home.clone()));
-    let directory = home.agent_directory();
-    let write =
-        || async { record.write(home.root()).map_err(FileError::new("write into", &directory)) };
-    supervisor::retry_until_success(write).await;
+    // The agent must start even if the disk is full, so that its member can be drained.
+    if record.write(home.root()).is_err() {
+        spawn(write_when_possible(record, home.clone()));
+    }
 
     let arguments = ["--home".to_owned(), home.root().display().to_string()];
     let arguments = [&arguments[..], &["agent".to_owned(), "run".to_owned()]].concat();
@@ -252,6 +252,14 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
         removed.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     }
     Ok(ExitStatus::of_program(status))
+}
+
+/// Retries writing the supervisor's `record` until that succeeds.
+async fn write_when_possible(record: SupervisorRecord, home: Home) {
+    let directory = home.agent_directory();
+    let write =
+        || async { record.write(home.root()).map_err(FileError::new("write into", &directory)) };
+    supervisor::retry_until_success(write).await;
 }
 
 /// Describes the process that has the lock, or returns `None` if locking failed for another reason.

@@ -379,19 +379,34 @@ impl SupervisorRecord {
         Some(Self { version: SUPERVISOR_RECORD_VERSION, pid, start_ticks })
     }
 
-    /// Atomically writes the record into the machine's home directory, with mode 0600.
+    /// Atomically writes the record into the machine's home directory, with mode 0600. If the disk
+    /// has no space for a new file, overwrites the previous record in place instead.
     ///
     /// # Errors
     ///
-    /// Fails if the `agent` directory in `home` is missing or not writable.
+    /// Fails if the `agent` directory in `home` is missing or not writable, or if the disk is full
+    /// and the previous record cannot be overwritten.
     pub fn write(&self, home: &Path) -> io::Result<()> {
         let path = home.join(SUPERVISOR_FILE);
         let staging = path.with_extension("json.new");
+        let json = serde_json::to_vec(self)?;
+
         let mut options = fs::OpenOptions::new();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&staging)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        fs::rename(&staging, &path)
+        let staged = options.write(true).create(true).truncate(true).mode(0o600).open(&staging);
+        match staged.and_then(|mut file| file.write_all(&json)) {
+            Ok(()) => fs::rename(&staging, &path),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) =>
+            {
+                let mut file = fs::OpenOptions::new().write(true).open(&path).map_err(|_| error)?;
+                file.write_all(&json)?;
+                file.set_len(json.len() as u64)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Reads the record in the home directory `home`. Returns `None` if it is missing or invalid.

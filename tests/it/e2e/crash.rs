@@ -224,6 +224,25 @@ fn agent_start_waits_until_the_state_directory_is_unlocked() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn supervisor_starts_the_agent_even_if_it_cannot_write_its_record() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+    let home = take_down(&sandbox, "local-1");
+    let record = home.join("agent/supervisor.json");
+    let staging = home.join("agent/supervisor.json.new");
+    fs::remove_file(&record).unwrap();
+    // Not even root can open a directory for writing.
+    fs::create_dir(&staging).unwrap();
+
+    sandbox.raptor(["agent", "start"]).success();
+    sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "status"]).success();
+
+    fs::remove_dir(&staging).unwrap();
+    wait_until(CONVERGENCE_LIMIT, "the supervisor's record", || fs::metadata(&record));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn agent_starts_as_soon_as_its_disk_is_writable_again() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);

@@ -217,3 +217,17 @@ fn damaged_newer_and_symlinked_machine_records_are_refused() {
     std::os::unix::fs::symlink(&real, &path).unwrap();
     assert!(Record::read(directory.path()).is_err());
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn supervisor_record_is_replaced_on_a_full_disk() {
+    let home = tempfile::tempdir().unwrap();
+    fs::create_dir(home.path().join("agent")).unwrap();
+    SupervisorRecord { version: 1, pid: 100_000, start_ticks: 100_000 }.write(home.path()).unwrap();
+
+    symlink("/dev/full", home.path().join("agent/supervisor.json.new")).unwrap();
+    let record = SupervisorRecord { version: 1, pid: 2, start_ticks: 3 };
+    record.write(home.path()).unwrap();
+
+    assert_eq!(SupervisorRecord::read(home.path()), Some(record));
+}
