@@ -3,7 +3,8 @@ description: Creates a cluster for this job, and destroys it when the job ends
 
 inputs:
   arguments:
-    description: More arguments of `raptor spawn`, separated by blanks
+    description: >-
+      More arguments of `raptor spawn`, separated by blanks. Containers that run Docker need `--allow-privileged`
     default: --count 3
   ttl:
     description: Lifetime of the machines, in case the job is killed

@@ -1,11 +1,13 @@
 //! The options that every command accepts, both as parsed and with their defaults applied.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::builder::FalseyValueParser;
-use clap::{ArgAction, Args};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use raptor_client::confirm::Consent;
 use raptor_client::connect::endpoint::Endpoint;
 use raptor_client::error::CommandError;
 use raptor_client::session::{Session, default_home_of_current_user};
@@ -58,6 +60,7 @@ impl GlobalOptions {
             connect,
             config_file: global.config,
             yes: global.yes,
+            consents: global.consents.0,
             dry_run: global.dry_run,
             ui: Arc::new(ui),
             ..Session::new(home)
@@ -124,18 +127,91 @@ pub struct GlobalArguments {
     #[arg(long, global = true)]
     pub ask_sudo_pass: bool,
 
-    /// Answer yes to all confirmation prompts
+    /// Answer yes to routine questions, but not to those that need an `--allow-` flag
     #[arg(short, long, global = true, env = "RAPTOR_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
 
     /// Show what the command would do, without changing anything
     #[arg(long, global = true)]
     pub dry_run: bool,
+
+    #[command(flatten)]
+    pub consents: ConsentFlags,
 }
 
 impl GlobalArguments {
     /// Returns the output format. `--json` takes precedence over `--output`.
     pub fn format(&self) -> OutputFormat {
         if self.json { OutputFormat::Json } else { self.output }
+    }
+}
+
+/// Each kind of consent, with the help of its flag.
+const CONSENT_HELP: [(Consent, &str); 8] = [
+    (Consent::MissingData, "Let a service start without data that it has had"),
+    (Consent::FileDeletion, "Let a deploy delete files from a path that services write to"),
+    (Consent::FileMerge, "Let a deploy merge files into a directory that a service has written"),
+    (Consent::SharedWrites, "Let several replicas write to the same volume or directory"),
+    (Consent::FirewallBypass, "Take over a Compose app even if a firewall stops protecting it"),
+    (Consent::SudoRule, "Give an SSH login lasting root access to the cluster, without a password"),
+    (Consent::Privileged, "Create machines as privileged containers, which are root on their host"),
+    (Consent::Overwrite, "Let a backup replace the apps and settings of a running cluster"),
+];
+
+/// The `--allow-` flags that were given.
+///
+/// They are global, because one command can include the work of another. For example, `restore`
+/// creates a machine, and `service run` may deploy. They have no environment variables, so that a
+/// consent does not outlast its command.
+#[derive(Debug)]
+pub struct ConsentFlags(BTreeSet<Consent>);
+
+impl Args for ConsentFlags {
+    fn augment_args(command: Command) -> Command {
+        command.args(CONSENT_HELP.map(|(consent, help)| {
+            Arg::new(consent.flag())
+                .long(consent.flag().trim_start_matches('-'))
+                .help(help)
+                .action(ArgAction::SetTrue)
+                .global(true)
+                .hide_short_help(true)
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for ConsentFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let all = CONSENT_HELP.into_iter().map(|(consent, _)| consent);
+        Ok(Self(all.filter(|consent| matches.get_flag(consent.flag())).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.extend(Self::from_arg_matches(matches)?.0);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::arguments::Arguments;
+
+    #[test]
+    fn each_flag_gives_only_its_own_consent() {
+        let consents = |flag: &str| {
+            let words = ["raptor", "--home", "/h", "service", "scale", "shop/db=2", flag];
+            GlobalOptions::new(Arguments::parse_from(words).global).unwrap().session.consents
+        };
+
+        assert_eq!(consents("--yes"), BTreeSet::new());
+        for (consent, _) in CONSENT_HELP {
+            assert_eq!(consents(consent.flag()), [consent].into());
+        }
     }
 }

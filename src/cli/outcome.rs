@@ -3,12 +3,34 @@
 
 use futures_util::future::LocalBoxFuture;
 use raptor_client::change::{PlannedChange, Prepared};
+use raptor_client::confirm::Risk;
 use raptor_client::error::{CommandError, ExitStatus};
+use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{AnyReport, Report, print_report};
+use crate::cli::output::{AnyReport, Report, ReportText, print_report};
 
 pub type CommandResult<'a> = Result<Outcome<'a>, CommandError>;
+
+/// The plan of a dry run, followed by the risks that the real run asks about.
+#[derive(Debug, Serialize)]
+pub struct PlanWithRisks<P> {
+    #[serde(flatten)]
+    pub plan: P,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub risks: Vec<Risk>,
+}
+
+impl<P: Report> Report for PlanWithRisks<P> {
+    const SORTS_KEYS: bool = P::SORTS_KEYS;
+
+    fn text(&self, text: &mut ReportText) {
+        self.plan.text(text);
+        for risk in &self.risks {
+            text.line(risk.to_string());
+        }
+    }
+}
 
 /// What remains to be done when a command's handler returns.
 pub enum Outcome<'a> {

@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod lockout;
+pub(crate) mod overwrite;
 pub mod restore;
 mod survivors;
 pub mod theft;

@@ -1,5 +1,6 @@
 //! Defines [`Session`], the context that all operations share.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use raptor_machines::ssh::shell::quote;
 use raptor_model::Name;
 use serde_json::Value;
 
+use crate::confirm::Consent;
 use crate::connect::endpoint::Endpoint;
 use crate::ui::{MessageKind, SilentUi, Ui};
 
@@ -27,8 +29,10 @@ pub struct Session {
     pub connect: Option<Endpoint>,
     /// A configuration file to read instead of the one in `home`.
     pub config_file: Option<PathBuf>,
-    /// Whether the user has agreed to all confirmations in advance.
+    /// Whether the user has agreed to all routine questions in advance.
     pub yes: bool,
+    /// The kinds of risk that the user has accepted in advance, each with its flag.
+    pub consents: BTreeSet<Consent>,
     /// Whether the caller only wants plans. Planning then has no side effects, but the caller must
     /// not perform a plan.
     pub dry_run: bool,
@@ -65,6 +69,7 @@ impl Session {
             connect: None,
             config_file: None,
             yes: false,
+            consents: BTreeSet::new(),
             dry_run: false,
             sudo: SudoAuth::default(),
             assumed_document: None,

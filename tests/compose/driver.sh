@@ -88,7 +88,8 @@ up() (
     # shellcheck disable=SC2086
     case $TOOL in
     compose) step tool $options up --detach --remove-orphans "$@" ;;
-    raptor) step tool deploy --yes $options ${1:+--service "$1"} ;;
+    raptor) step tool deploy --yes --allow-missing-data --allow-file-deletion --allow-file-merge \
+        --allow-shared-writes $options ${1:+--service "$1"} ;;
     esac
 )
 

@@ -212,7 +212,7 @@ impl Operation {
         let server = |app: &App| format!("{}/{SERVER}", app.name());
         let member = |index: &usize| format!("{{m{}}}", index + 1);
         match self {
-            Self::Deploy { app, .. } => format!("deploy --app {}", app.name()),
+            Self::Deploy { app, .. } => format!("deploy --app {} --allow-missing-data", app.name()),
             Self::Scale { app, replicas } => format!("service scale {}={replicas}", server(app)),
             Self::Stop(app) => format!("service stop {}", server(app)),
             Self::Start(app) => format!("service start {}", server(app)),

@@ -19,7 +19,7 @@ use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ArtefactDirectory, Home};
 use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_normal_relative_path,
-    is_within, path_in_app_directory, project_paths, subtree,
+    is_within, path_in_app_directory, project_paths, subtree, subtree_digest,
 };
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
@@ -39,7 +39,7 @@ use crate::process::file_job::{FileJob, FileJobError, LONG_TIMEOUT};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
-use crate::tasks::project_merge::{Changes, Merge, diff_trees, set_attributes};
+use crate::tasks::project_merge::{Changes, Merge, diff_trees, has_service_writes, set_attributes};
 
 /// How long a task waits for its files while the download makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -461,6 +461,33 @@ impl MergeBase {
 /// Returns the project paths that services have mounted writable in the project volume `root`.
 pub(crate) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
     Ok(spawn_blocking(move || MergeBase::read(&root)).await.map_err(io::Error::other)??.written)
+}
+
+/// Returns those of the project directories `paths` in the project volume `root` in which a service
+/// has written, each with the digest of the files that deploys have put there.
+pub(crate) async fn written_directories(
+    root: PathBuf,
+    paths: BTreeSet<String>,
+) -> io::Result<BTreeMap<String, String>> {
+    if paths.is_empty() || !root.try_exists()? {
+        return Ok(BTreeMap::new());
+    }
+
+    let compare = move || {
+        let applied = MergeBase::read(&root)?.entries;
+        let mut written = BTreeMap::new();
+        for path in paths {
+            let top = path_in_app_directory(&path);
+            // Only a service can have made a directory unreadable.
+            if is_normal_relative_path(&top)
+                && has_service_writes(&root, &top, &applied).unwrap_or(true)
+            {
+                written.insert(path, subtree_digest(&applied, &top));
+            }
+        }
+        Ok(written)
+    };
+    spawn_blocking(compare).await.map_err(io::Error::other)?
 }
 
 /// Returns whether the volume at `root` is an app's project volume, and a path that services write

@@ -31,6 +31,9 @@ const NEW_DIRECTORY_OWNER: (u32, u32) = (0, 0);
 /// file system.
 const FEW_CHANGES: usize = 64;
 
+/// The deepest level of directories in which [`has_service_writes`] looks for files.
+const COMPARED_DEPTH_MAX: usize = 64;
+
 /// The new entry for each changed path. `None` means that the path is deleted.
 pub(crate) type Changes = BTreeMap<String, Option<Entry>>;
 
@@ -332,6 +335,56 @@ impl<'m> Merge<'m> {
     }
 }
 
+/// Returns whether a service has added, changed or deleted a file in the directory `top` below
+/// `root`, compared with the `applied` files. Returns `false` if `top` is no directory.
+///
+/// Directories do not count, because Docker creates them for nested mounts.
+pub(super) fn has_service_writes(root: &Path, top: &str, applied: &Tree) -> io::Result<bool> {
+    let mut directory = EntryHandle::open(CWD, root, OFlags::DIRECTORY)?;
+    for name in top.split('/') {
+        match directory.child(name)? {
+            Some(child) if child.metadata.is_dir() => directory = child,
+            _ => return Ok(false),
+        }
+    }
+
+    let deployed = subtree(applied, top).filter(|(_, entry)| !entry.is_directory()).count();
+    Ok(count_unchanged_files(&directory, top, applied, 0)? != Some(deployed))
+}
+
+/// Counts the files and links in `directory`, whose key in `applied` is `path`. Returns `None` as
+/// soon as one of them differs from `applied`.
+fn count_unchanged_files(
+    directory: &EntryHandle,
+    path: &str,
+    applied: &Tree,
+    depth: usize,
+) -> io::Result<Option<usize>> {
+    if depth > COMPARED_DEPTH_MAX {
+        return Ok(None);
+    }
+
+    let mut count = 0;
+    for listed in fs::read_dir(directory.path())? {
+        let Ok(name) = listed?.file_name().into_string() else { return Ok(None) };
+        let Some(found) = directory.child(&name)? else { return Ok(None) };
+        let path = format!("{path}/{name}");
+        if found.metadata.is_dir() {
+            let inner = count_unchanged_files(&found, &path, applied, depth + 1)?;
+            let Some(inner) = inner else { return Ok(None) };
+            count += inner;
+            continue;
+        }
+
+        let Some(entry) = applied.get(&path) else { return Ok(None) };
+        if !found.has_size_and_time_of(entry) && !found.has_content(&entry.content)? {
+            return Ok(None);
+        }
+        count += 1;
+    }
+    Ok(Some(count))
+}
+
 /// Chooses the action for one path from its last applied version, its new version, and the entry on
 /// disk.
 fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::Result<Step> {
@@ -412,6 +465,15 @@ impl EntryHandle {
         }
     }
 
+    /// Returns whether this is a file that seems untouched since `entry` was applied.
+    fn has_size_and_time_of(&self, entry: &Entry) -> bool {
+        let seconds_ns = i128::from(self.metadata.mtime()) * 1_000_000_000;
+        let mtime_ns = seconds_ns + i128::from(self.metadata.mtime_nsec());
+        self.metadata.is_file()
+            && entry.file_digest_and_size().is_some_and(|(_, size)| size == self.metadata.len())
+            && mtime_ns == i128::from(entry.mtime_ns)
+    }
+
     fn has_content(&self, content: &EntryContent) -> io::Result<bool> {
         Ok(self.is_kind_of(content)
             && match content {
@@ -438,5 +500,39 @@ impl EntryHandle {
 
     fn sync_if(&self, is_wanted: bool) -> io::Result<()> {
         if is_wanted { File::open(self.path())?.sync_all() } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_added_changed_or_deleted_file_is_a_write_of_a_service() {
+        type Action = fn(&Path) -> io::Result<()>;
+        let actions: [(&str, Action, bool); 7] = [
+            ("nothing", |_| Ok(()), false),
+            ("a mount point", |data| fs::create_dir(data.join("mounted")), false),
+            ("a file beside it", |data| fs::write(data.with_file_name("other"), ""), false),
+            ("a new file", |data| fs::write(data.join("inner/log"), ""), true),
+            ("a changed file", |data| fs::write(data.join("inner/table"), "two"), true),
+            ("a deleted file", |data| fs::remove_file(data.join("inner/table")), true),
+            ("a link", |data| symlink("/", data.join("link")), true),
+        ];
+
+        for (what, act, expected) in actions {
+            let root = tempfile::tempdir().unwrap();
+            let data = root.path().join("files/data");
+            fs::create_dir_all(data.join("inner")).unwrap();
+            fs::write(data.join("inner/table"), "one").unwrap();
+            let sha256 = sha256(File::open(data.join("inner/table")).unwrap()).unwrap();
+            let content = EntryContent::File { sha256, size: 3 };
+            let entry = Entry { content, mode: 0o644, owner: (0, 0), mtime_ns: 1 };
+            let applied = Tree::from([("files/data/inner/table".to_owned(), entry)]);
+
+            act(&data).unwrap();
+            let found = has_service_writes(root.path(), "files/data", &applied).unwrap();
+            assert_eq!(found, expected, "{what}");
+        }
     }
 }

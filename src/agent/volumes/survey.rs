@@ -28,7 +28,7 @@ use crate::process::program::{self, ProgramOutput};
 use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;
-use crate::tasks::project_directory::written_paths;
+use crate::tasks::project_directory::{written_directories, written_paths};
 use crate::tasks::takeover::read_saved_takeovers;
 use crate::volumes::VolumeContext;
 
@@ -124,6 +124,11 @@ pub(crate) async fn take_inventory(
             .then(|| architecture().to_owned()),
         ..Inventory::default()
     };
+
+    let project = agent.home.volumes_directory().join(project_volume_name(&survey.app));
+    inventory.written_directories = written_directories(project, survey.compared_paths.clone())
+        .await
+        .map_err(|error| AgentError::Unavailable(error.to_string()))?;
 
     let guard = &agent.data_guard;
     for (name, kind) in &survey.data {

@@ -7,10 +7,8 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::DeployResult;
-use raptor_client::apps::deploy::{
-    DeployPlan, Deployed, FailureKind, LocalProjectFiles, PreparedDeploy,
-};
-use raptor_client::apps::rollout::{self, Rollout};
+use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, LocalProjectFiles};
+use raptor_client::apps::rollout::{self, PendingDeploy, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
@@ -22,7 +20,7 @@ use crate::cli::commands::compose_files::{
     ComposeArguments, InvalidComposeReport, positional_files_argument,
 };
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
 use crate::cli::output::{Report, ReportText};
 
 /// Deploy an app from a Compose file
@@ -36,6 +34,10 @@ use crate::cli::output::{Report, ReportText};
 /// offers to take them over in place. raptor also asks before it opens a plain TCP or UDP port on
 /// the public address of a member that does not run the service. Without a terminal, pass `--yes`
 /// to confirm both.
+///
+/// `--yes` never gives up data or a firewall's protection. raptor asks about these on a terminal,
+/// and otherwise needs `--allow-missing-data`, `--allow-file-deletion`, `--allow-file-merge`,
+/// `--allow-shared-writes` or `--allow-firewall-bypass`. `--dry-run` shows which of them apply.
 #[derive(Debug, Args)]
 #[command(arg = positional_files_argument())]
 #[command(after_long_help = "Examples:
@@ -82,16 +84,19 @@ pub(super) async fn deploy_parsed_project<'a>(
     if !reading.errors.is_empty() {
         return Ok(InvalidComposeReport::of(&reading).into());
     }
-    let deployment = match rollout::prepare(globals, reading, only).await? {
+    let pending = match rollout::prepare(globals, reading, only).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
-        Rollout::Needed(deployment) => Rc::<PreparedDeploy>::from(deployment),
+        Rollout::Needed(pending) => Rc::<PendingDeploy>::from(pending),
     };
-    let planned = Rc::clone(&deployment);
+    let planned = Rc::clone(&pending);
     Ok(Outcome::change_with_lazy_plan(
-        async move { Ok(planned.plan().await?.into()) },
         async move {
-            globals.remark(summary(&deployment.plan_without_steps()).trim_end());
-            Ok(rollout::perform(globals, &deployment, detach, &interrupt).await?.into())
+            let plan = planned.deployment.plan().await?;
+            Ok(PlanWithRisks { plan, risks: planned.risks.clone() }.into())
+        },
+        async move {
+            globals.remark(summary(&pending.deployment.plan_without_steps()).trim_end());
+            Ok(rollout::perform(globals, &pending, detach, &interrupt).await?.into())
         },
     ))
 }

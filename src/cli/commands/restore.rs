@@ -11,7 +11,7 @@ use raptor_client::recovery::restore::{
 };
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, ReportText, print_report};
 
@@ -26,6 +26,11 @@ use crate::cli::output::{Report, ReportText, print_report};
 /// has its own ID, and never manages the machines of the old cluster.
 ///
 /// To test a backup while the cluster is still running, use `--drill`.
+///
+/// If this computer can reach the running cluster, raptor lists the apps and settings that differ
+/// from the backup, and asks before it replaces them. Without a terminal, pass `--allow-overwrite`.
+/// raptor first saves the current state in its home directory. The cluster keeps its keys, and the
+/// current values of its secrets.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor restore /mnt/backups --key recovery.key            Restore the latest backup
@@ -62,11 +67,10 @@ pub struct RestoreArguments {
     #[arg(long)]
     pub allow_unverified: bool,
 
-    /// Restore even if the old cluster still exists, and lose the changes made since the backup.
+    /// Create a new cluster even if machines of the old cluster still exist.
     ///
-    /// If this computer knows the cluster and can reach a member, raptor overwrites the running
-    /// cluster's configuration with the backup, and removes the apps that the backup does not
-    /// contain. Otherwise raptor creates a new cluster, and leaves the old machines untouched.
+    /// The new cluster lacks the changes made since the backup, and leaves the old machines
+    /// untouched. This flag never overwrites a cluster that is running.
     #[arg(long)]
     pub force: bool,
 
@@ -89,6 +93,9 @@ impl Report for RestorePlan {
             RestoreKind::WriteDocument => format!("write the document of {}", self.summary),
             RestoreKind::CreateCluster => format!("create {}", self.summary),
         });
+        for line in &self.differences {
+            text.line(format!("  {line}"));
+        }
     }
 }
 
@@ -133,7 +140,8 @@ pub async fn run(
     let show_machine = Box::new(move |report: &RunReport| print_report(report, style).map(drop));
 
     let change = plan_restore(globals, options, show_machine, interrupt).await?;
-    Ok(Outcome::change(change.plan, async move {
+    let plan = PlanWithRisks { risks: change.plan.risks.clone(), plan: change.plan };
+    Ok(Outcome::change(plan, async move {
         Ok(match change.perform.await? {
             RestoreOutcome::Restored(restored) => restored.into(),
             RestoreOutcome::NoMachine(status) => Outcome::Ended(status),

@@ -31,7 +31,7 @@ use crate::cli::commands::compose_files::{self, ConfigArguments};
 use crate::cli::commands::service::session::{OneOffArguments, SessionArguments};
 use crate::cli::commands::services::{self, LogsArguments, ServicesArguments};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
 use crate::cli::output::apps::describe_unconfirmed;
 use crate::cli::output::{AlwaysJson, Report, ReportText, Table, print};
 
@@ -122,6 +122,9 @@ pub enum ServiceCommand {
     ///
     /// The number stays in effect across later deploys, unless the Compose file sets `replicas` for
     /// the service.
+    ///
+    /// All replicas share the service's volumes, so raptor asks before it starts a second writer.
+    /// Without a terminal, pass `--allow-shared-writes`.
     #[command(after_long_help = "Examples:
   raptor service scale shop/web=3")]
     Scale(ScaleArguments),
@@ -286,7 +289,8 @@ pub async fn run(
             Ok(runner.change(globals, prepare_start(arguments.target.find_service(&apps)?)?))
         }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
-            Ok(runner.change(globals, prepare_scale(target.find_service(&apps)?, count)))
+            let write = prepare_scale(&runner.client, target.find_service(&apps)?, count).await?;
+            Ok(runner.change(globals, write))
         }
         ServiceCommand::Move(arguments) => {
             let target = arguments.target.find_service(&apps)?;
@@ -432,7 +436,8 @@ struct ChangeRunner {
 
 impl ChangeRunner {
     fn change(self, globals: &GlobalOptions, write: ServiceWrite) -> Outcome<'_> {
-        Outcome::change(write.request.clone(), async move {
+        let plan = PlanWithRisks { plan: write.request.clone(), risks: write.risks.clone() };
+        Outcome::change(plan, async move {
             Ok(write.perform(globals, &self.client, &self.interrupt).await?.into())
         })
     }
@@ -444,7 +449,8 @@ impl ChangeRunner {
         prefix: Option<String>,
     ) -> CommandResult<'_> {
         let rollback = Rollback::prepare(&self.client, app, prefix).await?;
-        Ok(Outcome::change(rollback.request.clone(), async move {
+        let plan = PlanWithRisks { plan: rollback.request.clone(), risks: rollback.risks.clone() };
+        Ok(Outcome::change(plan, async move {
             let progress = globals.ui.progress();
             Ok(rollback
                 .perform(globals, &self.client, progress.as_ref(), &self.interrupt)

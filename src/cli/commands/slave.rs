@@ -24,7 +24,8 @@ use crate::cli::outcome::CommandResult;
 /// asking.
 ///
 /// If sudo needs a password, raptor asks for it, and offers to give that user permanent access to
-/// the agent. Such access is equivalent to root on every member. `--yes` accepts the offer.
+/// the agent. Such access is equivalent to root on every member. `--allow-sudo-rule` accepts the
+/// offer, but `--yes` does not.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor slave root@10.0.0.7                            Add one machine

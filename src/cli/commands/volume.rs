@@ -144,7 +144,8 @@ pub enum VolumeCommand {
     ///
     /// If the volume's member is gone, choose another member with `--node`, and the services that
     /// use the volume move there. If that member still has old files of the volume, the services
-    /// use those files.
+    /// use those files. raptor asks before it gives up the data on the old member. Without a
+    /// terminal, pass `--allow-missing-data`.
     #[command(after_long_help = "Examples:
   raptor volume create media                       Create a Docker volume
   raptor volume create media --driver directory    Create a volume for services run as processes

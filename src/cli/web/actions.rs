@@ -1,14 +1,16 @@
 //! The actions behind the buttons of the web UI. Each action does the same as the corresponding
 //! command.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::WriteRequest;
+use raptor_api::{AppStatus, WriteRequest};
 use raptor_client::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, prepare_restart, prepare_scale,
 };
 use raptor_client::apps::{ServiceSelector, check_app_exists};
+use raptor_client::confirm::risk_question;
 use raptor_client::connect::agent::Connection;
 use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::error::CommandError;
@@ -157,8 +159,13 @@ pub async fn perform(
 
     let ActionRequest { action, dry_run, plan } = request;
     let ui = DialogUi::new(plan);
-    let session =
-        Session { ui: Arc::new(ui.clone()), yes: false, dry_run, ..globals.session.clone() };
+    let session = Session {
+        ui: Arc::new(ui.clone()),
+        yes: false,
+        consents: BTreeSet::new(),
+        dry_run,
+        ..globals.session.clone()
+    };
 
     if !matches!(action, Action::Ping { .. } | Action::Trace { .. }) {
         warn_if_cut_off(&session, &connection);
@@ -180,11 +187,16 @@ async fn dispatch(context: &ActionContext, action: Action) -> ActionResult {
         Action::Resume => set_paused(context, false).await,
         Action::Evict { member, confirm } => evict(context, &member, confirm).await,
         Action::Recover { volume } => recover(context, volume).await,
-        Action::Restart { app, service } => change(context, &app, &service, prepare_restart).await,
+        Action::Restart { app, service } => {
+            let apps = connection.client.apps().await?;
+            change(context, prepare_restart(find_service(&apps, &app, &service)?)?).await
+        }
         Action::Scale { app, service, replicas } => {
             let replicas = checked_replicas(replicas)
                 .map_err(|error| CommandError::usage(error.to_string()))?;
-            change(context, &app, &service, |target| Ok(prepare_scale(target, replicas))).await
+            let apps = connection.client.apps().await?;
+            let target = find_service(&apps, &app, &service)?;
+            change(context, prepare_scale(&connection.client, target, replicas).await?).await
         }
         Action::Rollback { app, revision } => roll_back(context, app, revision).await,
     }
@@ -240,7 +252,8 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
     let ActionContext { session, connection, .. } = context;
     check_app_exists(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(&connection.client, app, revision).await?;
-    if let Some(plan) = context.show_or_check_plan(vec![rollback.request.note.clone()], None)? {
+    let question = risk_question(session, &rollback.risks);
+    if let Some(plan) = context.show_or_check_plan(vec![rollback.request.note.clone()], question)? {
         return Ok(plan);
     }
 
@@ -293,18 +306,20 @@ async fn set_paused(context: &ActionContext, is_paused: bool) -> ActionResult {
     ))
 }
 
-async fn change(
-    context: &ActionContext,
+fn find_service<'s>(
+    apps: &'s [AppStatus],
     app: &str,
     service: &str,
-    plan: impl FnOnce(AppService<'_>) -> Result<ServiceWrite, CommandError>,
-) -> ActionResult {
-    let ActionContext { session, connection, .. } = context;
+) -> Result<AppService<'s>, CommandError> {
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;
-    let apps = connection.client.apps().await?;
-    let write = plan(selector.find_service(&apps)?)?;
-    if let Some(plan) = context.show_or_check_plan(vec![write.request.note.clone()], None)? {
+    selector.find_service(apps)
+}
+
+async fn change(context: &ActionContext, write: ServiceWrite) -> ActionResult {
+    let ActionContext { session, connection, .. } = context;
+    let question = risk_question(session, &write.risks);
+    if let Some(plan) = context.show_or_check_plan(vec![write.request.note.clone()], question)? {
         return Ok(plan);
     }
 

@@ -2,9 +2,10 @@
 //! back.
 //!
 //! Each change is first built as a value, whose `request` field serves as its plan, and is
-//! performed afterwards. Nothing in this module prints or prompts.
+//! performed afterwards. A change asks about its risks right before it is written.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::app_fields::{IntentFields, ObservedFields};
@@ -15,6 +16,9 @@ use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
+use raptor_planner::services::survey::{
+    SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling,
+};
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 
@@ -22,6 +26,7 @@ use crate::apps::deploy::follow_attempt;
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
 use crate::apps::{check_tasks_known, exposure, jobs};
+use crate::confirm::{Consent, Risk, confirm_risks};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent, operator_name};
@@ -58,6 +63,8 @@ pub struct ServiceWrite {
     service: String,
     /// The write to the document, which a dry run shows as the plan.
     pub request: WriteRequest,
+    /// The effects of the change that `--yes` does not confirm.
+    pub risks: Vec<Risk>,
     event: AuditEvent,
     /// The timestamp of the job run that this change requests. `None` if the change does not run a
     /// job.
@@ -91,6 +98,7 @@ impl ServiceWrite {
             app: app.app.clone(),
             service: service.service.clone(),
             request,
+            risks: Vec::new(),
             event: AuditEvent::new(
                 EventKind::Deploy,
                 &app.app,
@@ -107,8 +115,10 @@ impl ServiceWrite {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the write.
+    /// Fails if the user does not accept a risk, or if the agent is unreachable or rejects the
+    /// write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
+        confirm_risks(session, &self.risks).await?;
         Ok(journal::write_document_audited(
             session,
             client,
@@ -362,16 +372,37 @@ pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
 }
 
 /// Prepares a change that sets the number of tasks of a service to `count`.
-pub fn prepare_scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+///
+/// # Errors
+///
+/// Fails if the agent is unreachable, or if the app was removed.
+pub async fn prepare_scale(
+    client: &ApiClient,
+    target: AppService<'_>,
+    count: u32,
+) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
+    let record = deployed_record(client, &app.app).await?;
+    let shared = shared_writes_after_scaling(&record, &service.service, count);
+
     let tasks = if count == 1 { "task" } else { "tasks" };
     let suffix = format!(" to {count} {tasks}");
     let wording = ChangeWording { verb: "scale", past_tense: "scaled", suffix: &suffix };
     let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
-    ServiceWrite::new(target, wording, change, move |report| {
+    let write = ServiceWrite::new(target, wording, change, move |report| {
         report.desired_replicas() == Some(count)
             && (report.job.is_some() || (report.is_ready() && report.tasks.len() == count as usize))
-    })
+    });
+    Ok(ServiceWrite { risks: shared_write_risks(shared.as_slice()), ..write })
+}
+
+async fn deployed_record(client: &ApiClient, app: &str) -> Result<Arc<AppRecord>, CommandError> {
+    let record = deploy::deployed_app_records(&client.app_sections().await?).remove(app);
+    record.ok_or_else(|| CommandError::user(format!("{app} was removed")))
+}
+
+fn shared_write_risks(shared: &[SharedWrites]) -> Vec<Risk> {
+    shared.iter().map(|writes| Risk::new(Consent::SharedWrites, writes.to_string())).collect()
 }
 
 /// The result of a change to a service that has taken effect.
@@ -395,6 +426,8 @@ pub struct Rollback {
     attempt: Attempt,
     /// The write to the document, which a dry run shows as the plan.
     pub request: WriteRequest,
+    /// The effects of the rollback that `--yes` does not confirm.
+    pub risks: Vec<Risk>,
 }
 
 /// The result of a successful rollback.
@@ -446,8 +479,10 @@ impl Rollback {
             })?,
         };
 
+        let mut risks = Vec::new();
         if let Some(spec) = record.spec(&revision) {
             exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
+            risks = shared_write_risks(&shared_writes_after_rollback(record, spec));
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);
@@ -464,7 +499,7 @@ impl Rollback {
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
         let request = WriteRequest { note, changes };
-        Ok(Self { app, revision, attempt, request })
+        Ok(Self { app, revision, attempt, request, risks })
     }
 
     fn event(&self, verb: &str) -> AuditEvent {
@@ -476,8 +511,10 @@ impl Rollback {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is unreachable or rejects the write.
+    /// Fails if the user does not accept a risk, or if the agent is unreachable or rejects the
+    /// write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
+        confirm_risks(session, &self.risks).await?;
         Ok(journal::write_document_audited(
             session,
             client,

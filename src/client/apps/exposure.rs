@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::deploy::running_spec;
 use raptor_model::exposure::MemberNetwork;
+use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
 use raptor_planner::services::exposure::{
@@ -37,17 +38,21 @@ pub fn plan(
 }
 
 /// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose
-/// opens a port on all interfaces by default, but such a member opens it only on loopback.
+/// opens a port on all interfaces by default, but such a member opens it only on loopback, where it
+/// needs no firewall.
 pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan: &mut DataPlan) {
     let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
     let is_local = member.is_some_and(|member| member.is_local);
-    let mut ports = spec.services.values().flat_map(|service| &service.ports);
-    let has_default_scope = ports.any(|port| {
+    let ports = || spec.services.values().flat_map(|service| &service.ports);
+    let has_default_scope = |port: &PublishedPort| {
         port.limits.scope.is_none() && port.host_ip.is_none_or(|address| address.is_unspecified())
-    });
+    };
 
+    if is_local && ports().all(has_default_scope) {
+        plan.firewall_bypass = None;
+    }
     if is_local
-        && has_default_scope
+        && ports().any(has_default_scope)
         && let Some(question) = &mut plan.question
     {
         question.push_str("; limit its ports without `x-scope` to loopback");

@@ -1,13 +1,18 @@
 //! The steps of a deploy around [`PreparedDeploy`]: builds, the user's consent, and the check of
 //! the published ports.
 
+use std::path::{Path, PathBuf};
+
+use raptor_api::ApiClient;
 use raptor_api::deploy::deployed_app_records;
 use raptor_compose::ParsedProject;
+use raptor_model::AppSpec;
 
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{Deployed, PreparedDeploy};
 use crate::apps::images::{build_images, drop_needless_builds};
-use crate::confirm::{confirm, confirm_unless_no};
+use crate::apps::live_merge::find_live_merges;
+use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
 use crate::connect::agent;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
@@ -19,7 +24,15 @@ pub enum Rollout {
     /// The revision already runs and is ready, so there is nothing to deploy.
     Unchanged(Box<Deployed>),
     /// The app has changed or is not ready. Pass the deployment to [`perform`].
-    Needed(Box<PreparedDeploy>),
+    Needed(Box<PendingDeploy>),
+}
+
+/// A deploy that waits for the user's confirmation.
+pub struct PendingDeploy {
+    /// The revision, and the changes that deploy it.
+    pub deployment: PreparedDeploy,
+    /// The effects of the deploy that `--yes` does not confirm.
+    pub risks: Vec<Risk>,
 }
 
 /// Builds the images of `reading`, and compares the app with the cluster. If `only` names services,
@@ -48,11 +61,17 @@ pub async fn prepare(
         build_images(session, &connection.client, &mut reading.app, &reading.builds).await?;
     }
 
+    let client = connection.client.clone();
+    let directory = PathBuf::from(&reading.directory);
+    let mut selected = reading.app.clone();
+    selected.services.retain(|name, _| only.is_empty() || only.contains(name));
+
     let mut deployment = PreparedDeploy::prepare(session, connection, reading, &only).await?;
     deployment.plan_ports(session).await;
     session.warn_all(&deployment.warnings);
     let Some(deployed) = deployment.result_if_unchanged().await? else {
-        return Ok(Rollout::Needed(Box::new(deployment)));
+        let risks = find_risks(&client, &directory, &selected, &deployment).await?;
+        return Ok(Rollout::Needed(Box::new(PendingDeploy { deployment, risks })));
     };
 
     if !session.dry_run {
@@ -60,6 +79,39 @@ pub async fn prepare(
         deployment.warn_of_unreachable_ports(session, &deployed).await;
     }
     Ok(Rollout::Unchanged(Box::new(deployed)))
+}
+
+/// Lists the risks of `deployment`. `selected` has the services that it reads from `directory`.
+async fn find_risks(
+    client: &ApiClient,
+    directory: &Path,
+    selected: &AppSpec,
+    deployment: &PreparedDeploy,
+) -> Result<Vec<Risk>, CommandError> {
+    let data = &deployment.data;
+    let files = &deployment.files.changes;
+
+    let mut risks = Vec::new();
+    for action in &data.missing_data {
+        risks.push(Risk::new(Consent::MissingData, action));
+    }
+    for shared in &data.shared_writes {
+        risks.push(Risk::new(Consent::SharedWrites, shared.to_string()));
+    }
+    if let Some(action) = &data.firewall_bypass {
+        risks.push(Risk::new(Consent::FirewallBypass, action));
+    }
+    if files.removes_data() {
+        let action = "delete the member's copies of the files that were removed locally";
+        risks.push(Risk::new(Consent::FileDeletion, action));
+    }
+    if files.changed > 0 || files.offered > 0 {
+        for path in find_live_merges(client, directory, selected, data).await? {
+            let action = format!("merge your files into {path}, where a service has written");
+            risks.push(Risk::new(Consent::FileMerge, action));
+        }
+    }
+    Ok(risks)
 }
 
 /// Asks for the user's consent, and deploys. Unless `detach` is set, it waits for the result.
@@ -70,17 +122,15 @@ pub async fn prepare(
 /// a [`Deployed`].
 pub async fn perform(
     session: &Session,
-    deployment: &PreparedDeploy,
+    pending: &PendingDeploy,
     detach: bool,
     interrupt: &Interrupt,
 ) -> Result<Deployed, CommandError> {
+    let PendingDeploy { deployment, risks } = pending;
+    let asks_about_risks = risk_question(session, risks).is_some();
+    confirm_risks(session, risks).await?;
+
     let mut questions = Vec::from_iter(deployment.data.question.clone());
-    if deployment.files.changes.removes_data() {
-        questions.push(
-            "deploy, and delete the member's copies of the files that were removed locally"
-                .to_owned(),
-        );
-    }
     let ports = &deployment.exposure.questions;
     if !ports.is_empty() {
         questions.push(format!("open to the internet: {}", ports.join("; ")));
@@ -88,7 +138,7 @@ pub async fn perform(
 
     if !questions.is_empty() {
         confirm(session, &questions.join("; ")).await?;
-    } else if session.ui.can_confirm() {
+    } else if session.ui.can_confirm() && !asks_about_risks {
         confirm_unless_no(session, "deploy").await?;
     }
 

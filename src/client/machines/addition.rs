@@ -298,7 +298,6 @@ impl Addition {
                 &executor,
                 &record.compute_type,
                 &record.server_type,
-                &known.state,
             )
             .await?;
         }

@@ -23,12 +23,13 @@ use crate::connect::contexts::Contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind};
 use crate::machines::stop::{remove_firewall_rules, stop_agent_in_home};
+use crate::recovery::overwrite::SAFETY_BACKUPS_DIRECTORY;
 use crate::session::Session;
 use crate::ui::MessageKind;
 use crate::volumes::add_data_loss_to_prompt;
 
 /// The names of all entries that raptor keeps in its home directory, except the recovery keys.
-const HOME_ENTRY_NAMES: [&str; 20] = [
+const HOME_ENTRY_NAMES: [&str; 21] = [
     "agent",
     "artefacts",
     "expiry",
@@ -49,6 +50,7 @@ const HOME_ENTRY_NAMES: [&str; 20] = [
     "known_hosts.lock",
     "mutable_config.json",
     "trusted",
+    SAFETY_BACKUPS_DIRECTORY,
 ];
 
 /// The name of the directory in which Vagrant keeps its own state, beside its machines.

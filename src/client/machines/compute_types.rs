@@ -11,7 +11,6 @@ use raptor_machines::executor::{
 };
 use raptor_machines::ssh::SudoAuth;
 use raptor_model::Progress;
-use raptor_planner::machines::ClusterState;
 use raptor_store::document::{CONFIG_SECTION, SECRETS_SECTION};
 use serde::Serialize;
 
@@ -189,15 +188,7 @@ impl ImageBuild {
     ) -> Result<(), CommandError> {
         let Self { compute_type, server_type, image, config, modules, secrets } = self;
         let executor = executor(session, config, modules, secrets, progress, interrupt);
-        // The temporary machine joins no cluster.
-        needs::confirm_nesting_privileges(
-            session,
-            &executor,
-            &compute_type,
-            &server_type,
-            &ClusterState::default(),
-        )
-        .await?;
+        needs::confirm_nesting_privileges(session, &executor, &compute_type, &server_type).await?;
 
         let client = agent::open_if_any(session).await?.map(|connection| connection.client);
         Box::pin(executor.create_image(&compute_type, &server_type, &image, client.as_ref()))

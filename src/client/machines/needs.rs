@@ -1,17 +1,14 @@
 //! Rejects server types that do not fit a compute type. Also asks before containers get the
 //! privileges to run containers, because those make them root on this host.
 
-use std::collections::BTreeMap;
-
-use raptor_machines::compute::{LOCAL_DRIVER, no_secrets};
+use raptor_machines::compute::no_secrets;
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::executor::MachineExecutor;
 use raptor_machines::needs::{check_local_server_type, rights_for};
 use raptor_model::MachineCapability;
-use raptor_planner::machines::ClusterState;
 
 use crate::configuration::open_driver;
-use crate::confirm::{confirm, confirm_unless_no};
+use crate::confirm::{Consent, Risk, confirm_risks};
 use crate::error::CommandError;
 use crate::session::Session;
 
@@ -32,6 +29,7 @@ pub async fn check_types_fit(
         let rights = rights_for(driver.as_ref(), config, modules, server_type).await?;
         if session.dry_run && rights.contains(&MachineCapability::Nesting) {
             session.alert(WARNING);
+            session.alert(&privilege_risk().to_string());
         }
     }
     Ok(())
@@ -44,7 +42,6 @@ pub(crate) async fn confirm_nesting_privileges(
     executor: &MachineExecutor,
     compute_type: &str,
     server_type: &str,
-    cluster: &ClusterState,
 ) -> Result<(), CommandError> {
     // Machines that exist already have no driver.
     let Ok(driver) = executor.driver(compute_type) else { return Ok(()) };
@@ -54,31 +51,9 @@ pub(crate) async fn confirm_nesting_privileges(
     }
 
     session.alert(WARNING);
-    if session.ui.can_confirm() {
-        confirm_unless_no(session, "make them privileged").await
-    } else if session.yes || are_all_members_on_this_host(executor, cluster).await {
-        Ok(())
-    } else {
-        confirm(session, "let members on other hosts become root on this computer").await
-    }
+    confirm_risks(session, &[privilege_risk()]).await
 }
 
-/// Returns whether raptor has created the machines of all members on this host.
-async fn are_all_members_on_this_host(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
-    let mut scopes = BTreeMap::new();
-    for (name, entry) in &executor.config().compute_types {
-        if [LOCAL_DRIVER, "docker", "vagrant"].contains(&entry.driver.as_str())
-            && cluster.machines.values().any(|record| record.compute_type == *name)
-            && let Ok(driver) = executor.driver(name)
-            && let Ok(scope) = driver.scope().await
-        {
-            scopes.insert(name, scope);
-        }
-    }
-    cluster.members.keys().all(|node| {
-        cluster.machines.values().filter(|record| record.node == Some(*node)).any(|record| {
-            let here = scopes.get(&record.compute_type);
-            here.is_some() && here == record.lifecycle.driver_scope.as_ref()
-        })
-    })
+fn privilege_risk() -> Risk {
+    Risk::new(Consent::Privileged, "make them privileged")
 }

@@ -15,7 +15,7 @@ use raptor_planner::machines::{BlockReason, FleetPlan, GuestKind};
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;
 
-use crate::confirm::ask_yes_no;
+use crate::confirm::{Consent, Risk, offer_risk};
 use crate::error::CommandError;
 use crate::session::Session;
 
@@ -37,14 +37,15 @@ pub(crate) async fn ask_for_privileges(
     }
 
     session.alert(PRIVILEGED);
-    if !session.yes && (session.dry_run || !session.ui.can_confirm()) {
-        session.alert("they stay unprivileged unless you agree on a terminal, or add --yes");
-        return Ok(None);
+    let risk = Risk::new(Consent::Privileged, "allow privileged containers");
+    let is_allowed = offer_risk(session, risk).await?;
+    if is_allowed.is_none() {
+        session.alert(&format!(
+            "they stay unprivileged unless you agree on a terminal, or add {}",
+            Consent::Privileged.flag()
+        ));
     }
-    if session.yes {
-        session.alert("--yes or RAPTOR_YES allows that");
-    }
-    ask_yes_no(session, "allow privileged containers").await.map(Some)
+    Ok(is_allowed)
 }
 
 /// Returns whether `rule` may create members as containers that have to run containers themselves.

@@ -6,7 +6,7 @@ use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
 use raptor_model::MachineAccess;
 
-use crate::confirm::ask_yes_no;
+use crate::confirm::{Consent, Risk, offer_risk};
 use crate::connect::ssh_login;
 use crate::error::{CommandError, ExitStatus};
 use crate::machines::cluster_snapshot;
@@ -62,11 +62,15 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
          permanent access to the agent instead. Such access equals root on every member",
         paths.sudoers_file()
     ));
-    if !session.yes && !session.ui.can_confirm() {
-        session.alert("to add the rule, run this command again on a terminal, or with --yes");
+    let risk = Risk::new(Consent::SudoRule, format!("give {destination} permanent access"));
+    let Some(is_wanted) = offer_risk(session, risk).await? else {
+        session.alert(&format!(
+            "to add the rule, run this command again on a terminal, or with {}",
+            Consent::SudoRule.flag()
+        ));
         return Ok(());
-    }
-    if ask_yes_no(session, &format!("give {destination} permanent access")).await? {
+    };
+    if is_wanted {
         grant_agent_access(host.as_ref(), &paths).await?;
         session.alert(&format!(
             "{destination} has permanent access now; delete that file to revoke it"

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
-use crate::confirm::confirm;
+use crate::confirm::{Consent, Risk, confirm, confirm_risks, risk_question};
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::read_contexts;
 use crate::display;
@@ -36,9 +36,9 @@ use crate::error::{CommandError, ErrorKind, ExitStatus, format_distinct_causes, 
 use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
 use crate::machines::addition::{Addition, lock_directory};
-use crate::machines::pool::{with_current_pool, with_quarantined_pool};
+use crate::machines::pool::with_quarantined_pool;
 use crate::recovery::backup::{read_credentials, target_access_settings};
-use crate::recovery::survivors;
+use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
 use crate::volumes::offsite::{
     VolumeRecoveryReport, recover_all, replicated_volume_groups, volume_targets,
@@ -68,8 +68,8 @@ pub struct RestoreOptions {
     /// Whether to restore a backup even if nothing proves that a member of the cluster made it.
     pub allow_unverified: bool,
 
-    /// Whether to restore even if the old cluster still exists. Changes made after the backup are
-    /// lost.
+    /// Whether to create a new cluster even if machines of the old cluster still exist. This never
+    /// overwrites a running cluster.
     pub force: bool,
 
     /// Whether to destroy the old machines that the compute types still list, once the new cluster
@@ -106,6 +106,12 @@ pub struct RestorePlan {
     pub restore: RestoreKind,
     /// The id of the cluster that made the backup.
     restored_from: ClusterId,
+    /// The apps, settings and secrets that change in the running cluster, one line for each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub differences: Vec<String>,
+    /// The effects of the restore that `--yes` does not confirm.
+    #[serde(skip)]
+    pub risks: Vec<Risk>,
     /// A one-line description of the backup for the user.
     #[serde(skip)]
     pub summary: String,
@@ -140,8 +146,8 @@ pub struct Restored {
 ///
 /// # Errors
 ///
-/// Fails if the backup cannot be read or verified, or if the old cluster still exists and `force`
-/// is not set.
+/// Fails if the backup cannot be read or verified, or if machines of the old cluster still exist
+/// and `force` is not set.
 pub async fn plan_restore(
     session: &Session,
     options: RestoreOptions,
@@ -169,6 +175,12 @@ pub async fn plan_restore(
             RestoreKind::CreateCluster
         },
         restored_from: head.cluster_id,
+        differences: destination
+            .overwrite
+            .iter()
+            .flat_map(|overwrite| overwrite.differences.clone())
+            .collect(),
+        risks: destination.overwrite.iter().map(|overwrite| overwrite.risk.clone()).collect(),
         summary: summary(&backup),
     };
     Ok(PlannedChange::new(plan, async move {
@@ -189,7 +201,15 @@ async fn perform(
     if options.drill {
         disable_automation(&session, &mut backup.archive.content.document)?;
     }
+    if let Some(overwrite) = &destination.overwrite {
+        overwrite.confirm(&session).await?;
+    }
     confirm_backup(&session, &backup.archive, destination.running_cluster.is_none()).await?;
+    if destination.overwrite.is_some()
+        && let Some(connection) = &destination.running_cluster
+    {
+        overwrite::back_up_running_cluster(&session, connection).await?;
+    }
     destination
         .forget_old_cluster(&session, &backup.archive.head.cluster, options.destroy_old)
         .await?;
@@ -268,7 +288,7 @@ async fn find_unfinished(
         // latest.
         is_same_backup || backup.archive.head.cluster_id == connection.status.cluster_id
     } else {
-        // Only --force may overwrite what somebody has deployed or recovered in the meantime.
+        // Overwriting what somebody has deployed or recovered in the meantime needs consent.
         let members = connection.client.members().await?;
         let has_data = replicated_volume_groups(&document)
             .iter()
@@ -436,7 +456,7 @@ async fn write(
     let document = if is_new_cluster {
         with_quarantined_pool(session, saved)
     } else {
-        with_current_pool(saved, &connection.client.document().await?)
+        overwrite::restorable_part(saved, &connection.client.document().await?)
     };
     let mut restored = backups::restore_changes(&document, &backup.key, &target, now)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
@@ -544,6 +564,8 @@ struct RestoreDestination {
     running_cluster: Option<Connection>,
     /// The interrupted restore that created the running cluster, if this command continues it.
     unfinished: Option<UnfinishedRestore>,
+    /// What the backup replaces in the running cluster, unless this command continues a restore.
+    overwrite: Option<Overwrite>,
     /// The machines of the old cluster that drivers still list, each with its driver.
     old: Vec<(Arc<dyn Driver>, Machine)>,
     /// Whether `contexts.json` lists the old cluster, which must then be forgotten.
@@ -572,8 +594,8 @@ impl RestoreDestination {
     }
 }
 
-/// Decides where to restore the backup. Fails if anything remains of the old cluster, unless
-/// `--force` is given.
+/// Decides where to restore the backup. Fails if the old cluster is unreachable but anything
+/// remains of it, unless `--force` is given.
 async fn find_destination(
     session: &Session,
     backup: &Backup,
@@ -598,9 +620,8 @@ async fn find_destination(
         };
     }
     if let Ok(Some(connection)) = known {
-        let updates = backup.archive.content.document_updates;
-        check_may_overwrite(&connection, head, updates, options.force).await?;
         return Ok(RestoreDestination {
+            overwrite: Some(Overwrite::plan(&connection, &backup.archive).await?),
             running_cluster: Some(connection),
             ..RestoreDestination::default()
         });
@@ -662,6 +683,7 @@ async fn find_destination(
     Ok(RestoreDestination {
         running_cluster: None,
         unfinished: None,
+        overwrite: None,
         old: survivors.machines,
         is_known: known.is_err(),
     })
@@ -677,45 +699,71 @@ fn truncate_list(lines: &[String]) -> Vec<String> {
     shown
 }
 
-/// Checks that the running cluster may be overwritten: it must be related to the backup, and
-/// `force` must be set.
-async fn check_may_overwrite(
-    connection: &Connection,
-    head: &ArchiveHeader,
-    updates: u64,
-    force: bool,
-) -> Result<(), CommandError> {
-    let status = &connection.status;
-    let document = connection.client.document().await?;
-    let is_related = status.cluster_id == head.cluster_id
-        || UnfinishedRestore::from_document(&document)
-            .is_some_and(|unfinished| !unfinished.has_document)
-        || head.ancestors.contains_key(&status.cluster_id)
-        || backups::ancestor_clusters(&document).contains_key(&head.cluster_id);
-    if !is_related {
-        return Err(CommandError::user(format!(
-            "this home directory already has another cluster named {} (id {})",
-            status.cluster, status.cluster_id
-        ))
-        .with_hint("use another home directory: --home DIR"));
-    }
-    if force {
-        return Ok(());
+/// The replacement of a running cluster's apps and settings with those of a backup.
+struct Overwrite {
+    /// A sentence about the state of the running cluster.
+    state: String,
+    differences: Vec<String>,
+    risk: Risk,
+}
+
+impl Overwrite {
+    /// Compares the cluster of `connection` with `archive`. Fails if the two are unrelated.
+    async fn plan(connection: &Connection, archive: &Archive) -> Result<Self, CommandError> {
+        let Archive { head, content } = archive;
+        let status = &connection.status;
+        let document = connection.client.document().await?;
+        let is_related = status.cluster_id == head.cluster_id
+            || UnfinishedRestore::from_document(&document)
+                .is_some_and(|unfinished| !unfinished.has_document)
+            || head.ancestors.contains_key(&status.cluster_id)
+            || backups::ancestor_clusters(&document).contains_key(&head.cluster_id);
+        if !is_related {
+            return Err(CommandError::user(format!(
+                "this home directory already has another cluster named {} (id {})",
+                status.cluster, status.cluster_id
+            ))
+            .with_hint("use another home directory: --home DIR"));
+        }
+
+        let members = connection.client.members().await?;
+        let alive = members.iter().filter(|member| member.status == Status::Alive).count();
+        let state = format!(
+            "cluster {} is running: {alive} of {} members are reachable; its document has {} updates, the \
+             backup has {}",
+            status.cluster,
+            members.len(),
+            status.document_updates,
+            content.document_updates,
+        );
+        let restored = overwrite::restorable_part(&content.document, &document);
+        let action =
+            format!("replace the apps and settings of the running cluster {}", status.cluster);
+        Ok(Self {
+            state,
+            differences: overwrite::describe_differences(&restored, &document),
+            risk: Risk::new(Consent::Overwrite, action),
+        })
     }
 
-    let members = connection.client.members().await?;
-    let alive = members.iter().filter(|member| member.status == Status::Alive).count();
-    Err(CommandError::user(format!(
-        "cluster {} is running: {alive} of {} members are reachable; its document has {} updates, the \
-         backup has {updates}",
-        status.cluster,
-        members.len(),
-        status.document_updates,
-    ))
-    .with_hint(
-        "use --drill to test the backup without affecting the cluster, or --force to replace its document \
-         with the backup's",
-    ))
+    /// Shows the differences, and asks for the user's consent.
+    async fn confirm(&self, session: &Session) -> Result<(), CommandError> {
+        let risks = std::slice::from_ref(&self.risk);
+        if !session.ui.can_confirm() && risk_question(session, risks).is_some() {
+            let error = CommandError::user(&self.state).with_hint(format!(
+                "use --drill to test the backup without affecting the cluster, or {} to {}",
+                self.risk.consent.flag(),
+                self.risk.action
+            ));
+            return Err(self.differences.iter().fold(error, CommandError::with_detail));
+        }
+
+        session.alert(&self.state);
+        for line in &self.differences {
+            session.alert(&format!("  {line}"));
+        }
+        confirm_risks(session, risks).await
+    }
 }
 
 /// Destroys the machines of the old cluster. Returns how many are left.

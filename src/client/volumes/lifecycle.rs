@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::apps::reject_newer_app_records;
 use crate::change::PlannedChange;
-use crate::confirm::confirm;
+use crate::confirm::{Consent, Risk, confirm, confirm_risks};
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::session::Session;
@@ -247,10 +247,15 @@ pub async fn create(
         ));
     }
 
+    let risk = question.map(|action| Risk::new(Consent::MissingData, action));
+    if session.dry_run
+        && let Some(risk) = &risk
+    {
+        session.note(&risk.to_string());
+    }
+
     Ok(PlannedChange::new(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
-        if let Some(question) = question {
-            confirm(session, &question).await?;
-        }
+        confirm_risks(session, risk.as_slice()).await?;
         let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
         connection.client.call(&CreateVolume(request)).await?;
         record_new_owner(session, &connection, &node, &uses, &staying).await?;

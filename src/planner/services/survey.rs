@@ -7,6 +7,7 @@ mod continuity;
 mod host;
 mod places;
 mod takeover;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,7 @@ use crate::services::desired::{mounted_data, written_ownership_keys};
 
 pub use host::{HostFirewall, PortBinding};
 pub use takeover::{TakeoverError, find_takeover, mount_existing_data};
+pub use writers::{SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling};
 
 /// The request that every member gets before a deploy, as the body of `POST /v1/survey`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,9 @@ pub struct Survey {
     pub directory_id: Option<String>,
     /// The SHA-256 hash of the deploy's first Compose file.
     pub file_digest: Option<String>,
+    /// The project directories in which the members look for writes of services. See
+    /// [`Inventory::written_directories`].
+    pub compared_paths: BTreeSet<String>,
 }
 
 /// The kind of storage behind a mount, which tells a member where to look for the data.
@@ -103,6 +108,11 @@ pub struct Inventory {
     /// The data on the member, by ownership key. It covers the requested data and all written
     /// project paths.
     pub found: BTreeMap<String, FoundContents>,
+    /// Those of [`Survey::compared_paths`] in which a service has added, changed or deleted a file.
+    /// The value is the [`raptor_model::manifest::subtree_digest`] of the files that deploys have
+    /// put there.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub written_directories: BTreeMap<String, String>,
     /// The volumes in [`Self::found`] that Docker Compose has created.
     pub compose_volumes: BTreeSet<String>,
     /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used
@@ -340,9 +350,16 @@ pub struct DataPlan {
     pub takeover: Option<Takeover>,
     /// The lines of the printed plan that describe which data the app uses or creates.
     pub findings: Vec<String>,
-    /// An action that the user must confirm explicitly, such as
-    /// `start without the data in shop_db`.
+    /// An action that the user must confirm although it gives up nothing, such as
+    /// `take over the Compose project shop on web-1`.
     pub question: Option<String>,
+    /// The actions that separate a service from existing data, such as
+    /// `start without the data in shop_db`.
+    pub missing_data: Vec<String>,
+    /// The action that may open ports which a firewall protects now, if there is one.
+    pub firewall_bypass: Option<String>,
+    /// The services whose replicas begin to write to the same existing data.
+    pub shared_writes: Vec<SharedWrites>,
     /// Messages about risks that do not prevent the deploy.
     pub warnings: Vec<String>,
     /// The reasons to reject the deploy. The deploy may only proceed if there are none.
@@ -390,6 +407,7 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
         places::plan_data_owner(input, key, data_use, taken, &mut plan);
     }
     host::check_engines(input, &mut plan);
+    plan.shared_writes = writers::shared_writes_after_deploy(input.record, input.spec);
     plan
 }
 

@@ -120,9 +120,18 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     // A running cluster is only overwritten on request.
     sandbox.raptor(["config", "set", "user.motto", "\"newer\""]).success();
     sandbox.raptor(["restore", target]).run().status(1).stderr_contains("is running: 3 of 3");
-    sandbox.raptor(["restore", target, "--force"]).success();
+    sandbox.raptor(["secret", "set", "token"]).stdin("rotated").success();
+    let refused = sandbox.raptor(["restore", target, "--force", "--yes"]).run().status(1);
+    refused.stderr_contains("~ setting user.motto").stderr_contains("--allow-overwrite");
+    sandbox.raptor(["restore", target, "--allow-overwrite"]).success();
+    sandbox.raptor(["secret", "get", "token"]).success().stdout_contains("rotated");
     sandbox.raptor(["config", "get", "user.motto"]).success().stdout_is("\"kept\"\n");
     assert_eq!(sandbox.wait_for_alive(3).len(), 3);
+
+    // The state from before the overwrite was saved.
+    let saved = sandbox.home().join("before-restore");
+    sandbox.raptor(["restore", "--allow-overwrite"]).arg(saved).success();
+    sandbox.raptor(["config", "get", "user.motto"]).success().stdout_is("\"newer\"\n");
 }
 
 #[test]

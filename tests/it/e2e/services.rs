@@ -2,6 +2,7 @@
 //! neither Docker nor root.
 
 mod connections;
+mod consent;
 mod deploys_at_once;
 mod hopeless_deploys;
 mod jobs;

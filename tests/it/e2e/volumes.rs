@@ -137,7 +137,8 @@ fn second_copy_is_listed_and_only_an_operator_gives_up_the_first() {
     sandbox.wait_for_status(new, old, "failed");
     sandbox.raptor(["volume", "ls"]).success().stdout_contains("its member is unreachable");
     sandbox.raptor(create).run().status(1).stderr_contains("give up the volume shop_data");
-    sandbox.raptor(create).args(["--yes"]).success();
+    sandbox.raptor(create).arg("--yes").run().status(1).stderr_contains("--allow-missing-data");
+    sandbox.raptor(create).arg("--allow-missing-data").success();
     wait_until(LIMIT, "the service on the other member", || {
         let row = shop.service("db");
         if row["ready"] == 1 && row["nodes"][0] == new { Ok(()) } else { Err(row.to_string()) }

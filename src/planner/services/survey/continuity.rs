@@ -26,8 +26,8 @@ pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &
              data stays on its member"
         ));
     }
-    if !abandoned.is_empty() && plan.question.is_none() {
-        plan.question = Some(format!("start without the data in {}", abandoned.join(", ")));
+    if !abandoned.is_empty() {
+        plan.missing_data.push(format!("start without the data in {}", abandoned.join(", ")));
     }
 }
 
@@ -180,7 +180,7 @@ fn is_found(input: &DataPlanInput<'_>, key: &str) -> bool {
     input.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
 }
 
-fn has_owner(record: &AppRecord, key: &str) -> bool {
+pub(super) fn has_owner(record: &AppRecord, key: &str) -> bool {
     record.ownership.volumes.contains_key(key)
         || record.ownership.global_volumes.get(key).is_some_and(|owners| !owners.is_empty())
 }

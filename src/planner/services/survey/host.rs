@@ -115,6 +115,10 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
         ));
     }
 
+    if inventory.firewall.filters_forwarding || inventory.firewall.is_unknown {
+        plan.firewall_bypass =
+            Some(format!("publish {ports} without the protection of DOCKER-USER on {name}"));
+    }
     if !risks.is_empty()
         && let Some(question) = &mut plan.question
     {

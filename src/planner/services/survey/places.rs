@@ -306,7 +306,7 @@ impl<'a> DataLocator<'a> {
             plan.warnings.push(format!(
                 "{key} is missing on {node}; run `raptor volume restore {name} --at latest` to restore it"
             ));
-            plan.question.get_or_insert_with(|| format!("start {key} without its data"));
+            plan.missing_data.push(format!("start {key} without its data"));
         } else {
             plan.refusals.push(format!(
                 "{name} is missing on {node}. If you have changed its service between process and \
@@ -498,14 +498,14 @@ impl<'a> DataLocator<'a> {
                 "{key} is on several members ({holders}). Other data of its service is on {bound}; use \
                  `x-machines: [NAME]` to choose another member"
             ));
-            plan.question.get_or_insert_with(|| format!("use the {key} of {bound}"));
+            plan.missing_data.push(format!("use the {key} of {bound}"));
         }
         if !data_use.pinned.is_empty() && best < Some(FoundContents::Data) && !holders.is_empty() {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"
             ));
             if self.bound.is_some() || !is_path {
-                plan.question.get_or_insert_with(|| format!("start {key} without its data"));
+                plan.missing_data.push(format!("start {key} without its data"));
             }
         }
     }

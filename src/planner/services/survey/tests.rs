@@ -178,6 +178,7 @@ fn app_starts_where_its_volumes_and_written_paths_are() {
         let case = Case::new(&[mount]).has(1, key, FoundContents::Empty).has(2, key, DATA);
         let plan = case.plan();
         assert_eq!((plan.volumes[key], plan.question), (node(2), None));
+        assert!(plan.missing_data.is_empty());
         let mut case = case.has(3, key, DATA);
         case.assert_refused("is on several members (m2, m3): choose one with `x-machines");
         case.db().placement.members = ["m3".to_owned()].into();
@@ -191,7 +192,7 @@ fn app_starts_where_its_volumes_and_written_paths_are() {
 fn one_volume_does_not_choose_among_the_copies_of_another_in_silence() {
     let case = Case::new(&["cache:/cache", "db:/db"]).has(3, "shop_cache", DATA);
     let plan = case.has(1, "shop_db", DATA).has(3, "shop_db", DATA).plan();
-    assert_eq!(plan.question.unwrap(), "use the shop_db of m3");
+    assert_eq!(plan.missing_data, ["use the shop_db of m3"]);
 }
 
 #[test]
@@ -414,13 +415,12 @@ fn new_path_is_on_the_member_of_the_other_data() {
     case.accept();
     case.db().mounts.push(mount("/backup:/backup"));
     let plan = case.plan();
-    assert!(
-        plan.volumes.is_empty() && plan.host_paths["/backup"].is_new && plan.question.is_some()
-    );
+    assert!(plan.volumes.is_empty() && plan.host_paths["/backup"].is_new);
+    assert_eq!(plan.missing_data, ["start /backup without its data"]);
     let mut case = case.has(1, "/backup", DATA);
     for _ in ["a later deploy", "the first"] {
         let plan = case.plan();
-        assert_eq!((plan.volumes["/backup"], plan.question), (node(1), None));
+        assert_eq!((plan.volumes["/backup"], plan.missing_data.len()), (node(1), 0));
         case.record = AppRecord::default();
     }
 }
@@ -615,9 +615,11 @@ fn takeover_asks_before_other_firewall_rules_apply() {
         case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
         let question = "take over the Compose project shop on m2";
         assert_eq!(case.plan().question.unwrap(), format!("{question}{risk}"), "{rules}");
+        assert_eq!(case.plan().firewall_bypass.is_some(), risk == opens, "{rules}");
 
         case.db().ports[0].host_ip = Some("127.0.0.1".parse().unwrap());
         assert_eq!(case.plan().question.unwrap(), question);
+        assert_eq!(case.plan().firewall_bypass, None);
     }
 }
 
@@ -668,7 +670,7 @@ fn volume_stays_with_the_runtime_that_it_was_created_for() {
         case.assert_refused(remedy);
 
         case.spec.volumes.get_mut("db").unwrap().name = Some("copy".to_owned());
-        assert_eq!(case.has(1, "copy", DATA).plan().question, None);
+        assert!(case.has(1, "copy", DATA).plan().missing_data.is_empty());
     }
 
     let mut case = Case::new(&["db:/db"]);
@@ -682,14 +684,14 @@ fn service_that_loses_its_data_needs_confirmation() {
     for replacement in ["other:/db", "./db:/db", "/srv/db:/db", ":/db", "logs:/logs"] {
         let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
         case.accept();
-        assert_eq!(case.plan().question, None);
+        assert!(case.plan().missing_data.is_empty());
 
         case.db().mounts = vec![mount(replacement)];
-        assert_eq!(case.plan().question.unwrap(), "start without the data in shop_db");
+        assert_eq!(case.plan().missing_data, ["start without the data in shop_db"]);
 
         case.record = removed_after_recovery();
         case.db().mounts.push(mount("new:/new"));
-        assert_eq!(case.plan().question.unwrap(), "start without the data in shop_db");
+        assert_eq!(case.plan().missing_data, ["start without the data in shop_db"]);
     }
 }
 
@@ -699,11 +701,11 @@ fn renamed_service_asks_only_about_its_unnamed_volume() {
     case.accept();
     let unnamed = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/x".to_owned() };
     case.record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), unnamed);
-    assert_eq!(case.plan().question, None);
+    assert!(case.plan().missing_data.is_empty());
 
     let service = case.spec.services.remove("db").unwrap();
     case.spec.services.insert("postgres".to_owned(), service);
-    assert_eq!(case.plan().question.unwrap(), "start without the data in 98b7c7");
+    assert_eq!(case.plan().missing_data, ["start without the data in 98b7c7"]);
 }
 
 #[test]
@@ -717,4 +719,71 @@ fn renamed_app_does_not_start_without_the_kept_volume() {
     case.assert_refused("shop_db is on m2, where its services may not run");
     case.members.remove(1);
     case.assert_refused("shop_db is on a member that has left");
+}
+
+#[test]
+fn takeover_does_not_hide_that_a_service_starts_without_its_data() {
+    let mut case = Case::new(&["new:/db"]);
+    case.record = removed_after_recovery();
+    case.compose("shop", &[]).is_same_directory = true;
+
+    let plan = case.plan();
+    assert!(plan.question.is_some());
+    assert_eq!(plan.missing_data, ["start without the data in shop_db"]);
+}
+
+#[test]
+fn scaling_reports_only_data_that_gets_a_second_writer() {
+    for (mount, is_shared) in [
+        ("db:/db", true),
+        ("./db:/db", true),
+        ("/srv/db:/db", true),
+        ("db:/db:ro", false),
+        (":/db", false),
+        ("/var/run/docker.sock:/s:ro", false),
+    ] {
+        let mut case = Case::new(&[mount]).has(1, "/var/run/docker.sock", DATA);
+        case.accept();
+        let shares = |case: &Case, replicas| {
+            shared_writes_after_scaling(&case.record, "db", replicas).is_some()
+        };
+        assert_eq!((shares(&case, 1), shares(&case, 2)), (false, is_shared), "{mount}");
+
+        case.record.intent.scale.insert("db".to_owned(), 2);
+        assert!(!shares(&case, 3), "{mount}");
+    }
+}
+
+#[test]
+fn deploy_and_rollback_report_a_second_writer_of_existing_data() {
+    let mut case = Case::new(&["db:/db"]);
+    case.db().replicas = Replicas::Count(2);
+    assert_eq!(case.plan().shared_writes, [], "the volume is new");
+    let with_two = case.spec.clone();
+
+    case.db().replicas = Replicas::Count(1);
+    let mut case = case.has(1, "shop_db", DATA);
+    case.accept();
+    assert_eq!(shared_writes_after_rollback(&case.record, &with_two).len(), 1);
+
+    case.db().replicas = Replicas::Count(2);
+    let action = case.plan().shared_writes[0].to_string();
+    assert!(action.starts_with("let 2 tasks of db write to shop_db "), "{action}");
+
+    case.accept();
+    case.db().replicas = Replicas::Count(3);
+    assert_eq!(case.plan().shared_writes, [], "the replicas share the volume already");
+}
+
+#[test]
+fn scaled_service_that_gains_an_existing_volume_is_a_second_writer() {
+    let mut case = Case::new(&["db:/db:ro"]).has(1, "shop_db", DATA);
+    case.accept();
+    case.record.ownership.volumes.insert("shop_db".to_owned(), node(1));
+    case.record.intent.scale.insert("db".to_owned(), 2);
+
+    case.db().mounts = vec![mount("db:/db")];
+    assert_eq!(case.plan().shared_writes.len(), 1);
+    case.db().replicas = Replicas::Count(1);
+    assert_eq!(case.plan().shared_writes, []);
 }

@@ -161,7 +161,7 @@ volumes: {{data: {{name: {VOLUME}}}}}
     fs::create_dir(&other).unwrap();
     fs::write(other.join("compose.yaml"), file).unwrap();
     fs::create_dir_all(app.directory(&app.standby)).unwrap();
-    sandbox.raptor(["deploy", "--yes"]).current_dir(&other).limit(LIMIT).success();
+    sandbox.raptor(["deploy", "--allow-missing-data"]).current_dir(&other).limit(LIMIT).success();
     app.move_to(&app.standby).run().status(1).stderr_contains("belongs to another app there");
     assert!(app.directory(&app.owner).join("a").exists());
 }

@@ -77,7 +77,11 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
     refused.stderr_contains("raptor spawn --compute-type docker --server-type docker");
 
     let spawn = ["spawn", "--compute-type", "nesting", "--server-type", "docker", "--count", "2"];
-    raptor(&spawn).success().stderr_contains("can become root on this computer");
+    raptor(&spawn).arg("--yes").run().status(1).stderr_contains("--allow-privileged");
+    raptor(&spawn)
+        .arg("--allow-privileged")
+        .success()
+        .stderr_contains("can become root on this computer");
     raptor(&["deploy"]).success();
     let one = container_of(&sandbox, "nesting-1");
     let two = container_of(&sandbox, "nesting-2");

@@ -105,7 +105,8 @@ fn check_service_files_are_not_sandboxed(site: &Site, host: &Container) {
     }
     let owner = directory.join("key").metadata().unwrap().uid();
     host.sh("mkdir -p /home/ann/photos && echo cat >/home/ann/photos/a && chown -R 77 /home/ann");
-    let deploy = || site.sandbox.raptor(["deploy"]).arg(directory.join("compose.yaml")).success();
+    let file = directory.join("compose.yaml");
+    let deploy = || site.sandbox.raptor(["deploy", "--allow-file-merge"]).arg(&file).success();
     let in_task = |script: &str| {
         host.sh(&format!("cd /var/lib/raptor/services/tasks/shop.web.*/work && {script}"))
     };

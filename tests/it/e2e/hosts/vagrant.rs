@@ -80,7 +80,8 @@ impl Site {
     fn spawn(&self, command: &[&str]) {
         let lock = fs::File::create(std::env::temp_dir().join("raptor-test-vagrant.lock")).unwrap();
         flock(&lock, FlockOperation::LockExclusive).unwrap();
-        self.sandbox.raptor(command).limit(WORK_LIMIT).success();
+        // These machines are containers instead of VMs, so Docker inside them needs privileges.
+        self.sandbox.raptor(command).arg("--allow-privileged").limit(WORK_LIMIT).success();
     }
 
     /// Returns the label that identifies this site's containers.

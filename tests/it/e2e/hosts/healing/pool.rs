@@ -222,7 +222,7 @@ fn stolen_machine_does_not_return_through_the_pool() {
     spares[1].sh("raptor clean --yes");
     assert_eq!(states(&site), ["quarantined", "quarantined", "free"]);
 
-    site.raptor("restore --force --yes").arg(&backups).success();
+    site.raptor("restore --allow-overwrite --yes").arg(&backups).success();
     assert_eq!(states(&site), ["quarantined", "quarantined", "free"]);
 }
 

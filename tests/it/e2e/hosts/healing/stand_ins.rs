@@ -51,8 +51,10 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
     site.raptor("config set compute_types.docker.image stand-in").success();
     site.deploy(&json!({"services": {"web": idle_service(3)}}));
 
-    site.raptor("scale 3").success().stderr_contains("they stay unprivileged");
-    site.raptor("scale 3 --yes").success().stderr_contains("can use docker stand-ins inside");
+    site.raptor("scale 3 --yes").success().stderr_contains("they stay unprivileged");
+    site.raptor("scale 3 --allow-privileged")
+        .success()
+        .stderr_contains("can use docker stand-ins inside");
     site.raptor("plan --without b c")
         .success()
         .stdout_contains("a creates a docker stand-in inside itself");

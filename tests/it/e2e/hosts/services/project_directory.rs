@@ -76,9 +76,10 @@ fn project_directory_is_copied_shared_merged_and_cleaned_up() {
     app.shop.write("shared/mine", "2");
     app.shop.write("shared/both", "2");
     fs::remove_file(directory.join("shared/gone")).unwrap();
-    app.shop.deploy(&[]).run().status(1).stderr_contains("./shared/gone").stderr_contains("--yes");
+    let refused = app.shop.deploy(&["--yes"]).run().status(1).stderr_contains("./shared/gone");
+    refused.stderr_contains("--allow-file-deletion --allow-file-merge");
     app.shop
-        .deploy(&["--yes"])
+        .deploy(&["--allow-file-deletion", "--allow-file-merge"])
         .success()
         .stderr_contains("./shared/both was also changed on the member");
     assert_eq!(shell("reader", "cd /s; cat mine both new; ls gone 2>&- || true"), "2servicenew");

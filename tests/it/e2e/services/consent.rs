@@ -1,0 +1,74 @@
+//! Tests that no command gives up data by default, or because of `--yes`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use crate::e2e::services::Shop;
+
+/// Writes a Compose file whose service `db` has the `mount`. `more` has further keys of `db`.
+fn write_db(shop: &Shop, mount: &str, more: &str) {
+    let file = format!(
+        "services:
+  db:
+    provider: {{type: process, options: {{command: sleep 1000}}}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['{mount}']
+    {more}
+volumes: {{data: , other: }}
+"
+    );
+    shop.write("compose.yaml", &file);
+}
+
+fn volume(shop: &Shop, name: &str) -> PathBuf {
+    shop.sandbox.machine("local-1").join("volumes").join(name)
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn yes_neither_starts_a_second_writer_nor_an_empty_volume() {
+    let shop = Shop::new(1);
+    write_db(&shop, "data:data", "");
+    shop.deploy(&[]).success();
+
+    let scale = |flag: &str| shop.sandbox.raptor(["service", "scale", "shop/db=2", flag]);
+    scale("--dry-run").success().stdout_contains("needs --allow-shared-writes: let 2 tasks");
+    scale("--yes").run().status(1).stderr_contains("add --allow-shared-writes");
+    write_db(&shop, "data:data", "scale: 2");
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("add --allow-shared-writes");
+
+    write_db(&shop, "other:data", "");
+    let plan = shop.deploy(&["--dry-run", "-o", "json"]).success().stdout_json();
+    assert_eq!(plan["risks"][0]["flag"], "--allow-missing-data");
+    let refused = shop.deploy(&[]).env("RAPTOR_YES", "1").run().status(1);
+    refused.stderr_contains("add --allow-missing-data");
+    assert_eq!(shop.tasks("db").len(), 1);
+    assert!(!volume(&shop, "shop_other").exists());
+
+    shop.deploy(&["--allow-missing-data"]).success();
+    scale("--allow-shared-writes").success();
+    assert_eq!(shop.tasks("db").len(), 2);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn local_files_are_merged_unasked_only_while_no_service_has_written() {
+    let shop = Shop::new(1);
+    fs::create_dir(shop.sandbox.path().join("shop/data")).unwrap();
+    write_db(&shop, "./data:data", "");
+    let live = volume(&shop, "shop.project/files/data");
+    for text in ["first", "second"] {
+        shop.write("data/table", text);
+        shop.deploy(&[]).success();
+    }
+
+    fs::write(live.join("log"), "written by the service").unwrap();
+    shop.sandbox.raptor(["service", "rm", "shop"]).success();
+    shop.deploy(&[]).success();
+
+    shop.write("data/table", "third");
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("add --allow-file-merge");
+    assert_eq!(fs::read_to_string(live.join("table")).unwrap(), "second");
+    shop.deploy(&["--allow-file-merge"]).success();
+    assert_eq!(fs::read_to_string(live.join("table")).unwrap(), "third");
+}
