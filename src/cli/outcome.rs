@@ -36,6 +36,8 @@ impl<P: Report> Report for PlanWithRisks<P> {
 pub enum Outcome<'a> {
     /// The command has finished, and its report must be printed.
     Done(Box<dyn AnyReport>),
+    /// A dry run has found that the command would fail. It prints the plan, and then fails too.
+    FailingPlan(Box<dyn AnyReport>, CommandError),
     /// The command wants to change something. A dry run polls only `plan`, and a real run polls
     /// only `perform`, so a command that returns this variant cannot forget `--dry-run`.
     Change {
@@ -55,7 +57,8 @@ impl<R: Report + 'static> From<R> for Outcome<'_> {
 
 impl<'a, P: Report + 'static, T: Report + 'static> From<PlannedChange<'a, P, T>> for Outcome<'a> {
     fn from(change: PlannedChange<'a, P, T>) -> Self {
-        Self::change(change.plan, async { Ok(change.perform.await?.into()) })
+        let plan = Self::plan(change.plan, change.predicted_failure);
+        Self::change_with_lazy_plan(async { Ok(plan) }, async { Ok(change.perform.await?.into()) })
     }
 }
 
@@ -71,6 +74,14 @@ impl<'a, P: Report + 'static, T: Report + 'static> From<Prepared<'a, P, T>> for 
 impl<'a> Outcome<'a> {
     /// A successful exit with nothing left to print.
     pub const ENDED: Self = Self::Ended(ExitStatus::DONE);
+
+    /// Creates the outcome of a dry run, which fails after printing `plan` if the real run would.
+    pub fn plan(plan: impl Report + 'static, predicted_failure: Option<CommandError>) -> Self {
+        match predicted_failure {
+            Some(error) => Self::FailingPlan(Box::new(plan), error),
+            None => plan.into(),
+        }
+    }
 
     /// Creates an outcome that prints `plan` in a dry run, and runs `perform` otherwise.
     pub fn change(
@@ -97,6 +108,10 @@ impl<'a> Outcome<'a> {
         loop {
             self = match self {
                 Self::Done(report) => return print_report(report.as_ref(), globals.style()),
+                Self::FailingPlan(plan, error) => {
+                    print_report(plan.as_ref(), globals.style())?;
+                    return Err(error);
+                }
                 Self::Ended(status) => return Ok(status),
                 Self::Change { plan, .. } if globals.dry_run => plan.await?,
                 Self::Change { perform, .. } => perform.await?,

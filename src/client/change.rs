@@ -11,12 +11,20 @@ pub struct PlannedChange<'a, P, T> {
     pub plan: P,
     /// The future that makes the change. Nothing happens until it is awaited.
     pub perform: LocalBoxFuture<'a, Result<T, CommandError>>,
+    /// The error with which `perform` is expected to fail. A dry run shows the plan, and then fails
+    /// with this error.
+    pub predicted_failure: Option<CommandError>,
 }
 
 impl<'a, P, T> PlannedChange<'a, P, T> {
     /// Pairs `plan` with the future that performs it, without polling that future.
     pub fn new(plan: P, perform: impl Future<Output = Result<T, CommandError>> + 'a) -> Self {
-        Self { plan, perform: Box::pin(perform) }
+        Self { plan, perform: Box::pin(perform), predicted_failure: None }
+    }
+
+    /// Sets [`Self::predicted_failure`].
+    pub(crate) fn with_predicted_failure(self, predicted_failure: Option<CommandError>) -> Self {
+        Self { predicted_failure, ..self }
     }
 }
 

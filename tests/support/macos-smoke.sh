@@ -22,7 +22,9 @@ expect() {
 
 expect works macos version
 expect works docker config get default_compute_type
-expect works docker-1 spawn --dry-run
+# Without an engine, the dry run prints its plan and then fails.
+if docker info >/dev/null 2>&1; then planned=works; else planned=fails; fi
+expect "$planned" docker-1 spawn --dry-run
 expect fails 'a Mac cannot be a member' spawn --compute-type local
 expect fails 'a Mac cannot be a member' join root@example.invalid
 expect fails 'a Mac cannot be a member' agent run

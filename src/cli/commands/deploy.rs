@@ -92,7 +92,8 @@ pub(super) async fn deploy_parsed_project<'a>(
     Ok(Outcome::change_with_lazy_plan(
         async move {
             let plan = planned.deployment.plan().await?;
-            Ok(PlanWithRisks { plan, risks: planned.risks.clone() }.into())
+            let failure = rollout::predicted_failure(&plan);
+            Ok(Outcome::plan(PlanWithRisks { plan, risks: planned.risks.clone() }, failure))
         },
         async move {
             globals.remark(summary(&pending.deployment.plan_without_steps()).trim_end());

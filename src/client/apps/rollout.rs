@@ -7,9 +7,10 @@ use raptor_api::ApiClient;
 use raptor_api::deploy::deployed_app_records;
 use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
+use raptor_planner::services::Step;
 
 use crate::apps::current::with_dependencies;
-use crate::apps::deploy::{Deployed, PreparedDeploy};
+use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
 use crate::apps::images::{build_images, drop_needless_builds};
 use crate::apps::live_merge::find_live_merges;
 use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
@@ -112,6 +113,16 @@ async fn find_risks(
         }
     }
     Ok(risks)
+}
+
+/// Returns the error of a dry run whose `plan` ends in a failure.
+pub fn predicted_failure(plan: &DeployPlan) -> Option<CommandError> {
+    let failure = plan.steps.iter().find_map(|step| match step {
+        Step::Fail { failure, .. } => Some(failure),
+        _ => None,
+    })?;
+    let error = CommandError::user(format!("the deploy of {} would fail: {failure}", plan.app));
+    Some(error.with_hint("run `raptor members` to list the members"))
 }
 
 /// Asks for the user's consent, and deploys. Unless `detach` is set, it waits for the result.

@@ -251,25 +251,21 @@ impl Addition {
         Ok(requests.into_iter().map(|(request_id, _)| request_id).collect())
     }
 
-    /// In a dry run, warns if [`Self::perform`] would fail at once. It is only a warning, because
-    /// the user may add a missing token later.
-    pub async fn check_dry_run(
+    /// In a dry run, returns the error with which [`Self::perform`] would fail at once.
+    pub async fn predict_failure(
         &self,
         session: &Session,
         plan: &Plan,
         interrupt: &Interrupt,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Option<CommandError>, CommandError> {
         if !session.dry_run {
-            return Ok(());
+            return Ok(None);
         }
         let Self { snapshot: known, settings, .. } = self;
         let executor =
             machines::create_executor(session, known, settings.clone(), interrupt.clone())?;
         let jobs = machine_jobs(plan, &known.state.machines, wall_clock());
-        if let Err(error) = check_drivers(&executor, &jobs).await {
-            session.note(&format!("warning: {}", error.message()));
-        }
-        Ok(())
+        Ok(check_drivers(&executor, &jobs).await.err())
     }
 
     /// Creates and provisions the machines of `plan`, and lets them join. The report has the

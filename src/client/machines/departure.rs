@@ -56,6 +56,7 @@ pub async fn plan_member_eviction(
     let cluster = connection.status.cluster.clone();
     let question = eviction.confirmation_prompt(&cluster);
     let lines = eviction.lines(&cluster);
+    let failure = eviction.evacuation.check_removal_allowed().err();
     let plan =
         EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };
     Ok(PlannedChange::new(plan, async move {
@@ -72,7 +73,8 @@ pub async fn plan_member_eviction(
             session.note(&orphan.to_string());
         }
         Ok(Evicted { evicted: node })
-    }))
+    })
+    .with_predicted_failure(failure))
 }
 
 /// What `destroy` has found to do.
@@ -122,12 +124,20 @@ pub async fn plan_machine_destruction(
         }
         Err(error) => return clear_remains(error).await.map(DestroyWork::Remains),
     };
-    Ok(DestroyWork::Machines(PlannedChange::new(removal.describe_plan(&plan), async move {
+    let described = removal.describe_plan(&plan);
+    let failure = predicted_failure(&described);
+    let change = PlannedChange::new(described, async move {
         match removal.perform(session, &plan, interrupt).await {
             Ok(report) => Ok(report),
             Err(error) => clear_remains(error).await?.perform.await,
         }
-    })))
+    });
+    Ok(DestroyWork::Machines(change.with_predicted_failure(failure)))
+}
+
+/// Returns the error with which a removal stops because it would give up data.
+fn predicted_failure(plan: &RemovalPlan) -> Option<CommandError> {
+    plan.evacuation.as_ref()?.check_removal_allowed().err()
 }
 
 /// Destroys what interrupted image builds have left, and plans to remove the dead machines among
@@ -153,7 +163,8 @@ pub async fn prune(
     }
 
     let (removal, plan) = Removal::plan_prune(session, nodes, force).await?;
-    Ok(Some(PlannedChange::new(removal.describe_plan(&plan), async move {
-        removal.perform(session, &plan, interrupt).await
-    })))
+    let described = removal.describe_plan(&plan);
+    let failure = predicted_failure(&described);
+    let perform = async move { removal.perform(session, &plan, interrupt).await };
+    Ok(Some(PlannedChange::new(described, perform).with_predicted_failure(failure)))
 }

@@ -226,6 +226,7 @@ pub async fn plan_drain(
 
     let Drained { moved: mut moving, staying, data, .. } = drained.clone();
     moving.retain(|service| !data.drain.immovable.contains_key(service));
+    let failure = predicted_failure(&drained.node, &data.drain.immovable);
     // The command succeeds only if those services move after all.
     drained.data.drain.immovable.clear();
 
@@ -247,7 +248,18 @@ pub async fn plan_drain(
             drained.omit_global_services();
             Ok(drained)
         },
-    ))
+    )
+    .with_predicted_failure(failure))
+}
+
+/// Returns the error of a dry run if some services are `immovable`.
+fn predicted_failure(node: &Name, immovable: &BTreeMap<String, String>) -> Option<CommandError> {
+    if immovable.is_empty() {
+        return None;
+    }
+    let services = join_with_commas(&immovable.keys().cloned().collect());
+    let error = CommandError::user(format!("the drain would fail: {services} cannot leave {node}"));
+    Some(error.with_hint("add a member that can run them, or stop them with `raptor service stop`"))
 }
 
 impl Drained {

@@ -90,7 +90,7 @@ pub async fn spawn_and_keep(
     request.count = keep.count;
     let mut plan =
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(session, &request)? };
-    addition.check_dry_run(session, &plan, &interrupt).await?;
+    let failure = addition.predict_failure(session, &plan, &interrupt).await?;
     let compute_type = keep.rule.candidate_compute_types(&request.compute_type).concat();
     let rule = keep.name.clone();
     let ttl_ms = request.ttl_ms;
@@ -145,7 +145,8 @@ pub async fn spawn_and_keep(
             progress.done(&title, &format!("keeps {min} machines running"));
         }
         Ok(report.with_members(session, None).await)
-    }))
+    })
+    .with_predicted_failure(failure))
 }
 
 /// Decides whether the machines of the new scaling rule run side by side, or inside the first

@@ -88,14 +88,15 @@ pub async fn plan(
         return pool::spawn::plan(session, known, &request, interrupt).await;
     }
     let plan = addition.plan_spawn(session, &request)?;
-    addition.check_dry_run(session, &plan, &interrupt).await?;
+    let failure = addition.predict_failure(session, &plan, &interrupt).await?;
     Ok(machines::change_from_plan(session, plan, async move |plan| {
         let mut report = addition.perform(session, &plan, request.join, interrupt).await?;
         if report.is_new_cluster && request.count == 1 {
             report.advice = Some(how_to_get_three(&request, options.ttl));
         }
         Ok(report)
-    }))
+    })
+    .with_predicted_failure(failure))
 }
 
 fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {

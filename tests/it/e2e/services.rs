@@ -413,7 +413,7 @@ fn service_is_scaled_restarted_and_stopped_by_hand() {
     let service = |words: &[&str]| shop.sandbox.raptor(["service"]).args(words).success();
     service(&["scale", "shop/web=3", "--dry-run"]).stdout_is("scale shop/web to 3 tasks\n");
     service(&["move", "shop/web", "local-1", "--dry-run"]).stdout_is("move shop/web to local-1\n");
-    let drain = shop.sandbox.raptor(["drain", "local-1", "--dry-run"]).success();
+    let drain = shop.sandbox.raptor(["drain", "local-1", "--dry-run"]).run().status(1);
     drain.stdout_is(
         "drain local-1\ncannot move shop/web: no member on another machine is reachable\n",
     );

@@ -149,13 +149,14 @@ fn second_copy_is_listed_and_only_an_operator_gives_up_the_first() {
     for node in [old, new] {
         sandbox
             .raptor(["destroy", node, "--dry-run"])
-            .success()
+            .run()
+            .status(1)
             .stdout_contains("shop_data of shop");
     }
     sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).success();
 
     // If the first snapshot was taken before its owner died, it remains as a fork.
-    let plan = sandbox.raptor(["destroy", new, "--dry-run"]).success().stdout;
+    let plan = sandbox.raptor(["destroy", new, "--dry-run", "--force"]).success().stdout;
     let mut losses = plan.lines().filter(|line| line.contains("shop_data"));
     assert!(losses.all(|line| line.contains("the snapshot fork-")), "{plan}");
 }

@@ -72,3 +72,13 @@ fn local_files_are_merged_unasked_only_while_no_service_has_written() {
     shop.deploy(&["--allow-file-merge"]).success();
     assert_eq!(fs::read_to_string(live.join("table")).unwrap(), "third");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn dry_run_of_a_deploy_that_no_member_can_run_fails() {
+    let shop = Shop::new(1);
+    shop.write_web("one", 1, "    x-machines: [nowhere]\n");
+
+    let plan = shop.deploy(&["--dry-run", "-o", "json"]).run().status(1);
+    assert_eq!(plan.stdout_json()["steps"][0]["step"], "fail");
+}

@@ -60,7 +60,7 @@ fn tasks_run_only_on_members_that_have_the_plugin() {
     assert!(get(shop.port).unwrap().starts_with("sandboxed"));
 
     let drain = |flags: &[&str]| shop.sandbox.raptor([&["drain", "local-2"], flags].concat());
-    drain(&["--dry-run"]).success().stdout_contains("cannot move shop/web");
+    drain(&["--dry-run"]).run().status(1).stdout_contains("cannot move shop/web");
     drain(&[]).run().status(1).stderr_contains(PLUGIN);
     shop.sandbox.raptor(["members"]).success().stdout_contains("Drained");
     drain(&["--undo"]).success();

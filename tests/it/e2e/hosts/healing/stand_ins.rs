@@ -76,7 +76,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         tasks.iter().any(|member| member.starts_with("docker-"))
     });
     site.raptor("members").success().stdout_contains("a (stand-in)");
-    site.raptor("drain a --dry-run").success().stdout_contains("cannot move shop/web");
+    site.raptor("drain a --dry-run").run().status(1).stdout_contains("cannot move shop/web");
     assert_image_volumes_avoid_stand_ins(&site);
 
     for host in others {
