@@ -16,13 +16,16 @@ use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
+use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::survey::{
     SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::apps::deploy::follow_attempt;
+use crate::apps::readiness::{Readiness, WatchedTasks};
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
 use crate::apps::{check_tasks_known, exposure, jobs};
@@ -74,6 +77,8 @@ pub struct ServiceWrite {
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
+    /// The tasks that must keep running for the change to succeed. `None` if it starts no tasks.
+    watched: Option<WatchedTasks>,
     /// Returns whether a report of the service shows that the change has taken effect.
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
@@ -107,6 +112,7 @@ impl ServiceWrite {
             trigger: None,
             dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
+            watched: None,
             is_done: Box::new(is_done),
         }
     }
@@ -132,8 +138,8 @@ impl ServiceWrite {
     ///
     /// # Errors
     ///
-    /// Fails if the write fails, if the user interrupts, if the service is removed or the job
-    /// fails, or if the change has no effect within five minutes.
+    /// Fails if the write fails, if the user interrupts, if the service is removed, if its job
+    /// fails or its new tasks crash, or if the change has no effect within five minutes.
     pub async fn perform(
         &self,
         session: &Session,
@@ -194,8 +200,10 @@ impl ServiceWrite {
     ) -> Result<ServiceChanged, CommandError> {
         let name = format!("{}/{}", self.app, self.service);
         let mut last: Option<ServiceReport> = None;
+        let mut deadline = Instant::now() + CHANGE_TIMEOUT;
         let waited = loop {
-            let waiting = wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let waiting = wait_for_app(client, &self.app, interrupt, timeout, |app| {
                 let report = app.and_then(|app| {
                     app.services.iter().find(|report| report.service == self.service)
                 });
@@ -211,9 +219,18 @@ impl ServiceWrite {
                     ))));
                 };
                 last = Some(report.clone());
-                (self.is_done)(report).then(|| Ok(report.clone()))
+                (self.readiness(report) != Readiness::Pending).then(|| Ok(report.clone()))
             });
-            let waited = waiting.await?;
+            let mut waited = waiting.await?;
+            if let WaitOutcome::Done(Ok(report)) = &waited {
+                match self.watch_for_change(client, report, interrupt).await? {
+                    WaitOutcome::TimedOut => {}
+                    WaitOutcome::Interrupted => waited = WaitOutcome::Interrupted,
+                    WaitOutcome::Done(()) if Instant::now() < deadline => continue,
+                    WaitOutcome::Done(()) => waited = WaitOutcome::TimedOut,
+                }
+            }
+
             // A job may run for hours.
             let job = last.as_ref().and_then(|service| service.job.as_ref());
             let is_running = job
@@ -221,11 +238,16 @@ impl ServiceWrite {
             if !(is_running && matches!(waited, WaitOutcome::TimedOut)) {
                 break waited;
             }
+            deadline = Instant::now() + CHANGE_TIMEOUT;
         };
 
         match waited {
             WaitOutcome::Done(service) => {
                 let service = service?;
+                if let Readiness::Failed { reason } = self.readiness(&service) {
+                    let message = format!("{name} is not ready: {reason}");
+                    return Err(self.record_failure(session, client, message).await);
+                }
                 if let Some(Err(failure)) =
                     self.trigger.and_then(|at| jobs::requested_run_outcome(&service, at))
                 {
@@ -261,16 +283,61 @@ impl ServiceWrite {
                     }
                     _ => format!("{name} is not ready"),
                 };
-                journal::record(
-                    session,
-                    client,
-                    vec![self.event.clone().with_error(Some(&message))],
-                )
-                .await;
-                Err(CommandError::user(message)
-                    .with_hint(format!("see `raptor status` and `raptor logs {name}`")))
+                Err(self.record_failure(session, client, message).await)
             }
         }
+    }
+
+    fn readiness(&self, report: &ServiceReport) -> Readiness {
+        let is_done = (self.is_done)(report);
+        match self.watched {
+            Some(watched) if report.job.is_none() => {
+                watched.readiness(&self.before.tasks, &report.tasks, is_done)
+            }
+            _ if is_done => Readiness::Done,
+            _ => Readiness::Pending,
+        }
+    }
+
+    /// Watches the service for as long as a deploy watches a new task. Returns
+    /// [`WaitOutcome::Done`] as soon as the readiness of the report `first` no longer holds.
+    ///
+    /// A program that crashes is often ready for a moment. One that has exited may be about to be
+    /// recognised as a job.
+    async fn watch_for_change(
+        &self,
+        client: &ApiClient,
+        first: &ServiceReport,
+        interrupt: &Interrupt,
+    ) -> Result<WaitOutcome<()>, CommandError> {
+        let readiness = self.readiness(first);
+        if readiness == Readiness::Done {
+            return Ok(WaitOutcome::TimedOut);
+        }
+
+        let record = deployed_record(client, &self.app).await?;
+        let services = record.current_specs().filter_map(|spec| spec.services.get(&self.service));
+        let watch_time = services.map(min_ready_time).max().unwrap_or(Duration::ZERO);
+        wait_for_app(client, &self.app, interrupt, watch_time, |app| {
+            let mut reports = app.iter().flat_map(|app| &app.services);
+            let report = reports.find(|report| report.service == self.service);
+            let holds = report.is_some_and(|report| readiness.holds_in(&self.readiness(report)));
+            if holds { None } else { Some(()) }
+        })
+        .await
+    }
+
+    /// Records in the journal that the change has failed, and returns the error for that.
+    async fn record_failure(
+        &self,
+        session: &Session,
+        client: &ApiClient,
+        message: String,
+    ) -> CommandError {
+        let event = self.event.clone().with_error(Some(&message));
+        journal::record(session, client, vec![event]).await;
+        let hint = format!("see `raptor status` and `raptor logs {}/{}`", self.app, self.service);
+        CommandError::user(message).with_hint(hint)
     }
 }
 
@@ -313,9 +380,10 @@ pub fn prepare_restart(target: AppService<'_>) -> Result<ServiceWrite, CommandEr
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
     let wording = ChangeWording { verb: "restart", past_tense: "restarted", suffix: "" };
     let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
-    Ok(ServiceWrite::new(target, wording, change, move |report| {
+    let write = ServiceWrite::new(target, wording, change, move |report| {
         report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
-    }))
+    });
+    Ok(ServiceWrite { watched: Some(WatchedTasks::New), ..write })
 }
 
 /// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
@@ -352,9 +420,10 @@ pub fn prepare_start(target: AppService<'_>) -> Result<ServiceWrite, CommandErro
 
     let wording = ChangeWording { verb: "start", past_tense: "started", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    Ok(ServiceWrite::new(target, wording, change, |report| {
+    let write = ServiceWrite::new(target, wording, change, |report| {
         report.wants_tasks() && report.is_ready()
-    }))
+    });
+    Ok(ServiceWrite { watched: Some(WatchedTasks::All), ..write })
 }
 
 /// The error for a requested number of tasks that is above the limit.
@@ -393,7 +462,8 @@ pub async fn prepare_scale(
         report.desired_replicas() == Some(count)
             && (report.job.is_some() || (report.is_ready() && report.tasks.len() == count as usize))
     });
-    Ok(ServiceWrite { risks: shared_write_risks(shared.as_slice()), ..write })
+    let risks = shared_write_risks(shared.as_slice());
+    Ok(ServiceWrite { risks, watched: Some(WatchedTasks::New), ..write })
 }
 
 async fn deployed_record(client: &ApiClient, app: &str) -> Result<Arc<AppRecord>, CommandError> {

@@ -1,9 +1,11 @@
-//! Waits for services whose data has been restored, recovered or moved.
+//! Judges whether the tasks that a command has started work, and waits for services whose data has
+//! been restored, recovered or moved.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::{ApiClient, AppStatus, ServiceReport, TaskReport, TaskStateSummary};
-use raptor_model::{Name, Status};
+use raptor_model::{Name, Status, TaskId};
 use tokio::time::sleep;
 
 use crate::apps::waiting::{WaitOutcome, wait_until};
@@ -13,6 +15,74 @@ use crate::interrupt::Interrupt;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESTARTS_MAX: u32 = 2;
+
+/// The tasks of a service for which a command is responsible.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum WatchedTasks {
+    /// The tasks that did not exist before the command.
+    New,
+    /// All tasks.
+    All,
+}
+
+/// What one report of a service says about a command that waits for it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// The change has not taken effect yet.
+    Pending,
+    /// The change has taken effect, and has started no task that needs watching.
+    Done,
+    /// The watched tasks are ready now. Contains the restart count of each.
+    Ready(BTreeMap<TaskId, u32>),
+    /// A watched task has exited for good, or keeps crashing.
+    Failed { reason: String },
+}
+
+impl Readiness {
+    /// Returns whether the `later` readiness confirms this one.
+    pub(crate) fn holds_in(&self, later: &Self) -> bool {
+        matches!((self, later), (Self::Failed { .. }, Self::Failed { .. })) || self == later
+    }
+}
+
+impl WatchedTasks {
+    /// Judges the current `tasks` of a service that had the tasks `before` when the command began.
+    /// `is_done` says whether their number and state are what the command has asked for.
+    pub(crate) fn readiness(
+        self,
+        before: &[TaskReport],
+        tasks: &[TaskReport],
+        is_done: bool,
+    ) -> Readiness {
+        let mut restart_counts = BTreeMap::new();
+        for task in tasks.iter().filter(|task| !task.id.is_one_off()) {
+            let earlier = before.iter().find(|earlier| earlier.id == task.id);
+            if matches!(self, Self::New) && earlier.is_some() {
+                continue;
+            }
+
+            let restarts = task.restarts.saturating_sub(earlier.map_or(0, |task| task.restarts));
+            if restarts > RESTARTS_MAX {
+                let cause = if task.problem.is_empty() { &task.note } else { &task.problem };
+                return Readiness::Failed {
+                    reason: format!("{} keeps crashing ({cause})", task.id),
+                };
+            }
+            if task.state == TaskStateSummary::Ended && task.started_at.is_some() && !is_done {
+                return Readiness::Failed { reason: format!("{}: {}", task.id, task.problem) };
+            }
+            restart_counts.insert(task.id.clone(), task.restarts);
+        }
+
+        if !is_done {
+            Readiness::Pending
+        } else if restart_counts.is_empty() {
+            Readiness::Done
+        } else {
+            Readiness::Ready(restart_counts)
+        }
+    }
+}
 
 /// Returns whether a new task has restarted so often that a command should stop waiting for it.
 pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {

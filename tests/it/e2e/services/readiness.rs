@@ -50,3 +50,29 @@ fn first_exit_of_a_service_with_data_rolls_back_and_names_the_outage() {
     assert!(fs::read(starts).unwrap().len() <= 2, "it has waited for more exits");
     assert!(get(shop.port).unwrap().starts_with("one "));
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn start_restart_and_scale_fail_if_the_program_crashes() {
+    let shop = Shop::new(1);
+    let marker = shop.sandbox.path().join("crash");
+    // The program runs for long enough to be seen as ready.
+    let script = format!("test -e {} || exec sleep 1000\nsleep 1.5\nexit 1\n", marker.display());
+    shop.write("run.sh", &script);
+    let service = "provider: {type: process, options: {command: sh run.sh, files: [run.sh]}}, \
+                   user: '${RAPTOR_TEST_UID}', environment: [RAPTOR_TEST_SANDBOX]";
+    let file =
+        format!("services: {{looping: {{{service}, restart: always}}, once: {{{service}}}}}");
+    shop.write("compose.yaml", &file);
+    shop.deploy(&[]).success();
+
+    fs::write(marker, "").unwrap();
+    let run =
+        |verb: &str, target: &str| shop.sandbox.raptor(["service", verb, target]).limit(LIMIT);
+    run("scale", "shop/looping=2").run().status(1).stderr_contains("keeps crashing");
+    run("restart", "shop/looping").run().status(1).stderr_contains("keeps crashing");
+    for name in ["shop/looping", "shop/once"] {
+        run("stop", name).success();
+        run("start", name).run().status(1).stderr_contains(&format!("{name} is not ready"));
+    }
+}
