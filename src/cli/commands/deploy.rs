@@ -69,22 +69,34 @@ pub async fn run(
 ) -> CommandResult<'_> {
     let (request, _files) = arguments.compose.to_read_request(globals, &arguments.services)?;
     let reading = read(&request, &LocalProjectFiles);
-    deploy_parsed_project(globals, reading, &arguments.services, arguments.detach, interrupt).await
+    let is_named = request.app.is_some() || request.variables.contains_key("COMPOSE_PROJECT_NAME");
+    let options = DeployOptions { only: &arguments.services, detach: arguments.detach, is_named };
+    deploy_parsed_project(globals, reading, options, interrupt).await
 }
 
-/// Deploys a parsed Compose project. If `only` is not empty, deploys only those services.
+/// How a parsed Compose project is deployed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DeployOptions<'a> {
+    /// The services to deploy. If it is empty, all services are deployed.
+    pub only: &'a [String],
+    /// Whether to return without waiting for the services.
+    pub detach: bool,
+    /// Whether the app's name comes from the command, instead of from the project's files.
+    pub is_named: bool,
+}
+
+/// Deploys a parsed Compose project.
 pub(super) async fn deploy_parsed_project<'a>(
     globals: &'a GlobalOptions,
     reading: ParsedProject,
-    only: &[String],
-    detach: bool,
+    DeployOptions { only, detach, is_named }: DeployOptions<'_>,
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
     globals.warn_all(&reading.warnings);
     if !reading.errors.is_empty() {
         return Ok(InvalidComposeReport::of(&reading).into());
     }
-    let pending = match rollout::prepare(globals, reading, only).await? {
+    let pending = match rollout::prepare(globals, reading, only, is_named).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
         Rollout::Needed(pending) => Rc::<PendingDeploy>::from(pending),
     };
@@ -342,7 +354,8 @@ pub async fn run_image(
         ProjectWithGeneratedFile { path: path.clone(), text: compose_file(&arguments).to_string() };
     let reading =
         read(&ReadRequest { files: vec![path], directory, ..ReadRequest::default() }, &files);
-    deploy_parsed_project(globals, reading, &[], arguments.detach, interrupt).await
+    let options = DeployOptions { only: &[], detach: arguments.detach, is_named: true };
+    deploy_parsed_project(globals, reading, options, interrupt).await
 }
 
 /// Builds the Compose file that is equivalent to the arguments of `raptor run`.

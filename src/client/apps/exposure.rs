@@ -10,7 +10,9 @@ use raptor_planner::services::Step;
 use raptor_planner::services::exposure::{
     DuplicatePort, ExposurePlan, find_duplicate_port, find_port_conflict, plan_exposure,
 };
-use raptor_planner::services::survey::DataPlan;
+use raptor_planner::services::survey::{
+    DataPlan, FormerApp, FormerVolume, volumes_under_former_name,
+};
 
 use crate::error::CommandError;
 use crate::session::Session;
@@ -59,8 +61,7 @@ pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan:
     }
 }
 
-/// Rejects `spec` if it publishes a port twice, or a port that another app already uses, as Docker
-/// does.
+/// Rejects `spec` if it publishes a port twice, or a port or route that another app already uses.
 pub(crate) fn reject_taken_port(
     apps: &AppRecords,
     old: Option<&AppSpec>,
@@ -74,12 +75,113 @@ pub(crate) fn reject_taken_port(
     }
 
     let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
-    let Some((service, port, other)) = find_port_conflict(old, spec, &running) else {
-        return Ok(());
+    let (message, other) =
+        if let Some((service, port, other)) = find_port_conflict(old, spec, &running) {
+            (format!("{service}: port {port} is already used by {other}"), other)
+        } else if let Some(TakenRoute { service, address, other }) =
+            find_taken_route(old, spec, &running)
+        {
+            (format!("{service}: {address} is already routed to {other}"), other)
+        } else {
+            return Ok(());
+        };
+
+    let mut error = CommandError::user(message);
+    if old.is_none()
+        && let Some((name, _)) = other.split_once('/')
+        && let Some(record) = apps.get(name)
+    {
+        let volumes = volumes_under_former_name(spec, name, record);
+        if !volumes.is_empty() {
+            let former = FormerApp { name: name.to_owned(), is_removed: false, volumes };
+            error = error.with_detail(renaming_advice(&spec.name, &former));
+        }
+    }
+    Err(error.with_hint("publish another port, or remove this port from the other app first"))
+}
+
+/// Tells the user how the `app` can keep the data that it had under its `former` name.
+pub(super) fn renaming_advice(app: &str, former: &FormerApp) -> String {
+    let FormerApp { name, is_removed, volumes } = former;
+    let mut advice = format!(
+        "if {app} is a new name for {name}, it would start with empty data: to keep the data, \
+         deploy with `--app {name}`"
+    );
+
+    // The project directory has no name that a Compose file could keep.
+    let entry = |volume: &FormerVolume| {
+        Some(format!("{}: {{name: {}}}", volume.key.as_ref()?, volume.name))
     };
-    let hint = "publish another port, or remove this port from the other app first";
-    Err(CommandError::user(format!("{service}: port {port} is already used by {other}"))
-        .with_hint(hint))
+    if let Some(entries) = volumes.iter().map(entry).collect::<Option<Vec<String>>>() {
+        let removal = if *is_removed {
+            String::new()
+        } else {
+            format!("run `raptor service rm {name}` and ")
+        };
+        advice = format!("{advice}, or {removal}write `volumes: {{{}}}`", entries.join(", "));
+    }
+    advice
+}
+
+/// An HTTP route that another app already has.
+#[derive(Debug, PartialEq, Eq)]
+struct TakenRoute {
+    service: String,
+    /// The host name and path, such as `shop.example.org/api`.
+    address: String,
+    /// The service that has the route, as `APP/SERVICE`.
+    other: String,
+}
+
+/// Finds a route that `spec` adds to those of the `old` revision, and that another of the `apps`
+/// has. The gateway would ignore such a route, but only after the tasks have started.
+fn find_taken_route(
+    old: Option<&AppSpec>,
+    spec: &AppSpec,
+    apps: &[&AppSpec],
+) -> Option<TakenRoute> {
+    let find_in = |app: &AppSpec, port: &PublishedPort| {
+        let mut services = app.services.iter();
+        let found =
+            services.find(|(_, service)| service.ports.iter().any(|own| is_same_route(own, port)));
+        found.map(|(name, _)| format!("{}/{name}", app.name))
+    };
+
+    for (name, service) in &spec.services {
+        for port in &service.ports {
+            let Some(route) = &port.http else { continue };
+            // Two concurrent deploys may both have got the route. Each app can still be updated.
+            if old.is_some_and(|old| find_in(old, port).is_some()) {
+                continue;
+            }
+
+            let mut others = apps.iter().filter(|app| app.name != spec.name);
+            if let Some(other) = others.find_map(|app| find_in(app, port)) {
+                let host = if route.host.is_empty() { "*" } else { &route.host };
+                let address = format!("{host}{}", route.path);
+                return Some(TakenRoute { service: name.clone(), address, other });
+            }
+        }
+    }
+    None
+}
+
+/// Returns whether two routes certainly compete for the same requests on some member.
+fn is_same_route(one: &PublishedPort, other: &PublishedPort) -> bool {
+    let (Some(route), Some(other_route)) = (&one.http, &other.http) else { return false };
+    let members = &one.limits.members;
+    let other_members = &other.limits.members;
+    let shares_member = members.is_empty()
+        || other_members.is_empty()
+        || members.iter().any(|member| other_members.contains(member));
+
+    shares_member
+        && !one.limits.is_host_mode
+        && !other.limits.is_host_mode
+        && (one.published, one.host_ip) == (other.published, other.host_ip)
+        && one.limits.scope == other.limits.scope
+        && (&route.host, &route.path, route.https)
+            == (&other_route.host, &other_route.path, other_route.https)
 }
 
 /// Returns a warning for each service or port of `spec` that is limited to a member which does not

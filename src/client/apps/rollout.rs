@@ -11,6 +11,7 @@ use raptor_planner::services::Step;
 
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
+use crate::apps::exposure::renaming_advice;
 use crate::apps::images::{build_images, drop_needless_builds};
 use crate::apps::live_merge::find_live_merges;
 use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
@@ -37,7 +38,8 @@ pub struct PendingDeploy {
 }
 
 /// Builds the images of `reading`, and compares the app with the cluster. If `only` names services,
-/// the others stay as they are.
+/// the others stay as they are. `is_named` says that the user has chosen the app's name for this
+/// command, which is how a second instance of an app is deployed.
 ///
 /// # Errors
 ///
@@ -46,6 +48,7 @@ pub async fn prepare(
     session: &Session,
     mut reading: ParsedProject,
     only: &[String],
+    is_named: bool,
 ) -> Result<Rollout, CommandError> {
     let connection = agent::open(session).await?;
     notes::show_new(session, &connection).await;
@@ -71,7 +74,12 @@ pub async fn prepare(
     deployment.plan_ports(session).await;
     session.warn_all(&deployment.warnings);
     let Some(deployed) = deployment.result_if_unchanged().await? else {
-        let risks = find_risks(&client, &directory, &selected, &deployment).await?;
+        let mut risks = find_risks(&client, &directory, &selected, &deployment).await?;
+        if !is_named && let Some(former) = &deployment.data.former_app {
+            session.alert(&format!("warning: {}", renaming_advice(&selected.name, former)));
+            let action = format!("start {} without the data of {}", selected.name, former.name);
+            risks.push(Risk::new(Consent::MissingData, action));
+        }
         return Ok(Rollout::Needed(Box::new(PendingDeploy { deployment, risks })));
     };
 

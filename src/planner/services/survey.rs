@@ -6,6 +6,7 @@
 mod continuity;
 mod host;
 mod places;
+mod renaming;
 mod takeover;
 mod writers;
 
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::services::desired::{mounted_data, written_ownership_keys};
 
 pub use host::{HostFirewall, PortBinding};
+pub use renaming::{FormerApp, FormerVolume, volumes_under_former_name};
 pub use takeover::{TakeoverError, find_takeover, mount_existing_data};
 pub use writers::{SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling};
 
@@ -358,6 +360,8 @@ pub struct DataPlan {
     pub missing_data: Vec<String>,
     /// The action that may open ports which a firewall protects now, if there is one.
     pub firewall_bypass: Option<String>,
+    /// The app of which this new app seems to be a renamed copy that starts with empty data.
+    pub former_app: Option<FormerApp>,
     /// The services whose replicas begin to write to the same existing data.
     pub shared_writes: Vec<SharedWrites>,
     /// Messages about risks that do not prevent the deploy.
@@ -407,6 +411,7 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
         places::plan_data_owner(input, key, data_use, taken, &mut plan);
     }
     host::check_engines(input, &mut plan);
+    plan.former_app = renaming::find_former_app(input);
     plan.shared_writes = writers::shared_writes_after_deploy(input.record, input.spec);
     plan
 }

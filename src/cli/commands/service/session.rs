@@ -22,7 +22,7 @@ use raptor_model::service::Replicas;
 use tokio::time::timeout;
 
 use crate::cli::commands::compose_files::ComposeArguments;
-use crate::cli::commands::deploy::deploy_parsed_project;
+use crate::cli::commands::deploy::{DeployOptions, deploy_parsed_project};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, ReportText};
@@ -203,7 +203,9 @@ async fn deploy_dependencies(
         ));
     }
 
-    let mut outcome = deploy_parsed_project(globals, reading, &[name], false, interrupt).await?;
+    let only = [name];
+    let options = DeployOptions { only: &only, ..DeployOptions::default() };
+    let mut outcome = deploy_parsed_project(globals, reading, options, interrupt).await?;
     loop {
         outcome = match outcome {
             Outcome::Change { perform, .. } if !globals.dry_run => perform.await?,

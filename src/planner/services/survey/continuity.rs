@@ -176,7 +176,7 @@ fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
     service.mounts.iter().find(|mount| mount.target == target)
 }
 
-fn is_found(input: &DataPlanInput<'_>, key: &str) -> bool {
+pub(super) fn is_found(input: &DataPlanInput<'_>, key: &str) -> bool {
     input.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
 }
 

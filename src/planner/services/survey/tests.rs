@@ -787,3 +787,47 @@ fn scaled_service_that_gains_an_existing_volume_is_a_second_writer() {
     case.db().replicas = Replicas::Count(1);
     assert_eq!(case.plan().shared_writes, []);
 }
+
+/// Returns a first deploy of `store`, which is the running app `shop` with another name.
+fn renamed(mounts: &[&str], key: &str) -> Case {
+    let mut old = Case::new(mounts).has(1, key, DATA);
+    old.accept();
+    old.record.intent.desired = old.spec.revision().as_str().into();
+
+    let mut case = Case::new(mounts);
+    "store".clone_into(&mut case.spec.name);
+    case.apps.insert("shop".to_owned(), old.record.into());
+    case
+}
+
+#[test]
+fn renamed_app_is_recognised_before_it_starts_empty() {
+    for (mount, key, name) in
+        [("db:/db", "shop_db", "shop_db"), ("./db:/db", "./db", "shop.project")]
+    {
+        let former = renamed(&[mount], key).plan().former_app.unwrap();
+        assert_eq!((former.name.as_str(), former.volumes[0].name.as_str()), ("shop", name));
+    }
+
+    let mut case = renamed(&["db:/db"], "shop_db");
+    case.apps.insert("shop".to_owned(), removed_after_recovery().into());
+    assert!(case.plan().former_app.unwrap().is_removed);
+}
+
+#[test]
+fn other_apps_are_not_taken_for_a_renamed_app() {
+    let changes: [fn(&mut Case); 4] = [
+        |case| case.db().ports.push(PublishedPort { published: Some(1), ..Default::default() }),
+        |case| case.db().runtime = Runtime::Process,
+        |case| drop(case.spec.services.insert("web".to_owned(), ServiceSpec::default())),
+        |case| {
+            case.spec.volumes.get_mut("db").unwrap().name = Some("shop_db".to_owned());
+            case.on(1).found.insert("shop_db".to_owned(), DATA);
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut case = renamed(&["db:/db"], "shop_db");
+        change(&mut case);
+        assert_eq!(case.plan().former_app, None, "change {index}");
+    }
+}

@@ -82,3 +82,41 @@ fn dry_run_of_a_deploy_that_no_member_can_run_fails() {
     let plan = shop.deploy(&["--dry-run", "-o", "json"]).run().status(1);
     assert_eq!(plan.stdout_json()["steps"][0]["step"], "fail");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn renamed_app_is_refused_until_it_keeps_its_volume() {
+    let shop = Shop::new(1);
+    let write = |name: &str, volume: &str| {
+        let more = format!(
+            "    x-ports: ['shop.test:{}:8000/http']
+    user: '${{RAPTOR_TEST_UID}}'
+    volumes: ['data:data']
+volumes: {{data: {volume}}}
+name: {name}
+",
+            shop.port
+        );
+        shop.write_web("one", 1, &more);
+        let file = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+        let plain_port = format!("    ports: ['{}:8000']\n", shop.port);
+        shop.write("compose.yaml", &file.replace(&plain_port, ""));
+    };
+    write("shop", "");
+    shop.deploy(&[]).success();
+    fs::write(volume(&shop, "shop_data/word"), "kept").unwrap();
+
+    write("store", "");
+    for flag in ["--dry-run", "--yes"] {
+        let refused = shop.deploy(&[flag]).run().status(1).stderr_contains("routed to shop/web");
+        refused.stderr_contains(
+            "`raptor service rm shop` and write `volumes: {data: {name: shop_data}}`",
+        );
+    }
+
+    shop.sandbox.raptor(["service", "rm", "shop"]).success();
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("start store without the data of shop");
+    write("store", "{name: shop_data}");
+    shop.deploy(&[]).success();
+    assert!(!volume(&shop, "store_data").exists());
+}
