@@ -81,8 +81,8 @@ pub struct RestoreArguments {
     /// Test the backup by restoring it into a separate cluster named `CLUSTER-drill`.
     ///
     /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are
-    /// recovered. The apps do start, with their real secrets, so they may send e-mail or write to
-    /// external systems.
+    /// recovered. All services and jobs are stopped, because they would run with their real
+    /// secrets.
     #[arg(long, conflicts_with = "force")]
     pub drill: bool,
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
+use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::deployed_app_records;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::compute::Driver;
@@ -17,7 +18,8 @@ use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
+use raptor_model::{ClusterId, FieldChangeError, Machine, Member, Name, Status, Timestamp};
+use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, backend, catalog};
 use raptor_store::document::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_store::secrets::AgeIdentity;
@@ -490,12 +492,28 @@ fn drill_name(cluster: &Name) -> Name {
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
 }
 
-/// Turns off in `document` everything that members do by themselves: pauses the rules, removes
-/// hooks, backup targets and notification targets, and orders no certificates from others.
+/// Turns off in `document` everything that members do by themselves: stops the services, pauses
+/// the rules, removes hooks, backup targets and notification targets, and orders no certificates
+/// from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
     // Hooks in the user's own configuration file would run too.
     let own = configuration::load_trusted(session, None)?.config.hooks;
     disable_in_document(document, own.keys());
+    stop_all_services(document).map_err(|error| to_user_error(&error))
+}
+
+/// Stops every service and job in `document`. They have their real secrets, with which they could
+/// send e-mail or write to a production database.
+fn stop_all_services(document: &mut Value) -> Result<(), FieldChangeError> {
+    for (app, record) in deployed_app_records(document) {
+        // A requested run of a job starts even if the job is stopped.
+        IntentFields(&app).job_triggers().unset().apply(document)?;
+        for spec in record.all_specs() {
+            for service in with_pre_start_jobs(spec).services.keys() {
+                IntentFields(&app).stopped().entry(service).set(&true).apply(document)?;
+            }
+        }
+    }
     Ok(())
 }
 
@@ -533,7 +551,7 @@ fn drill_next_steps(session: &Session) -> String {
     let command = drill_command(session);
     format!(
         "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
-         its apps start with their real secrets, and can reach external systems\n\
+         its services are stopped, because they would run with their real secrets\n\
          `{command} status` shows its status\n`{}` removes it",
         drill_removal_command(session)
     )
@@ -896,6 +914,10 @@ fn summary(backup: &Backup) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raptor_api::jobs::trigger_changes;
+    use raptor_model::service::LifecycleCommand;
+    use raptor_model::{AppSpec, ServiceSpec};
+
     use super::*;
 
     #[test]
@@ -913,6 +935,28 @@ mod tests {
         let mut bare = json!({});
         disable_in_document(&mut bare, [].iter());
         assert_eq!(bare["config"]["fleet"]["paused"], true);
+    }
+
+    #[test]
+    fn restore_drill_stops_every_service_and_job() {
+        let web =
+            ServiceSpec { pre_start: vec![LifecycleCommand::default()], ..ServiceSpec::default() };
+        let services = [("web".to_owned(), web), ("mailer".to_owned(), ServiceSpec::default())];
+        let spec =
+            AppSpec { name: "shop".to_owned(), services: services.into(), ..AppSpec::default() };
+        let revision = spec.revision();
+        let mut document = json!({"apps": {"shop": {
+            "desired": revision, "revisions": {revision.as_str(): spec.to_canonical_json()},
+        }}});
+        for change in trigger_changes("shop", "mailer", &revision, Timestamp::from_millis(1)) {
+            change.apply(&mut document).unwrap();
+        }
+
+        stop_all_services(&mut document).unwrap();
+
+        let record = &deployed_app_records(&document)["shop"];
+        assert!(["web", "web.pre-start-1", "mailer"].iter().all(|name| record.is_stopped(name)));
+        assert!(record.intent.job_triggers.is_empty());
     }
 
     #[test]

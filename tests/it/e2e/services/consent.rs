@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::e2e::services::Shop;
+use crate::e2e::services::{LIMIT, Shop};
+use crate::support::wait::wait_until;
 
 /// Writes a Compose file whose service `db` has the `mount`. `more` has further keys of `db`.
 fn write_db(shop: &Shop, mount: &str, more: &str) {
@@ -119,4 +120,24 @@ name: {name}
     write("store", "{name: shop_data}");
     shop.deploy(&[]).success();
     assert!(!volume(&shop, "store_data").exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn drill_starts_no_service() {
+    let shop = Shop::new(1);
+    let provider = "provider: {type: process, options: {command: sleep 1000}}";
+    let file = format!("services: {{web: {{{provider}, environment: [RAPTOR_TEST_SANDBOX]}}}}");
+    shop.write("compose.yaml", &file);
+    shop.deploy(&[]).success();
+    let target = shop.sandbox.path().join("backups");
+    shop.sandbox.raptor(["backup"]).arg(&target).success();
+
+    shop.sandbox.raptor(["restore", "--drill"]).arg(&target).limit(LIMIT).success();
+    let web = wait_until(LIMIT, "the plan of the drill's coordinator", || {
+        let services = shop.sandbox.raptor(["-c", "default-drill", "services", "-o", "json"]);
+        let web = services.success().stdout_json()[0].clone();
+        if web["replicas"].is_u64() { Ok(web) } else { Err(web.to_string()) }
+    });
+    assert_eq!(web["replicas"], 0);
 }
