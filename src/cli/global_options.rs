@@ -147,7 +147,7 @@ impl GlobalArguments {
 }
 
 /// Each kind of consent, with the help of its flag.
-const CONSENT_HELP: [(Consent, &str); 8] = [
+const CONSENT_HELP: [(Consent, &str); 9] = [
     (Consent::MissingData, "Let a service start without data that it has had"),
     (Consent::FileDeletion, "Let a deploy delete files from a path that services write to"),
     (Consent::FileMerge, "Let a deploy merge files into a directory that a service has written"),
@@ -156,6 +156,7 @@ const CONSENT_HELP: [(Consent, &str); 8] = [
     (Consent::SudoRule, "Give an SSH login lasting root access to the cluster, without a password"),
     (Consent::Privileged, "Create machines as privileged containers, which are root on their host"),
     (Consent::Overwrite, "Let a backup replace the apps and settings of a running cluster"),
+    (Consent::NoSnapshot, "Update or remove an app even if its data cannot be snapshotted first"),
 ];
 
 /// The `--allow-` flags that were given.

@@ -15,6 +15,7 @@ pub mod history;
 mod image_copies;
 pub mod images;
 mod jobs;
+mod last_snapshot;
 mod live_merge;
 pub mod moves;
 mod project_directory;

@@ -37,6 +37,8 @@ pub enum Consent {
     Privileged,
     /// A backup replaces the apps and settings of a running cluster.
     Overwrite,
+    /// An update or a removal continues although its snapshot has failed.
+    NoSnapshot,
 }
 
 impl Consent {
@@ -51,6 +53,7 @@ impl Consent {
             Self::SudoRule => "--allow-sudo-rule",
             Self::Privileged => "--allow-privileged",
             Self::Overwrite => "--allow-overwrite",
+            Self::NoSnapshot => "--allow-no-snapshot",
         }
     }
 }

@@ -212,13 +212,15 @@ impl Operation {
         let server = |app: &App| format!("{}/{SERVER}", app.name());
         let member = |index: &usize| format!("{{m{}}}", index + 1);
         match self {
-            Self::Deploy { app, .. } => format!("deploy --app {} --allow-missing-data", app.name()),
+            Self::Deploy { app, .. } => {
+                format!("deploy --app {} --allow-missing-data --allow-no-snapshot", app.name())
+            }
             Self::Scale { app, replicas } => format!("service scale {}={replicas}", server(app)),
             Self::Stop(app) => format!("service stop {}", server(app)),
             Self::Start(app) => format!("service start {}", server(app)),
             Self::Restart(app) => format!("service restart {}", server(app)),
-            Self::Rollback(app) => format!("service rollback {}", app.name()),
-            Self::Remove(app) => format!("service rm {}", app.name()),
+            Self::Rollback(app) => format!("service rollback {} --allow-no-snapshot", app.name()),
+            Self::Remove(app) => format!("service rm {} --allow-no-snapshot", app.name()),
             Self::Move { app, target } => {
                 format!("service move {} {}", server(app), member(target))
             }

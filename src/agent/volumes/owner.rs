@@ -470,7 +470,8 @@ pub(crate) async fn take_requested_snapshot(
             receipt.left_out.insert(volume, reason);
         }
     }
-    if receipt.holders.is_empty() {
+    // Before an update, the reasons in the receipt decide whether the command may continue.
+    if receipt.holders.is_empty() && kind != SnapshotKind::BeforeDeploy {
         let reason = format!("no volume of {app} can be copied; run `raptor status` to see why");
         return Err(AgentError::Conflict(reason));
     }

@@ -38,6 +38,9 @@ use crate::cli::output::{Report, ReportText};
 /// `--yes` never gives up data or a firewall's protection. raptor asks about these on a terminal,
 /// and otherwise needs `--allow-missing-data`, `--allow-file-deletion`, `--allow-file-merge`,
 /// `--allow-shared-writes` or `--allow-firewall-bypass`. `--dry-run` shows which of them apply.
+///
+/// An update of a job, or of a service that writes data, begins with a snapshot. If that fails, the
+/// deploy stops, unless you pass `--allow-no-snapshot`.
 #[derive(Debug, Args)]
 #[command(arg = positional_files_argument())]
 #[command(after_long_help = "Examples:
@@ -216,11 +219,11 @@ impl Report for Deployed {
                 error = error.with_detail(format!(
                     "{services} ran in the new revision: data may have been changed"
                 ));
-            }
-            for command in self.snapshot.iter().flat_map(|snapshot| &snapshot.commands) {
-                error = error.with_detail(format!(
-                    "run `{command}` to restore the data from the start of the deploy"
-                ));
+                for command in self.snapshot.iter().flat_map(|snapshot| &snapshot.commands) {
+                    error = error.with_detail(format!(
+                        "run `{command}` to restore the data from the start of the deploy"
+                    ));
+                }
             }
             return text.fail(
                 failure_hint(self, failure.kind).into_iter().fold(error, CommandError::with_hint),

@@ -158,6 +158,9 @@ pub enum ServiceCommand {
     /// you pass `--volumes`. If the command is interrupted before it has deleted the volumes, run
     /// it again.
     ///
+    /// raptor first takes a last snapshot of the app's data. If that fails, the app
+    /// stays, unless you pass `--allow-no-snapshot` or `--volumes`.
+    ///
     /// The exit status is 3 if a service may still be running on an unreachable member.
     #[command(after_long_help = "Examples:
   raptor service rm shop              Remove the app, but keep its data
@@ -451,11 +454,7 @@ impl ChangeRunner {
         let rollback = Rollback::prepare(&self.client, app, prefix).await?;
         let plan = PlanWithRisks { plan: rollback.request.clone(), risks: rollback.risks.clone() };
         Ok(Outcome::change(plan, async move {
-            let progress = globals.ui.progress();
-            Ok(rollback
-                .perform(globals, &self.client, progress.as_ref(), &self.interrupt)
-                .await?
-                .into())
+            Ok(rollback.perform(globals, &self.client, &self.interrupt).await?.into())
         }))
     }
 }

@@ -257,7 +257,7 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
         return Ok(plan);
     }
 
-    rollback.write(session, &connection.client).await?;
+    rollback.write(session, &connection.client, &interrupt_channel().1).await?;
     let response = in_progress_response(&rollback.request);
 
     // The web UI shows the progress by itself, but the outcome must still be recorded in the

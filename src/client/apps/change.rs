@@ -16,6 +16,8 @@ use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
+use raptor_planner::services::changes;
+use raptor_planner::services::copies::{VolumeGroup, volume_groups};
 use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::survey::{
     SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling,
@@ -24,6 +26,7 @@ use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name};
 use crate::apps::deploy::follow_attempt;
 use crate::apps::readiness::{Readiness, WatchedTasks};
 use crate::apps::unreachable::UnconfirmedMembers;
@@ -498,6 +501,8 @@ pub struct Rollback {
     pub request: WriteRequest,
     /// The effects of the rollback that `--yes` does not confirm.
     pub risks: Vec<Risk>,
+    /// The volumes to snapshot first. Empty if the rollback changes nothing that writes them.
+    endangered: Vec<VolumeGroup>,
 }
 
 /// The result of a successful rollback.
@@ -550,9 +555,13 @@ impl Rollback {
         };
 
         let mut risks = Vec::new();
+        let mut endangered = Vec::new();
         if let Some(spec) = record.spec(&revision) {
             exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
             risks = shared_write_risks(&shared_writes_after_rollback(record, spec));
+            if needs_snapshot(record, spec, &changes(deploy::running_spec(record), spec)) {
+                endangered = volume_groups(&app, record);
+            }
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);
@@ -569,7 +578,7 @@ impl Rollback {
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
         let request = WriteRequest { note, changes };
-        Ok(Self { app, revision, attempt, request, risks })
+        Ok(Self { app, revision, attempt, request, risks, endangered })
     }
 
     fn event(&self, verb: &str) -> AuditEvent {
@@ -577,14 +586,23 @@ impl Rollback {
         AuditEvent::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
     }
 
-    /// Writes the rollback and its journal event, without waiting for the effect.
+    /// Takes a snapshot if needed, and writes the rollback and its journal event. Does not wait for
+    /// the effect.
     ///
     /// # Errors
     ///
-    /// Fails if the user does not accept a risk, or if the agent is unreachable or rejects the
-    /// write.
-    pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
+    /// Fails if the user interrupts or does not accept a risk, or if the agent is unreachable or
+    /// rejects the write.
+    pub async fn write(
+        &self,
+        session: &Session,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<(), CommandError> {
         confirm_risks(session, &self.risks).await?;
+        let name = update_snapshot_name(&self.revision);
+        require_snapshot(session, client, &self.endangered, name, interrupt).await?;
+
         Ok(journal::write_document_audited(
             session,
             client,
@@ -603,11 +621,12 @@ impl Rollback {
         self,
         session: &Session,
         client: &ApiClient,
-        progress: &dyn Progress,
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CommandError> {
-        self.write(session, client).await?;
-        self.wait_and_record(session, client, progress, interrupt).await
+        self.write(session, client, interrupt).await?;
+        // The progress display must not be open during a prompt.
+        let progress = session.ui.progress();
+        self.wait_and_record(session, client, progress.as_ref(), interrupt).await
     }
 
     /// Waits for a rollback that was already written, and records its outcome in the journal.

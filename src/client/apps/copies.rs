@@ -1,23 +1,29 @@
-//! Snapshots an app's volumes before a deploy, and describes how the deploy changes their
-//! replication.
+//! Snapshots an app's volumes before an update or a removal, and describes how a deploy changes
+//! their replication.
 
 use std::time::Duration;
 
 use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
-use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
+use raptor_model::snapshot::{OmissionReason, SnapshotKind};
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress, Revision, ServiceSpec};
 use raptor_planner::services::copies::{
     VolumeGroup, configured_failover_ms, copy_exclusions_by_name, effective_failover_ms,
     protecting_standbys, volume_groups,
 };
+use raptor_planner::services::desired::job_kind;
+use raptor_planner::services::plan::JobKind;
+use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::time::timeout;
 
+use crate::confirm::{Consent, Risk, confirm_risks, risk_question};
 use crate::display::format_duration;
 use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::session::Session;
 
 /// How long a command waits for an optional snapshot. A volume's first snapshot may take hours, and
 /// must not hold up a deploy.
@@ -73,8 +79,100 @@ pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec
     lines
 }
 
-/// Takes a snapshot of all replicated volumes if `spec` changes an image of the app. Returns `None`
-/// if no snapshot was needed or none succeeded. A failure is only a warning.
+/// Returns whether an update to `spec` with the `planned` changes must begin with a snapshot.
+pub(crate) fn needs_snapshot(
+    record: &AppRecord,
+    spec: &AppSpec,
+    planned: &[ServiceChange],
+) -> bool {
+    // An update that is still in progress has begun with a snapshot. Its tasks may hang while they
+    // start, which would block another snapshot, and with it the repair.
+    let attempt = &record.intent.desired;
+    let is_saved = !record.observed.failed.contains_key(attempt)
+        && record.spec(attempt.revision()).is_some_and(|desired| {
+            may_change_data(record, desired, &changes(running_spec(record), desired))
+        });
+    !is_saved && may_change_data(record, spec, planned)
+}
+
+/// Returns whether the app has replicated data, and the `changes` of an update to `spec` replace a
+/// service that writes data, or run a job, which may be a migration.
+fn may_change_data(record: &AppRecord, spec: &AppSpec, changes: &[ServiceChange]) -> bool {
+    let groups = volume_groups(&spec.name, record);
+    if record.observed.last_good.is_none() || groups.is_empty() {
+        return false;
+    }
+
+    let volumes = || groups.iter().flat_map(|group| &group.volumes);
+    let may_write = |name: &String| {
+        volumes().any(|volume| volume.services.contains(name))
+            || job_kind(record, spec, name).is_some()
+            || spec
+                .services
+                .get(name)
+                .is_some_and(|service| service.has_local_data() || !service.pre_start.is_empty())
+    };
+    // These jobs run again in an update, even if they have not changed.
+    let has_deploy_job = spec
+        .services
+        .keys()
+        .any(|name| job_kind(record, spec, name).is_some_and(|kind| kind != JobKind::Scheduled));
+
+    let mut affected = changes.iter().filter(|change| change.change != ChangeKind::Keep);
+    affected.any(|change| has_deploy_job || may_write(&change.service))
+}
+
+/// Returns the name of the snapshot that precedes an update to `revision`.
+pub(crate) fn update_snapshot_name(revision: &Revision) -> String {
+    format!("before-deploy-{revision}")
+}
+
+/// Takes the snapshot `name` of all `groups`, and waits for it. Returns `None` if it contains no
+/// volume.
+///
+/// # Errors
+///
+/// Fails if the user interrupts, or does not agree to continue after a failed snapshot.
+pub(crate) async fn require_snapshot(
+    session: &Session,
+    client: &ApiClient,
+    groups: &[VolumeGroup],
+    name: String,
+    interrupt: &Interrupt,
+) -> Result<Option<PreDeploySnapshot>, CommandError> {
+    // A user who can do without the snapshot may be repairing something, and must not wait for hours.
+    let is_optional = session.consents.contains(&Consent::NoSnapshot);
+    let limit = if is_optional { SNAPSHOT_TIMEOUT } else { Duration::MAX };
+    let mut interrupt = interrupt.clone();
+    let attempt = tokio::select! {
+        attempt = snapshot_groups(client, groups, name, limit) => attempt,
+        () = interrupt.raised() => return Err(CommandError::interrupted()),
+    };
+
+    session.warn_all(&attempt.uncopied);
+    accept_missing_snapshots(session, &attempt.failures).await?;
+    Ok(attempt.snapshot)
+}
+
+/// Asks whether to continue despite the `failures` of snapshots, if there are any.
+pub(crate) async fn accept_missing_snapshots(
+    session: &Session,
+    failures: &[String],
+) -> Result<(), CommandError> {
+    if failures.is_empty() {
+        return Ok(());
+    }
+
+    let risks = [Risk::new(Consent::NoSnapshot, "continue without a current snapshot")];
+    let label = if risk_question(session, &risks).is_some() { "error" } else { "warning" };
+    for failure in failures {
+        session.alert(&format!("{label}: {failure}"));
+    }
+    confirm_risks(session, &risks).await
+}
+
+/// Takes a snapshot if `spec` changes an image, but [`needs_snapshot`] requires none. Such a service
+/// may still change a database over the network. A failure is only a warning.
 pub(crate) async fn snapshot_before_deploy(
     client: &ApiClient,
     record: Option<&AppRecord>,
@@ -85,40 +183,83 @@ pub(crate) async fn snapshot_before_deploy(
     let old = record.spec(record.observed.last_good.as_ref()?)?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
-    if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
+    if spec.services.values().flat_map(ServiceSpec::images).all(is_known)
+        || needs_snapshot(record, spec, &changes(Some(old), spec))
+    {
         return None;
     }
 
-    let name = format!("before-deploy-{}", spec.revision());
+    let groups = volume_groups(&spec.name, record);
+    let name = update_snapshot_name(&spec.revision());
+    let attempt = snapshot_groups(client, &groups, name, SNAPSHOT_TIMEOUT).await;
+    for warning in attempt.uncopied.iter().chain(&attempt.failures) {
+        progress.warn(warning);
+    }
+    attempt.snapshot
+}
+
+/// The result of snapshotting several groups of volumes.
+struct SnapshotAttempt {
+    /// The snapshot, or `None` if it contains no volume.
+    snapshot: Option<PreDeploySnapshot>,
+    /// A message for each volume that is never copied, or has no data to copy.
+    uncopied: Vec<String>,
+    /// A message for each failure to copy data.
+    failures: Vec<String>,
+}
+
+async fn snapshot_groups(
+    client: &ApiClient,
+    groups: &[VolumeGroup],
+    name: String,
+    limit: Duration,
+) -> SnapshotAttempt {
     let mut volumes = Vec::new();
     let mut commands = Vec::new();
-    for group in volume_groups(&spec.name, record) {
+    let mut uncopied = Vec::new();
+    let mut failures = Vec::new();
+
+    for group in groups {
         let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
         let mut names: Vec<String> =
             group.volumes.iter().map(|volume| volume.name.clone()).collect();
-        match take_snapshot(client, &request).await {
-            Ok(receipt) => {
-                for omission in omitted_volume_warnings(&group, &receipt) {
-                    progress.warn(&omission);
-                }
-                names.retain(|name| !receipt.left_out.contains_key(name));
-                let all = if names.len() > 1 { " --all" } else { "" };
-                if let Some(first) = names.first() {
-                    commands.push(format!("raptor volume restore {first} --at {name}{all}"));
-                }
-                volumes.extend(names);
+        let receipt = match take_snapshot_within(client, &request, limit).await {
+            Ok(receipt) => receipt,
+            Err(error) => {
+                failures.push(format!("the snapshot of {} has failed: {error}", names.join(", ")));
+                continue;
             }
-            Err(error) => progress.warn(&format!(
-                "there is no snapshot of {} from before this deploy: {error}",
-                names.join(", ")
-            )),
+        };
+
+        for (volume, reason) in &receipt.left_out {
+            let messages = if is_failure(reason) { &mut failures } else { &mut uncopied };
+            messages.push(format!(
+                "the new snapshot lacks {volume}: {}",
+                reason.describe_with_remedy()
+            ));
         }
+        names.retain(|name| !receipt.left_out.contains_key(name));
+        let all = if names.len() > 1 { " --all" } else { "" };
+        if let Some(first) = names.first() {
+            commands.push(format!("raptor volume restore {first} --at {name}{all}"));
+        }
+        volumes.extend(names);
     }
 
-    if volumes.is_empty() {
-        return None;
-    }
-    Some(PreDeploySnapshot { name, volumes, commands })
+    let snapshot =
+        if volumes.is_empty() { None } else { Some(PreDeploySnapshot { name, volumes, commands }) };
+    SnapshotAttempt { snapshot, uncopied, failures }
+}
+
+/// Returns whether a snapshot has left out data that is normally copied.
+fn is_failure(reason: &OmissionReason) -> bool {
+    !matches!(
+        reason,
+        OmissionReason::NotCreated
+            | OmissionReason::Missing
+            | OmissionReason::TooLarge
+            | OmissionReason::Unreadable
+    )
 }
 
 /// Returns sentences for the user that say where newly replicated volumes are copied to, and what a
@@ -234,6 +375,14 @@ pub async fn take_snapshot(
     request: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, SnapshotError> {
     let limit = if request.required.is_some() { Duration::MAX } else { SNAPSHOT_TIMEOUT };
+    take_snapshot_within(client, request, limit).await
+}
+
+async fn take_snapshot_within(
+    client: &ApiClient,
+    request: &TakeSnapshot,
+    limit: Duration,
+) -> Result<SnapshotReceipt, SnapshotError> {
     match timeout(limit, announce_if_slow("a snapshot", client.call(request))).await {
         Ok(taken) => Ok(taken?),
         Err(_) => Err(SnapshotError::TimedOut),

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::{all_app_records, deployed_app_records, removal_changes};
 use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, AppStatus, VolumeReport, WriteRequest, fields};
-use raptor_model::{AppRecords, EventKind};
+use raptor_model::{AppRecords, EventKind, FieldChange};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
+use crate::apps::last_snapshot::{StoppedWriters, stop_writers_and_snapshot, try_snapshot};
 use crate::apps::unreachable::{UnconfirmedMembers, suspend_failover};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
 use crate::apps::{check_app_exists, check_tasks_known};
@@ -118,7 +119,8 @@ pub async fn plan_removal(
         session.note(&sentence);
     }
     if !with_volumes {
-        for copy in before.iter().flat_map(|status| &status.volumes) {
+        let replicated = before.iter().flat_map(|status| &status.volumes);
+        for copy in replicated.filter(|copy| copy.protected_at.is_none()) {
             session.note(&last_copy_warning(copy, wall_clock()));
         }
     }
@@ -134,9 +136,9 @@ pub async fn plan_removal(
                 format!("remove {app} and delete its data: {}", format_with_sizes(&deleted));
             confirm(session, &question).await?;
         }
-        // Both steps read the document again, because the prompt and the release may take long.
-        suspend_failover(&client, &app).await?;
-        check_owners_unchanged(&client, &app, &all_apps).await?;
+        let mut request = request;
+        let resumptions = save_data(session, &client, &app, &all_apps, with_volumes, &interrupt);
+        request.changes.splice(0..0, resumptions.await?);
 
         let data = if deleted.is_empty() { "" } else { " with its data" };
         let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
@@ -179,6 +181,34 @@ pub async fn plan_removal(
         delete_volumes(session, &client, &app, &deleted).await?;
         Ok(AppRemoved { removed: app, volumes, copied, unconfirmed })
     }))
+}
+
+/// Takes the last snapshot of `app`, and makes sure that its data stays where it was `planned` to
+/// be. Returns the changes that undo the stop of its writers, which must not outlast the removal.
+async fn save_data(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+    planned: &AppRecords,
+    with_volumes: bool,
+    interrupt: &Interrupt,
+) -> Result<Vec<FieldChange>, CommandError> {
+    let stopped = if with_volumes {
+        try_snapshot(session, client, app, interrupt).await?;
+        StoppedWriters::none(app)
+    } else {
+        stop_writers_and_snapshot(session, client, app, interrupt).await?
+    };
+
+    // Both steps read the document again, because the prompt and the release may take long.
+    let fixed = async {
+        suspend_failover(client, app).await?;
+        check_owners_unchanged(client, app, planned).await
+    };
+    match fixed.await {
+        Ok(()) => Ok(stopped.undo_changes()),
+        Err(error) => Err(stopped.restart(client, error).await),
+    }
 }
 
 /// Fails if a volume of `app` has moved to another member since the removal was `planned`, because

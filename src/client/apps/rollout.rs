@@ -8,7 +8,11 @@ use raptor_api::deploy::deployed_app_records;
 use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
 use raptor_planner::services::Step;
+use raptor_planner::services::copies::volume_groups;
 
+use crate::apps::copies::{
+    PreDeploySnapshot, needs_snapshot, require_snapshot, update_snapshot_name,
+};
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
 use crate::apps::exposure::renaming_advice;
@@ -35,6 +39,29 @@ pub struct PendingDeploy {
     pub deployment: PreparedDeploy,
     /// The effects of the deploy that `--yes` does not confirm.
     pub risks: Vec<Risk>,
+    client: ApiClient,
+    /// The app as its Compose files describe it.
+    app: AppSpec,
+}
+
+impl PendingDeploy {
+    /// Takes a snapshot if the deploy may change replicated data.
+    async fn save_data(
+        &self,
+        session: &Session,
+        interrupt: &Interrupt,
+    ) -> Result<Option<PreDeploySnapshot>, CommandError> {
+        let plan = self.deployment.plan_without_steps();
+        let record = deployed_app_records(&self.client.app_sections().await?).remove(&plan.app);
+        let Some(record) = record.filter(|record| needs_snapshot(record, &self.app, &plan.changes))
+        else {
+            return Ok(None);
+        };
+
+        let groups = volume_groups(&plan.app, &record);
+        let name = update_snapshot_name(&plan.revision);
+        require_snapshot(session, &self.client, &groups, name, interrupt).await
+    }
 }
 
 /// Builds the images of `reading`, and compares the app with the cluster. If `only` names services,
@@ -67,7 +94,8 @@ pub async fn prepare(
 
     let client = connection.client.clone();
     let directory = PathBuf::from(&reading.directory);
-    let mut selected = reading.app.clone();
+    let app = reading.app.clone();
+    let mut selected = app.clone();
     selected.services.retain(|name, _| only.is_empty() || only.contains(name));
 
     let mut deployment = PreparedDeploy::prepare(session, connection, reading, &only).await?;
@@ -80,7 +108,7 @@ pub async fn prepare(
             let action = format!("start {} without the data of {}", selected.name, former.name);
             risks.push(Risk::new(Consent::MissingData, action));
         }
-        return Ok(Rollout::Needed(Box::new(PendingDeploy { deployment, risks })));
+        return Ok(Rollout::Needed(Box::new(PendingDeploy { deployment, risks, client, app })));
     };
 
     if !session.dry_run {
@@ -133,7 +161,7 @@ pub fn predicted_failure(plan: &DeployPlan) -> Option<CommandError> {
     Some(error.with_hint("run `raptor members` to list the members"))
 }
 
-/// Asks for the user's consent, and deploys. Unless `detach` is set, it waits for the result.
+/// Asks for the user's consent, takes a snapshot, and deploys. Unless `detach` is set, it waits for the result.
 ///
 /// # Errors
 ///
@@ -145,7 +173,7 @@ pub async fn perform(
     detach: bool,
     interrupt: &Interrupt,
 ) -> Result<Deployed, CommandError> {
-    let PendingDeploy { deployment, risks } = pending;
+    let PendingDeploy { deployment, risks, .. } = pending;
     let asks_about_risks = risk_question(session, risks).is_some();
     confirm_risks(session, risks).await?;
 
@@ -161,9 +189,11 @@ pub async fn perform(
         confirm_unless_no(session, "deploy").await?;
     }
 
+    let snapshot = pending.save_data(session, interrupt).await?;
     let progress = session.ui.progress();
-    let deployed = deployment.perform(session, detach, progress.as_ref(), interrupt).await?;
+    let mut deployed = deployment.perform(session, detach, progress.as_ref(), interrupt).await?;
     drop(progress);
+    deployed.snapshot = snapshot.or(deployed.snapshot);
     deployment.warn_of_unreachable_ports(session, &deployed).await;
     Ok(deployed)
 }

@@ -19,7 +19,7 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     let Counter { shop, owner, standby } = &app;
     fs::write(app.directory(owner).join("newer"), "write").unwrap();
     app.cut_power();
-    shop.sandbox.raptor(["service", "rm", "shop"]).run();
+    shop.sandbox.raptor(["service", "rm", "shop", "--allow-no-snapshot"]).run();
 
     shop.deploy(&[]).run().status(1).stderr_contains("volume restore shop_data --at latest");
     app.volume("restore", &["--at", "latest", "--node", standby]).success();

@@ -73,8 +73,8 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
         fs::remove_dir_all(target).unwrap();
     }
 
-    // If a deploy with another image fails, raptor shows how to restore the data from before that
-    // deploy.
+    // A deploy with another image begins with a snapshot. The failing service has no data, so
+    // raptor must not advise restoring that snapshot.
     let file = fs::read_to_string(sandbox.path().join("shop/compose.yaml")).unwrap();
     let broken = format!(
         "  broken: {{image: {}, command: 'false', restart: always}}\nvolumes: {{post",
@@ -82,8 +82,9 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     );
     app.shop.write("compose.yaml", &file.replace("volumes: {post", &broken));
     let failed = app.shop.deploy(&[]).limit(3 * WORK_LIMIT).run().status(1);
-    let command = format!("raptor volume restore {}_mariadb --at before-deploy-", app.name);
-    failed.stderr_contains(&command).stderr_contains(" --all`");
+    assert!(!failed.stderr.contains("raptor volume restore"), "{failed:?}");
+    let history = sandbox.raptor(["volume", "history", &format!("{}_mariadb", app.name)]);
+    history.success().stdout_contains("before-deploy-");
     sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
     try_docker(&["image", "rm", "--no-prune", &app.name]).unwrap();
 }

@@ -141,3 +141,38 @@ fn drill_starts_no_service() {
     });
     assert_eq!(web["replicas"], 0);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn update_and_removal_begin_with_a_snapshot_or_stop() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    let saved_word = |at: &str, copy: &str| {
+        let restore = ["volume", "restore", "shop_data", "--at", at, "--as", copy];
+        sandbox.raptor(restore).args(["--node", "local-1"]).limit(LIMIT).success();
+        fs::read_to_string(volume(&shop, copy).join("word")).unwrap()
+    };
+    let write = |version: &str| {
+        write_db(&shop, "data:data", &format!("x-machines: [local-1]\n    stop_signal: {version}"));
+    };
+    write("SIGTERM");
+    shop.deploy(&[]).success();
+
+    fs::write(volume(&shop, "shop_data/word"), "old").unwrap();
+    write("SIGKILL");
+    shop.deploy(&[]).success();
+    assert_eq!(saved_word("before-deploy", "updated"), "old");
+
+    fs::write(volume(&shop, "shop_data/word"), "last").unwrap();
+    sandbox.raptor(["service", "rm", "shop"]).limit(LIMIT).success();
+    assert_eq!(saved_word("before-removal", "removed"), "last");
+
+    shop.deploy(&[]).success();
+    sandbox.kill_machine("local-1");
+    sandbox.wait_for_status("local-2", "local-1", "failed");
+    write("SIGTERM");
+    shop.deploy(&["--yes"]).limit(LIMIT).run().status(1).stderr_contains("add --allow-no-snapshot");
+    let remove = |flag: &str| sandbox.raptor(["service", "rm", "shop", flag]).limit(LIMIT).run();
+    remove("--yes").status(1).stderr_contains("add --allow-no-snapshot");
+    remove("--allow-no-snapshot").status(3);
+}

@@ -46,6 +46,7 @@ fn first_exit_of_a_service_with_data_rolls_back_and_names_the_outage() {
         .status(1)
         .stderr_contains("web was down for ")
         .stderr_contains("data may have been changed")
+        .stderr_contains("raptor volume restore shop_data --at before-deploy-")
         .stderr_contains("--previous");
     assert!(fs::read(starts).unwrap().len() <= 2, "it has waited for more exits");
     assert!(get(shop.port).unwrap().starts_with("one "));

@@ -1,0 +1,178 @@
+//! Takes the last snapshot of an app that is being removed.
+//!
+//! A removed app gets no snapshots, so its copies would otherwise lack its last writes for good.
+
+use std::collections::BTreeSet;
+
+use raptor_api::app_fields::IntentFields;
+use raptor_api::deploy::deployed_app_records;
+use raptor_api::{ApiClient, AppStatus, TaskReport, TaskStateSummary, WriteRequest};
+use raptor_model::{FieldChange, Status};
+use raptor_planner::services::copies::{VolumeGroup, volume_groups};
+
+use crate::apps::copies::{accept_missing_snapshots, require_snapshot};
+use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_for_app};
+use crate::confirm::Consent;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::session::Session;
+
+const SNAPSHOT_NAME: &str = "before-removal";
+
+/// The services that were stopped for the last snapshot.
+pub(super) struct StoppedWriters {
+    app: String,
+    services: BTreeSet<String>,
+}
+
+impl StoppedWriters {
+    pub(super) fn none(app: &str) -> Self {
+        Self { app: app.to_owned(), services: BTreeSet::new() }
+    }
+
+    /// Returns the changes that end the stop.
+    pub(super) fn undo_changes(&self) -> Vec<FieldChange> {
+        let stopped = IntentFields(&self.app).stopped();
+        self.services.iter().map(|service| stopped.entry(service).unset()).collect()
+    }
+
+    /// Starts the services again because the removal has failed with `error`, and returns that error.
+    pub(super) async fn restart(&self, client: &ApiClient, error: CommandError) -> CommandError {
+        if self.services.is_empty() {
+            return error;
+        }
+
+        let note = format!("keep {}, whose removal has failed", self.app);
+        match client.write_document(&WriteRequest { note, changes: self.undo_changes() }).await {
+            Ok(()) => error,
+            Err(_) => self.services.iter().fold(error, |error, service| {
+                error.with_detail(format!("{}/{service} stays stopped", self.app))
+            }),
+        }
+    }
+}
+
+/// Snapshots the replicated data of `app` while it runs, for a user who is deleting that data. A
+/// failed snapshot is only a warning.
+///
+/// # Errors
+///
+/// Fails if the user interrupts, or if the agent does not respond.
+pub(super) async fn try_snapshot(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+    interrupt: &Interrupt,
+) -> Result<(), CommandError> {
+    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
+        return Ok(());
+    };
+
+    let mut session = session.clone();
+    session.consents.insert(Consent::NoSnapshot);
+    let groups = reachable_groups(&session, client, volume_groups(app, &record)).await?;
+    require_snapshot(&session, client, &groups, SNAPSHOT_NAME.to_owned(), interrupt).await?;
+    Ok(())
+}
+
+/// Stops the services of `app` that write replicated data, and snapshots that data.
+///
+/// # Errors
+///
+/// Fails if the user interrupts, or does not agree to continue without the snapshot. The services
+/// are then started again.
+pub(super) async fn stop_writers_and_snapshot(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+    interrupt: &Interrupt,
+) -> Result<StoppedWriters, CommandError> {
+    let mut stopped = StoppedWriters::none(app);
+    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
+        return Ok(stopped);
+    };
+
+    let groups = reachable_groups(session, client, volume_groups(app, &record)).await?;
+    let volumes = groups.iter().flat_map(|group| &group.volumes);
+    let writers: BTreeSet<String> = volumes.flat_map(|volume| volume.services.clone()).collect();
+    if writers.is_empty() {
+        return Ok(stopped);
+    }
+
+    stopped.services = writers.iter().filter(|name| !record.is_stopped(name)).cloned().collect();
+    if !stopped.services.is_empty() {
+        let field = IntentFields(app).stopped();
+        let changes = stopped.services.iter().map(|name| field.entry(name).set(&true)).collect();
+        let note = format!("stop the writers of {app} for its last snapshot");
+        client.write_document(&WriteRequest { note, changes }).await?;
+    }
+
+    let saved = async {
+        wait_until_stopped(client, app, &writers, interrupt).await?;
+        require_snapshot(session, client, &groups, SNAPSHOT_NAME.to_owned(), interrupt).await
+    };
+    match saved.await {
+        Ok(_) => Ok(stopped),
+        Err(error) => Err(stopped.restart(client, error).await),
+    }
+}
+
+/// Returns the `groups` whose owners are reachable. Asks before it leaves out any other group, so
+/// that nothing is stopped for a removal that cannot proceed.
+async fn reachable_groups(
+    session: &Session,
+    client: &ApiClient,
+    groups: Vec<VolumeGroup>,
+) -> Result<Vec<VolumeGroup>, CommandError> {
+    if groups.is_empty() {
+        return Ok(groups);
+    }
+    let members = client.members().await?;
+
+    let mut reachable = Vec::new();
+    let mut failures = Vec::new();
+    for group in groups {
+        // A member that has left has no data that could still be saved.
+        let Some(owner) = members.iter().find(|member| member.id == group.owner) else { continue };
+        if matches!(owner.status, Status::Alive | Status::Suspect) {
+            reachable.push(group);
+            continue;
+        }
+        for volume in &group.volumes {
+            failures.push(format!(
+                "{} gets no last snapshot, because {} is unreachable",
+                volume.name, owner.name
+            ));
+        }
+    }
+
+    accept_missing_snapshots(session, &failures).await?;
+    Ok(reachable)
+}
+
+/// Waits until the `writers` have no running task. A snapshot also works beside a task that cannot
+/// be stopped, so a timeout is no error.
+async fn wait_until_stopped(
+    client: &ApiClient,
+    app: &str,
+    writers: &BTreeSet<String>,
+    interrupt: &Interrupt,
+) -> Result<(), CommandError> {
+    let will_stop = |task: &TaskReport| {
+        !matches!(task.state, TaskStateSummary::Ended | TaskStateSummary::Unknown)
+            && !task.is_unstoppable
+            && !task.id.is_one_off()
+    };
+    let have_stopped = |status: Option<&AppStatus>| {
+        let services = status.iter().flat_map(|status| &status.services);
+        let mut tasks = services
+            .filter(|service| service.job.is_none() && writers.contains(&service.service))
+            .flat_map(|service| &service.tasks);
+        if tasks.any(will_stop) { None } else { Some(()) }
+    };
+
+    match wait_for_app(client, app, interrupt, CHANGE_TIMEOUT, have_stopped).await? {
+        WaitOutcome::Done(()) | WaitOutcome::TimedOut => Ok(()),
+        WaitOutcome::Interrupted => Err(CommandError::interrupted()),
+    }
+}
