@@ -405,8 +405,8 @@ impl<'a> DataLocator<'a> {
                 && let Some(inner) = key.strip_prefix(input.directory)
                 && inner.starts_with('/')
             {
-                plan.warnings.push(format!(
-                    "{key} starts empty: an absolute path refers to the member's file system; use \
+                plan.refusals.push(format!(
+                    "{key} would start empty: an absolute path refers to the member's file system; use \
                      `.{inner}` to upload your files"
                 ));
             }

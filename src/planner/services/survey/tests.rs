@@ -290,11 +290,8 @@ fn sockets_devices_and_nocreate_paths_are_never_created() {
 }
 
 #[test]
-fn absolute_path_in_the_project_directory_gets_a_warning() {
-    assert_has(
-        &Case::new(&["/home/me/shop/data:/d"]).plan().warnings,
-        "use `./data` to upload your files",
-    );
+fn missing_absolute_path_in_the_project_directory_is_refused() {
+    Case::new(&["/home/me/shop/data:/d"]).assert_refused("use `./data` to upload your files");
     assert!(Case::new(&["/home/me/shop2:/d"]).plan().warnings.is_empty());
 }
 
