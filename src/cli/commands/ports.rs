@@ -13,6 +13,7 @@ use raptor_client::connect::reconnecting_client::ReconnectingClient;
 use raptor_client::display::printable;
 use raptor_client::error::CommandError;
 use raptor_model::Name;
+use raptor_sys::text_file;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -222,7 +223,7 @@ impl Report for ProxyAddress {
 }
 
 fn read_login(path: &Path) -> Result<SocksLogin, CommandError> {
-    let text = std::fs::read_to_string(path).map(Zeroizing::new);
+    let text = text_file::read(path, text_file::SIZE_MAX).map(Zeroizing::new);
     let text = text.map_err(|error| CommandError::file_operation("read", path, &error))?;
     let (user, password) = text
         .trim_end_matches(['\r', '\n'])

@@ -12,6 +12,7 @@ use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::{self, DeployResult};
 use raptor_api::jobs::{trigger_cancellation_changes, trigger_changes};
 use raptor_api::{ApiClient, AppStatus, ServiceReport, WriteRequest};
+use raptor_model::limits::REPLICAS_MAX;
 use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
@@ -37,8 +38,6 @@ use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent, operator_name};
 use crate::session::Session;
-
-const REPLICAS_MAX: u32 = 1_000;
 
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
