@@ -988,7 +988,7 @@ pub struct SecretMount {
     pub gid: Option<u32>,
     /// The Unix permission bits of the file.
     pub mode: u32,
-    /// Whether the secret holds a binary file in base64, because the cluster stores only text.
+    /// Whether the secret holds a binary file in base64.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_base64: bool,
 }
