@@ -26,7 +26,10 @@ pub struct ProtocolAddition {
 
 /// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member
 /// supports its protocol.
-pub const PROTOCOL_ADDITIONS: &[ProtocolAddition] = &[];
+pub const PROTOCOL_ADDITIONS: &[ProtocolAddition] = &[
+    ProtocolAddition { protocol: 2, section: "apps", word: "is_job" },
+    ProtocolAddition { protocol: 2, section: "apps", word: "volumes_from" },
+];
 
 impl ProtocolAddition {
     /// Returns whether `change` would write this addition to the document.
