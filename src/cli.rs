@@ -187,7 +187,7 @@ mod tests {
             &["raptor", "evict", ""],
             &["raptor", "destroy", "a", ""],
             &["raptor", "drain", ""],
-            &["raptor", "mesh", "--node", ""],
+            &["raptor", "net", "links", "--node", ""],
             &["raptor", "ticket", "revoke", ""],
             &["raptor", "config", "diff", ""],
             &["raptor", "config", "revert", ""],

@@ -102,26 +102,6 @@ pub enum Command {
     Completion(commands::about::CompletionArguments),
     Version(commands::about::VersionArguments),
 
-    // Hidden shortcuts for subcommands of `net`, `module` and `agent`.
-    #[command(hide = true)]
-    Mesh(commands::net::LinksArguments),
-    #[command(hide = true)]
-    Ping(commands::net::PingArguments),
-    #[command(hide = true)]
-    Trace(commands::net::TraceArguments),
-    #[command(hide = true)]
-    Forward(commands::ports::ForwardArguments),
-    #[command(hide = true)]
-    Proxy(commands::ports::ProxyArguments),
-    #[command(hide = true)]
-    Relay(commands::net::RelayArguments),
-    #[command(hide = true)]
-    Install(commands::module::InstallShortArguments),
-    #[command(hide = true)]
-    Hook(commands::module::HookArguments),
-    #[command(hide = true)]
-    Start(commands::start::StartArguments),
-
     #[command(hide = true)]
     ConnectStream(commands::ssh::ConnectStreamArguments),
 }

@@ -123,25 +123,18 @@ fn entry(command: Command) -> DispatchEntry {
 
         Command::Upgrade(arguments) => DispatchEntry::interruptible(arguments, upgrade::run),
         Command::Net(command) => net_entry(command),
-        Command::Mesh(arguments) => net_entry(NetCommand::Links(arguments)),
-        Command::Ping(arguments) => net_entry(NetCommand::Ping(arguments)),
-        Command::Trace(arguments) => net_entry(NetCommand::Trace(arguments)),
-        Command::Forward(arguments) => net_entry(NetCommand::Forward(arguments)),
-        Command::Proxy(arguments) => net_entry(NetCommand::Proxy(arguments)),
-        Command::Relay(arguments) => net_entry(NetCommand::Relay(arguments)),
 
         Command::Rule(command) => DispatchEntry::new(command, rule::run),
         Command::Pool(command) => DispatchEntry::new(command, pool::run),
         Command::Notify(command) => DispatchEntry::new(command, notify::run),
         Command::Ticket(command) => DispatchEntry::new(command, ticket::run),
         Command::Context(command) => DispatchEntry::blocking(command, context::run).unchecked(),
-        Command::Module(ModuleCommand::Hook(arguments)) | Command::Hook(arguments) => {
+        Command::Module(ModuleCommand::Hook(arguments)) => {
             DispatchEntry::new(arguments, module::run_hook)
         }
         Command::Module(ModuleCommand::Store(command)) => {
             DispatchEntry::new(command, module::run).unchecked()
         }
-        Command::Install(short) => DispatchEntry::new(short.into(), module::run).unchecked(),
         Command::Compute(command) => DispatchEntry {
             handles_interrupt: matches!(command, ComputeCommand::Image(_)),
             checks_configuration: !matches!(command, ComputeCommand::Conformance(_)),
@@ -149,7 +142,6 @@ fn entry(command: Command) -> DispatchEntry {
         },
         Command::Artefact(command) => DispatchEntry::new(command, artefact::run),
         Command::Agent(command) => agent_entry(command),
-        Command::Start(arguments) => agent_entry(AgentCommand::Start(arguments)),
         Command::Completion(arguments) => {
             DispatchEntry::stateless(move |_| about::print_completion_script(&arguments))
         }
@@ -190,7 +182,6 @@ fn reminder(command: &Command) -> PendingEditsPolicy {
 
         // These commands need no running cluster, or their output is read by another process.
         Command::Agent(_)
-        | Command::Start(_)
         | Command::Clean(_)
         | Command::Context(_)
         | Command::Doctor(_)
@@ -337,8 +328,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
         }
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    let is_about_cluster =
-        !matches!(command, Command::Agent(_) | Command::Start(_) | Command::ConnectStream(_));
+    let is_about_cluster = !matches!(command, Command::Agent(_) | Command::ConnectStream(_));
     // These commands take the cluster's name from the backup or the ticket.
     let finds_cluster = matches!(command, Command::Restore(_) | Command::Join(_));
     let reminder = reminder(&command);

@@ -128,7 +128,7 @@ fn command_entry(command: &Command) -> String {
 }
 
 /// Command names that users know from other tools, each with the equivalent raptor command.
-const SYNONYMS: [(&str, &str); 43] = [
+const SYNONYMS: [(&str, &str); 52] = [
     ("apply", "deploy"),
     ("attach", "ssh"),
     ("connect", "ssh"),
@@ -136,27 +136,34 @@ const SYNONYMS: [(&str, &str); 43] = [
     ("create", "spawn"),
     ("diagnose", "doctor"),
     ("drivers", "compute"),
+    ("forward", "net forward"),
     ("health", "status"),
     ("history", "service history"),
+    ("hook", "module hook"),
     ("images", "image"),
     ("info", "status"),
     ("init", "spawn"),
     ("inspect", "service inspect"),
+    ("install", "module install"),
     ("launch", "spawn"),
     ("list", "members"),
     ("login", "ssh"),
     ("ls", "members"),
     ("machines", "members"),
+    ("mesh", "net links"),
     ("modules", "module"),
     ("new", "spawn"),
     ("node", "members"),
     ("nodes", "members"),
     ("peers", "members"),
+    ("ping", "net ping"),
     ("port-forward", "net forward"),
     ("providers", "compute"),
+    ("proxy", "net proxy"),
     ("push", "image push"),
     ("reboot", "agent start"),
     ("recover", "restore"),
+    ("relay", "net relay"),
     ("resume", "agent start"),
     ("revive", "agent start"),
     ("rollback", "service rollback"),
@@ -166,8 +173,10 @@ const SYNONYMS: [(&str, &str); 43] = [
     ("sftp", "cp"),
     ("shell", "ssh"),
     ("socks", "net proxy"),
+    ("start", "agent start"),
     ("tasks", "service tasks"),
     ("token", "ticket"),
+    ("trace", "net trace"),
     ("traceroute", "net trace"),
     ("tunnel", "net forward"),
     ("up", "deploy"),
@@ -463,6 +472,9 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
         "upgrade" if is_extra_word => {
             "`raptor upgrade` updates raptor itself; use `raptor deploy` to update an app"
         }
+        "service" if lacks("ls") || lacks("ps") => "`raptor services` lists the services",
+        "service" if lacks("logs") => "`raptor logs APP/SERVICE` shows the output of a service",
+        "config" if lacks("show") => "`raptor config get` prints the whole configuration",
         "volume" if lacks("inspect") => {
             "use `raptor volume ls -o json` or `raptor volume history VOLUME` to inspect a volume"
         }
@@ -522,7 +534,6 @@ fn suggest(word: &str, command: &Command) -> Option<String> {
         return Some((*meant).to_owned());
     }
 
-    // Hidden shortcuts are candidates too, so that `pign` suggests `ping`.
     let candidates =
         command.get_subcommands().filter(|candidate| candidate.get_name() != "connect-stream");
     let names =
@@ -569,9 +580,6 @@ mod tests {
             assert_eq!(command.get_visible_aliases().next(), None, "{}", command.get_name());
             commands.extend(command.get_subcommands());
         }
-
-        assert!(!help("raptor service --help").contains("\n  ls "));
-        assert!(!help("raptor config --help").contains("\n  show "));
     }
 
     #[test]
@@ -664,6 +672,8 @@ mod tests {
             ("up", "deploy"),
             ("scp", "cp"),
             ("push", "image push"),
+            ("ping", "net ping"),
+            ("start", "agent start"),
         ] {
             let text = message(&format!("raptor {word}"));
             assert!(text.contains(&format!("'{meant}'")), "{text}");
@@ -711,6 +721,8 @@ mod tests {
             ("slave -o BatchMode=yes root@web-1", "~/.ssh/config"),
             ("join --token abc", "raptor ticket create"),
             ("upgrade web", "`raptor deploy`"),
+            ("service ls", "`raptor services`"),
+            ("service logs web", "`raptor logs APP/SERVICE`"),
         ] {
             let text = message(&format!("raptor {words}"));
             assert!(text.contains(tip) && !text.contains("as a value"), "{text}");

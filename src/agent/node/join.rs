@@ -196,10 +196,7 @@ pub async fn join_with_ticket(
 pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
     let check = TicketCheck { newcomer };
     match send_to_issuer(ticket, &ticket.key, check.encode()).await? {
-        // An older version cannot parse the check, and rejects it as malformed.
-        JoinResponse::Refused(JoinRejection::Malformed)
-        | JoinResponse::Holds
-        | JoinResponse::Admitted(_) => Ok(()),
+        JoinResponse::Holds | JoinResponse::Admitted(_) => Ok(()),
         JoinResponse::Refused(reason) => Err(refused(ticket, reason.to_string())),
     }
 }

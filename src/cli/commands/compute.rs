@@ -131,7 +131,7 @@ impl Report for Availability {
 }
 
 /// Checks that a compute type can create machines, and fails with the reason if it cannot.
-pub async fn check(globals: &GlobalOptions, compute_type: Option<String>) -> CommandResult<'_> {
+async fn check(globals: &GlobalOptions, compute_type: Option<String>) -> CommandResult<'_> {
     let (compute_type, summary) = compute_types::check_available(globals, compute_type).await?;
     Ok(Availability { available: true, compute_type, summary }.into())
 }

@@ -50,9 +50,6 @@ use crate::cli::output::{AlwaysJson, Report, ReportText, Table};
   raptor config log                                List the recent changes
   raptor config revert 3f9ac1                      Undo a change")]
 pub enum ConfigCommand {
-    /// Print the whole configuration as JSON
-    #[command(hide = true)]
-    Show(LayerArguments),
     /// Print a setting, or the whole configuration, as JSON
     #[command(after_long_help = "Examples:
   raptor config get                          Print the whole configuration
@@ -181,10 +178,6 @@ pub enum ConfigCommand {
 /// The options that select which configuration layer to read.
 #[derive(Debug, Args)]
 pub struct LayerArguments {
-    /// Show the result of merging all layers, which is the default
-    #[arg(long, hide = true, conflicts_with = "layer")]
-    effective: bool,
-
     /// Read only this layer of the configuration
     #[arg(long, value_enum, value_name = "LAYER")]
     layer: Option<ShownLayer>,
@@ -200,7 +193,7 @@ pub struct NoteArguments {
 
 pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResult<'_> {
     match command {
-        ConfigCommand::Show(layer) | ConfigCommand::Get { path: None, layer } => {
+        ConfigCommand::Get { path: None, layer } => {
             Ok(AlwaysJson(read(globals, &layer).await?).into())
         }
         ConfigCommand::Get { path: Some(path), layer } => {
@@ -310,8 +303,7 @@ impl Report for ConfigChecked {
 }
 
 async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CommandError> {
-    let layer = if arguments.effective { None } else { arguments.layer };
-    source::read(globals, layer.and_then(ShownLayer::name)).await
+    source::read(globals, arguments.layer.and_then(ShownLayer::name)).await
 }
 
 /// How many characters of a change's ID `config log` shows.

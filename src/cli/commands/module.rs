@@ -61,26 +61,6 @@ pub enum ManageCommand {
     },
 }
 
-/// Shortcut for `raptor module install`, `raptor module ls` and `raptor module rm`
-#[derive(Debug, Args)]
-pub struct InstallShortArguments {
-    /// Module to install [default: list the installed modules]
-    module: Option<String>,
-    /// Remove the module instead of installing it
-    #[arg(long, requires = "module")]
-    remove: bool,
-}
-
-impl From<InstallShortArguments> for ManageCommand {
-    fn from(InstallShortArguments { module, remove }: InstallShortArguments) -> Self {
-        match module {
-            Some(module) if remove => Self::Rm { module },
-            Some(module) => Self::Install { module },
-            None => Self::Ls,
-        }
-    }
-}
-
 pub async fn run(globals: &GlobalOptions, command: ManageCommand) -> CommandResult<'_> {
     match command {
         ManageCommand::Install { module } => Ok(modules::install(globals, &module).await?.into()),

@@ -29,7 +29,6 @@ use serde::Serialize;
 
 use crate::cli::commands::compose_files::{self, ConfigArguments};
 use crate::cli::commands::service::session::{OneOffArguments, SessionArguments};
-use crate::cli::commands::services::{self, LogsArguments, ServicesArguments};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
 use crate::cli::output::apps::describe_unconfirmed;
@@ -58,12 +57,6 @@ pub enum ServiceCommand {
   raptor service tasks shop                List the tasks of all services in an app
   raptor service tasks shop/web -o json    List the tasks of one service as JSON")]
     Tasks(ServiceArgument),
-    /// List the services of all apps, as `raptor services` does
-    #[command(hide = true, alias = "ps")]
-    Ls(ServicesArguments),
-    /// Show the logs of services, as `raptor logs` does
-    #[command(hide = true)]
-    Logs(LogsArguments),
     /// Show the deployment history of an app
     ///
     /// For each revision, the list shows when and by whom it was deployed, what changed, and
@@ -242,12 +235,6 @@ pub async fn run(
 ) -> CommandResult<'_> {
     let command = match command {
         ServiceCommand::Config(arguments) => return compose_files::config(globals, &arguments),
-        ServiceCommand::Ls(arguments) => {
-            return Box::pin(services::services(globals, arguments)).await;
-        }
-        ServiceCommand::Logs(arguments) => {
-            return Box::pin(services::logs(globals, arguments)).await;
-        }
         ServiceCommand::Run(arguments) => {
             return Box::pin(session::run_one_off(globals, arguments, interrupt)).await;
         }

@@ -9,7 +9,6 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::spawn::{self, SpawnOptions};
 use raptor_model::{Label, Labels, Name, Role};
 
-use crate::cli::commands::compute;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 
@@ -74,10 +73,6 @@ pub struct SpawnArguments {
     /// as it stops.
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
-
-    /// Only check whether the compute type can create machines
-    #[arg(long, hide = true)]
-    pub check_available: bool,
 }
 
 /// Runs `raptor spawn`. Returns the planned creation of machines, which shows the members and
@@ -91,9 +86,6 @@ pub async fn run(
         let error =
             CommandError::usage(format!("{} machines cannot have the same name", arguments.count));
         return Err(error.with_hint("omit --name, and raptor will number the machines"));
-    }
-    if arguments.check_available {
-        return compute::check(globals, arguments.compute_type).await;
     }
     let options = SpawnOptions {
         compute_type: arguments.compute_type,

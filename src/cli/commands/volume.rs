@@ -263,7 +263,6 @@ pub enum DriverArgument {
     /// A Docker volume, for services that run as containers
     Docker,
     /// A plain directory, for services that run as processes
-    #[value(alias = "folder")]
     Directory,
 }
 

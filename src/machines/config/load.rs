@@ -314,7 +314,7 @@ impl LayerName {
     /// All kinds of layers, from weakest to strongest.
     pub const ALL: [Self; 4] = [Self::Bundled, Self::Installed, Self::File, Self::Document];
 
-    /// Returns the name that `raptor config show --layer` accepts for this layer.
+    /// Returns the name that `raptor config get --layer` accepts for this layer.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Bundled => "bundled",

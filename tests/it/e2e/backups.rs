@@ -196,11 +196,11 @@ fn drill_leaves_a_running_cluster_alone_and_restore_replaces_a_dead_one() {
     assert!(!other.home().exists(), "{:?}", other.files());
 
     let document_config =
-        || sandbox.raptor(["config", "show", "--layer", "document"]).success().stdout;
+        || sandbox.raptor(["config", "get", "--layer", "document"]).success().stdout;
     let before = document_config();
     let drill = sandbox.raptor(restore).arg("--drill").limit(LIMIT).success();
     let in_drill = |words: &[&str]| sandbox.raptor(["-c", "default-drill"]).args(words);
-    let config = in_drill(&["config", "show", "-o", "json"]).success().stdout_json();
+    let config = in_drill(&["config", "get", "-o", "json"]).success().stdout_json();
     assert_eq!(
         (&config["user"]["motto"], &config["fleet"]["paused"]),
         (&json!("kept"), &json!(true))

@@ -70,7 +70,7 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
     assert!(set.stderr.contains("rules.default.max: 1 is less than min"), "{set:?}");
     sandbox.raptor(["config", "set", "rules.default.ttl_ms", "5"]).run().status(1);
     sandbox.raptor(["rule", "ls"]).success();
-    sandbox.raptor(["config", "show"]).success();
+    sandbox.raptor(["config", "get"]).success();
     sandbox.raptor(["spawn", "--dry-run"]).success();
     sandbox.raptor(["destroy", "--all", "--dry-run"]).success();
     sandbox.raptor(["prune", "--dry-run"]).success();

@@ -154,11 +154,11 @@ fn start_command_restarts_all_agents_after_a_reboot() {
     }
     let dead = sandbox.raptor(["members"]).run().status(1);
     dead.stderr_contains("run `raptor agent start` to start");
-    let plan = sandbox.raptor(["start", "--dry-run"]).success();
+    let plan = sandbox.raptor(["agent", "start", "--dry-run"]).success();
     assert_eq!(plan.stdout.lines().count(), 3, "{plan:?}");
-    sandbox.raptor(["start"]).success().stdout_contains("local-3");
+    sandbox.raptor(["agent", "start"]).success().stdout_contains("local-3");
     assert_eq!(identities(&sandbox.wait_for_alive(3)), before);
-    let again = sandbox.raptor(["start"]).success();
+    let again = sandbox.raptor(["agent", "start"]).success();
     again.stderr_contains("all agents are running");
 }
 

@@ -18,7 +18,8 @@ fn keys(value: &Value) -> BTreeSet<&str> {
 /// come later.
 fn mesh_with_two_links(sandbox: &Sandbox) -> Value {
     wait_until(CONVERGENCE_LIMIT, "links to both others", || {
-        let mesh = sandbox.raptor_at("local-1", ["mesh", "-o", "json"]).success().stdout_json();
+        let mesh =
+            sandbox.raptor_at("local-1", ["net", "links", "-o", "json"]).success().stdout_json();
         if mesh["links"][1].is_object() { Ok(mesh) } else { Err(mesh) }
     })
 }
@@ -57,7 +58,7 @@ fn mesh_command_shows_links_and_routes() {
         assert!(BTreeSet::from(expected).is_subset(&keys(route)), "{route}");
         assert_eq!(route["status"], "alive", "{route}");
     }
-    let shown = sandbox.raptor(["mesh", "--node", "local-2"]).success();
+    let shown = sandbox.raptor(["net", "links", "--node", "local-2"]).success();
     let heads: Vec<&str> =
         shown.stdout.lines().filter(|line| !line.starts_with("local-")).collect();
     // A link uses the address that responds first. A link over loopback reveals nothing about NAT.
@@ -65,10 +66,10 @@ fn mesh_command_shows_links_and_routes() {
     assert!(matches!(nat, Some("unknown" | "none")), "{shown:?}");
     assert_eq!(heads[2].split_whitespace().next(), Some("Link"), "{shown:?}");
     assert!(shown.stdout.starts_with("local-2 (fc"), "{shown:?}");
-    let wide = sandbox.raptor(["mesh", "-o", "wide"]).success();
+    let wide = sandbox.raptor(["net", "links", "-o", "wide"]).success();
     assert!(wide.stdout.contains("Packets") && wide.stdout.contains("Cost"), "{wide:?}");
     sandbox
-        .raptor(["mesh", "--node", "lokal-1"])
+        .raptor(["net", "links", "--node", "lokal-1"])
         .run()
         .status(1)
         .stderr_contains("error: no member \"lokal-1\"; did you mean \"local-1\"?\n");
@@ -79,14 +80,15 @@ fn mesh_command_shows_links_and_routes() {
 fn ping_prints_a_summary_and_fails_without_responses() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let run = sandbox.raptor(["ping", "local-1", "-n", "2", "-i", "20ms", "-t", "20s"]).success();
+    let run =
+        sandbox.raptor(["net", "ping", "local-1", "-n", "2", "-i", "20ms", "-t", "20s"]).success();
     assert!(run.stdout.contains("local-1: 2 of 2 answered, 0 % lost; "), "{run:?}");
-    let quiet = sandbox.raptor(["ping", "local-2", "-q", "-n", "1", "-t", "20s"]).success();
+    let quiet = sandbox.raptor(["net", "ping", "local-2", "-q", "-n", "1", "-t", "20s"]).success();
     assert_eq!(quiet.stdout.lines().count(), 1, "{quiet:?}");
     assert_eq!(quiet.stderr, "", "{quiet:?}");
 
     let mut endless =
-        sandbox.raptor(["ping", "local-2", "-n", "0", "-i", "50ms", "-t", "20s"]).start();
+        sandbox.raptor(["net", "ping", "local-2", "-n", "0", "-i", "50ms", "-t", "20s"]).start();
     endless.lines(3);
     endless.signal(Signal::INT);
     let run = endless.finish(std::time::Duration::from_secs(10)).status(130);
@@ -99,20 +101,20 @@ fn ping_prints_a_summary_and_fails_without_responses() {
     };
     let unknown = "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
                    hint: run `raptor members` to list the members\n";
-    assert_rejected(&["ping", "lokal-2"], 1, unknown);
-    assert_rejected(&["trace", "lokal-2"], 1, unknown);
+    assert_rejected(&["net", "ping", "lokal-2"], 1, unknown);
+    assert_rejected(&["net", "trace", "lokal-2"], 1, unknown);
     assert_rejected(
-        &["ping", "local-2", "-i", "1ms"],
+        &["net", "ping", "local-2", "-i", "1ms"],
         2,
         "invalid value '1ms' for '--interval <TIME>': expected at least 20ms",
     );
     assert_rejected(
-        &["ping", "local-2", "-t", "2m"],
+        &["net", "ping", "local-2", "-t", "2m"],
         2,
         "invalid value '2m' for '--timeout <TIME>': expected at most 1m",
     );
     assert_rejected(
-        &["trace", "local-2", "-m", "33"],
+        &["net", "trace", "local-2", "-m", "33"],
         2,
         "invalid value '33' for '--max-hops <N>': 33 is not in 1..=32",
     );
@@ -120,7 +122,7 @@ fn ping_prints_a_summary_and_fails_without_responses() {
     sandbox.agent("local-2", "supervise").unwrap().stop();
     let agent = sandbox.agent("local-2", "run").unwrap();
     agent.stop();
-    let words = ["ping", "local-2", "-n", "2", "-i", "20ms", "-t", "100ms", "-o", "json"];
+    let words = ["net", "ping", "local-2", "-n", "2", "-i", "20ms", "-t", "100ms", "-o", "json"];
     let lines = sandbox.raptor(words).run().status(1).stdout_json_lines();
     assert_eq!(lines[0]["rtt_ms"], Value::Null, "{lines:?}");
     assert_eq!(lines[2]["summary"]["received"], 0, "{lines:?}");

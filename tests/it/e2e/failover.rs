@@ -83,7 +83,7 @@ fn replicas_are_spread_and_a_lost_one_is_replaced_without_a_failed_request() {
 
     // When the member returns, the surplus task stops without a failed request.
     let load = Load::start(shop.port, 4);
-    shop.sandbox.raptor(["start"]).success();
+    shop.sandbox.raptor(["agent", "start"]).success();
     shop.sandbox.wait_for_alive(3);
     wait_for_ready(&shop, "web", 3, LIMIT);
     let report = load.stop();
@@ -127,7 +127,7 @@ volumes: {store: {}}
         let nodes = nodes(&shop, "store");
         if nodes.is_empty() { Ok(()) } else { Err(format!("{nodes:?}")) }
     });
-    shop.sandbox.raptor(["start"]).success();
+    shop.sandbox.raptor(["agent", "start"]).success();
     wait_for_ready(&shop, "store", 1, LIMIT);
     assert_eq!(nodes(&shop, "store"), BTreeSet::from([owner]));
     let count = ["service", "exec", "shop/store", "--", "sh", "-c", "wc -l <store/log"];

@@ -33,6 +33,6 @@ fn a_home_that_lost_its_list_of_clusters_finds_its_machines_again() {
     }
     fs::remove_file(&list).unwrap();
     sandbox.raptor(["spawn"]).run().status(1).stderr_contains("`raptor agent start`");
-    sandbox.raptor(["start"]).success();
+    sandbox.raptor(["agent", "start"]).success();
     assert_eq!(sandbox.wait_for_alive(3).len(), 3);
 }

@@ -85,9 +85,9 @@ fn hook_command_runs_the_hooks_of_an_event() {
         "bad": {"event": "after_slave", "command": "exit 4"},
     }});
     fs::write(sandbox.home().join("mutable_config.json"), hooks.to_string()).unwrap();
-    let run = sandbox.raptor(["hook", "after_mesh"]).stdin("{\"a\":1}").run();
+    let run = sandbox.raptor(["module", "hook", "after_mesh"]).stdin("{\"a\":1}").run();
     run.status(0).stdout_is("{\"a\":1}\necho: done\n");
-    let run = sandbox.raptor(["hook", "after_slave", "-o", "json"]).run().status(3);
+    let run = sandbox.raptor(["module", "hook", "after_slave", "-o", "json"]).run().status(3);
     let runs = run.stdout_json();
     assert_eq!(
         (text(&runs[0]["hook"]), text(&runs[0]["outcome"])),
@@ -98,6 +98,6 @@ fn hook_command_runs_the_hooks_of_an_event() {
         (text(&runs[1]["hook"]), text(&runs[1]["outcome"])),
         ("never".into(), "skipped".into())
     );
-    let run = sandbox.raptor(["hook", "after_mash"]).run().status(1);
+    let run = sandbox.raptor(["module", "hook", "after_mash"]).run().status(1);
     run.stderr_contains("no hook and no event named after_mash").stderr_contains("after_mesh");
 }

@@ -306,8 +306,7 @@ fn a_closed_pipe_is_no_error() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let raptor = env!("CARGO_BIN_EXE_raptor");
-    for words in
-        ["members", "completion bash", "config show", "exec -- seq 100000", "config schema"]
+    for words in ["members", "completion bash", "config get", "exec -- seq 100000", "config schema"]
     {
         // `dash` has no PIPESTATUS, so a separate file descriptor returns the status.
         let script = format!("{{ {raptor} {words}; echo $? >&3; }} 3>&2 | true");

@@ -47,16 +47,16 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
     let commit = create_repository(&repository_directory);
     let url = format!("file://{}", repository_directory.display());
     let installed = |at: Option<&str>| -> Value {
-        let words = ["install", "-o", "json"];
+        let words = ["module", "ls", "-o", "json"];
         let run = at.map_or_else(|| sandbox.raptor(words), |at| sandbox.raptor_at(at, words));
         run.success().stdout_json()
     };
 
     // Without a cluster the module is installed in the user's home.
     let directory = repository_directory.join("provisioning/greeter");
-    sandbox.raptor(["install"]).arg(&directory).success();
+    sandbox.raptor(["module", "install"]).arg(&directory).success();
     assert_eq!(installed(None)[0]["name"], "greeter");
-    sandbox.raptor(["install", "greeter", "--remove"]).success();
+    sandbox.raptor(["module", "rm", "greeter"]).success();
     assert_eq!(installed(None), json!([]));
 
     sandbox.spawn(3);
@@ -67,7 +67,7 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
     };
     sandbox.kill_machine("local-3");
     // The pinned version is that of the tag, not the newer one of the branch.
-    sandbox.raptor(["install", &format!("{url}@one")]).success().stderr_contains(&commit);
+    sandbox.raptor(["module", "install", &format!("{url}@one")]).success().stderr_contains(&commit);
     assert_eq!(installed(None)[0]["revision"], json!(commit));
     for member in ["local-1", "local-2"] {
         sandbox.wait_for_value(member, path, &json!(commit));
@@ -83,17 +83,17 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
     let refused = sandbox.raptor_at("local-3", set).run().status(1);
     refused.stderr_contains("provision.variables.greeter.greeting: expected a string, found 3");
 
-    sandbox.raptor(["install", &url]).success();
+    sandbox.raptor(["module", "install", &url]).success();
     let newest = git(&repository_directory, &["rev-parse", "main"]);
     for member in ["local-2", "local-3"] {
         sandbox.wait_for_value(member, path, &json!(newest));
     }
     assert_eq!(effective("local-3"), json!("second"));
-    sandbox.raptor_at("local-2", ["install", "greeter", "--remove"]).success();
+    sandbox.raptor_at("local-2", ["module", "rm", "greeter"]).success();
     for member in ["local-1", "local-3"] {
         sandbox.wait_for_value(member, path, &Value::Null);
     }
-    sandbox.raptor(["install", "greeter", "--remove"]).run().status(1).stderr_contains("no module");
+    sandbox.raptor(["module", "rm", "greeter"]).run().status(1).stderr_contains("no module");
 }
 
 #[test]
@@ -102,14 +102,14 @@ fn invalid_module_is_not_installed() {
     let sandbox = Sandbox::new();
     let directory = sandbox.path().join("greeter");
     write_module(&directory, &MANIFEST.replace("greet.sh", "missing.sh"));
-    let install = || sandbox.raptor(["install"]).arg(&directory).run();
+    let install = || sandbox.raptor(["module", "install"]).arg(&directory).run();
     install().status(1).stderr_contains("the module has no file \"missing.sh\"");
     write_module(&directory, MANIFEST);
     fs::write(directory.join("large"), vec![0; 600 * 1024]).unwrap();
     install().status(1).stderr_contains("the limit is 500 files of 524288 bytes");
     fs::remove_file(directory.join("module.toml")).unwrap();
     install().status(1).stderr_contains("there is no module in");
-    let nowhere = ["install", "file:///nowhere/at/all"];
+    let nowhere = ["module", "install", "file:///nowhere/at/all"];
     sandbox.raptor(nowhere).run().status(1).stderr_contains("git, file:///nowhere/at/all: ");
     assert!(!sandbox.home().join("mutable_config.json").exists());
 }

@@ -44,7 +44,7 @@ impl Side<'_> {
     }
 
     fn document(&self) -> Value {
-        self.ask(&["config", "show", "--layer", "document"]).success().stdout_json()
+        self.ask(&["config", "get", "--layer", "document"]).success().stdout_json()
     }
 
     /// Waits until this member has `expected` at `server_types.NAME.modules`; `null` means that

@@ -1,4 +1,4 @@
-//! Tests `raptor forward` and `raptor proxy`, which use the mesh without a network interface.
+//! Tests `raptor net forward` and `raptor net proxy`, which need no network interface.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -48,7 +48,7 @@ fn port_forward_carries_all_data_and_closes_each_direction_separately() {
     let specs: Vec<String> =
         services.iter().map(|service| format!("0:local-2:{}", service.port)).collect();
     let own = format!("0:local-1:{}", services[0].port);
-    let words = ["forward", &specs[0], &specs[1], &own];
+    let words = ["net", "forward", &specs[0], &specs[1], &own];
     let (mut running, listeners) = start_listening(&sandbox, &words, 3);
     let line = running.lines(1).pop().unwrap();
     assert_eq!(line, format!("{} -> local-2:{}", listeners[0], services[0].port));
@@ -86,7 +86,8 @@ fn unread_port_forward_blocks_its_sender_but_no_other_connection() {
     let stuck = Service::that_never_reads();
     let echo = Service::after_the_end("");
     let specs = [stuck.port, echo.port].map(|port| format!("0:local-2:{port}"));
-    let (running, listeners) = start_listening(&sandbox, &["forward", &specs[0], &specs[1]], 2);
+    let (running, listeners) =
+        start_listening(&sandbox, &["net", "forward", &specs[0], &specs[1]], 2);
     let piece = vec![7u8; 1 << 20];
     let held: Vec<TcpStream> = (0..12)
         .map(|_| {
@@ -141,7 +142,7 @@ fn failed_port_forward_reports_the_reason() {
         assert_eq!((run.stderr.as_str(), run.stdout.as_str()), (expected, ""), "{words:?}");
     };
     assert_rejected(
-        &["forward", "0:lokal-2:80"],
+        &["net", "forward", "0:lokal-2:80"],
         1,
         "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
          hint: run `raptor members` to list the members\n",
@@ -150,7 +151,7 @@ fn failed_port_forward_reports_the_reason() {
     let busy = holder.local_addr().unwrap();
     let spec = format!("{}:local-2:80", busy.port());
     assert_rejected(
-        &["forward", "0:local-1:80", &spec],
+        &["net", "forward", "0:local-1:80", &spec],
         1,
         &format!(
             "error: port {busy} is in use\n  hint: choose another port, or 0 for any free port\n"
@@ -158,24 +159,24 @@ fn failed_port_forward_reports_the_reason() {
     );
     drop(holder);
     assert_rejected(
-        &["forward", "192.0.2.1:0:local-2:80"],
+        &["net", "forward", "192.0.2.1:0:local-2:80"],
         1,
         "error: this computer has no address 192.0.2.1\n",
     );
-    let run = sandbox.raptor(["forward", "80:local-2"]).run().status(2);
+    let run = sandbox.raptor(["net", "forward", "80:local-2"]).run().status(2);
     run.stderr_contains(
         "invalid value '80:local-2' for '<[LOCAL:]PORT:NODE:PORT>...': expected \
          [LOCAL:]PORT:NODE:PORT, as in 8080:web-1:80",
     );
     sandbox
-        .raptor(["forward", "8080:local-2:80", "--dry-run"])
+        .raptor(["net", "forward", "8080:local-2:80", "--dry-run"])
         .success()
         .stdout_is("127.0.0.1:8080 -> local-2:80\n");
 
     for name in ["local-1", "local-2"] {
         let port = closed_port();
         let (running, listeners) =
-            start_listening(&sandbox, &["forward", &format!("0:{name}:{port}")], 1);
+            start_listening(&sandbox, &["net", "forward", &format!("0:{name}:{port}")], 1);
         let outcome = connect(listeners[0]).read_to_end(&mut Vec::new());
         assert_eq!(outcome.unwrap_err().kind(), ErrorKind::ConnectionReset, "{name}");
         assert_eq!(
@@ -198,7 +199,7 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
     let sandbox = Sandbox::new();
     let members = sandbox.spawn(2);
     let service = Service::http("hello through the mesh");
-    let (running, listeners) = start_listening(&sandbox, &["proxy", "0"], 1);
+    let (running, listeners) = start_listening(&sandbox, &["net", "proxy", "0"], 1);
     let curl = |proxy: &SocketAddr, options: &[&str], host: &str, port: u16| -> Run {
         sandbox
             .program("curl")
@@ -241,7 +242,7 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
 
     let login = sandbox.path().join("login");
     fs::write(&login, "ann:long secret\n").unwrap();
-    let words = ["proxy", "0", "--direct", "--login-file", login.to_str().unwrap()];
+    let words = ["net", "proxy", "0", "--direct", "--login-file", login.to_str().unwrap()];
     let (_running, listeners) = start_listening(&sandbox, &words, 1);
     let known = ["--proxy-user", "ann:long secret"];
     for host in ["127.0.0.1", "local-2.raptor"] {
@@ -251,7 +252,7 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
         curl(&listeners[0], &["--proxy-user", "ann:guess"], host, service.port).status(97);
         curl(&listeners[0], &[], host, service.port).status(97);
     }
-    sandbox.raptor(["proxy", "*:0"]).run().status(2).stderr_contains(
+    sandbox.raptor(["net", "proxy", "*:0"]).run().status(2).stderr_contains(
         "error: a proxy at [::]:0 would open the mesh to anyone who can reach this computer\n  \
          hint: require a password with --login-file FILE, or omit the address\n",
     );
@@ -264,7 +265,7 @@ fn port_forward_works_again_after_the_agent_restarts() {
     sandbox.spawn(2);
     let service = Service::after_the_end("");
     let spec = format!("0:local-2:{}", service.port);
-    let (_running, listeners) = start_listening(&sandbox, &["forward", &spec], 1);
+    let (_running, listeners) = start_listening(&sandbox, &["net", "forward", &spec], 1);
     assert_eq!(exchange(listeners[0], b"before"), b"before");
     let agent = sandbox.agent("local-2", "run").unwrap();
     agent.signal(rustix::process::Signal::KILL);

@@ -95,7 +95,7 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
         assert_eq!(files_with(&sandbox, needle), Vec::<String>::new());
     }
     for words in [
-        &["config", "show"][..],
+        &["config", "get"][..],
         &["config", "export"],
         &["config", "log", "--all"],
         &["status"],

@@ -37,7 +37,7 @@ fn setting_of_a_member_runs_nothing_here_until_the_owner_has_seen_that_value() {
     sandbox.raptor(["status"]).success();
     let digest = refused.stderr.split("config trust ").nth(1).unwrap().split('`').next().unwrap();
     sandbox.raptor(["config", "trust", digest]).success();
-    sandbox.raptor(["hook", "after_slave"]).success();
+    sandbox.raptor(["module", "hook", "after_slave"]).success();
     assert!(mark("first").exists());
 
     plant("second");

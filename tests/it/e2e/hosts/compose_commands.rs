@@ -58,7 +58,7 @@ fn first_migration_runs_before_its_service_and_the_usual_commands_work() {
     run.status(7).stdout_is("b\n").stderr_contains("deploying what web needs");
     raptor("deploy").success();
     raptor("logs").success().stdout_contains("web.1  tables").stdout_contains("db listens");
-    assert!(!raptor("service logs web").success().stdout.contains("db listens"));
+    assert!(!raptor("logs web").success().stdout.contains("db listens"));
     let exec = raptor("service exec -T -u 1234 -w /data -e A=b web sh -c");
     exec.arg("echo $(id -u) $PWD $A").success().stdout_is("1234 /data b\n");
     raptor("cp other.env web:/data").success();

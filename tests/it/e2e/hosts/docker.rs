@@ -288,13 +288,16 @@ fn stopped_containers_are_not_replaced_and_can_be_started_again() {
         let is_announced = status.contains("docker-2 was shut down or is restarting\n");
         if is_announced { Ok(()) } else { Err(status) }
     });
-    let planned = sandbox.raptor(["start", "--dry-run"]).success();
+    let planned = sandbox.raptor(["agent", "start", "--dry-run"]).success();
     planned.stdout_contains("start docker-2 on docker\n");
-    sandbox.raptor(["start"]).success().stderr_contains("docker-2 on docker: starting it\n");
+    sandbox
+        .raptor(["agent", "start"])
+        .success()
+        .stderr_contains("docker-2 on docker: starting it\n");
     sandbox.wait_for_alive(2);
     // `start` also works when no member is reachable.
     docker(&["stop", &machines[0], &machines[1]]);
-    sandbox.raptor(["start"]).limit(WORK_LIMIT).success();
+    sandbox.raptor(["agent", "start"]).limit(WORK_LIMIT).success();
     sandbox.wait_for_alive(2);
     assert_eq!(containers(&cluster).len(), 2);
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();

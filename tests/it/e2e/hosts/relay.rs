@@ -38,7 +38,7 @@ fn a_member_without_udp_is_linked_through_ssh() {
     office.copy(&site.key.secret, "/root/key");
     office.sh(&format!(
         "chown root /root/key; chmod 600 /root/key; \
-         setsid raptor relay -i /root/key {destination} </dev/null >/tmp/relay.log 2>&1 &"
+         setsid raptor net relay -i /root/key {destination} </dev/null >/tmp/relay.log 2>&1 &"
     ));
     status("alive");
     let large = "head -c 2000000 /dev/zero | sha256sum";
@@ -48,7 +48,7 @@ fn a_member_without_udp_is_linked_through_ssh() {
 
     // The network allows UDP again, so no relay is needed.
     office.nft("delete table inet office\n");
-    office.sh("pkill -f 'raptor relay'");
+    office.sh("pkill -f 'raptor net relay'");
     status("alive");
     assert_sound(&[&web, &office]);
 }

@@ -242,7 +242,7 @@ fn vagrant_errors_are_reported_and_leave_no_machine() {
     failed()
         .stderr_contains("could not boot it: it stopped while booting")
         .stderr_contains(setting);
-    let check = ["spawn", "--compute-type", "vagrant", "--check-available"];
+    let check = ["compute", "check", "vagrant"];
     let run = sandbox.raptor(check).env("DOCKER_HOST", "unix:///nowhere").run().status(1);
     run.stderr_contains("could not find a usable provider")
         .stderr_contains("start the Docker engine");

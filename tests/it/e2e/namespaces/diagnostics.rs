@@ -55,7 +55,7 @@ impl Members {
         wait_until(CONVERGENCE_LIMIT, "a path from the first to the last", || {
             let run = members.raptor_at(0, &["members"]).run();
             let alive = run.stdout.matches(" alive ").count();
-            let last = members.raptor_at(0, &["ping", members.last(), "-n", "1"]).run();
+            let last = members.raptor_at(0, &["net", "ping", members.last(), "-n", "1"]).run();
             if alive == 4 && last.code() == 0 { Ok(()) } else { Err(format!("{run:?} {last:?}")) }
         });
         members
@@ -88,7 +88,7 @@ fn trace_mesh_and_forward_work_across_four_members_in_a_row() {
 fn check_trace_and_ping(members: &Members) {
     let last = members.last();
     let [_, second, third, _] = members.names.as_slice() else { panic!("{:?}", members.names) };
-    let trace = members.raptor_at(0, &["trace", last, "-o", "json"]).success().stdout_json();
+    let trace = members.raptor_at(0, &["net", "trace", last, "-o", "json"]).success().stdout_json();
     assert_eq!(names(&trace), [second, third, last], "{trace}");
     for (hop, number) in trace.as_array().unwrap().iter().zip(1..) {
         assert_eq!(hop["hop"], number, "{trace}");
@@ -97,10 +97,12 @@ fn check_trace_and_ping(members: &Members) {
         assert!(hop["rtts_ms"][0].as_f64().unwrap() > 0.0, "{trace}");
         assert!(text(&hop["address"]).starts_with("fc"), "{trace}");
     }
-    let back =
-        members.raptor_at(3, &["trace", "ann", "-n", "1", "-o", "json"]).success().stdout_json();
+    let back = members
+        .raptor_at(3, &["net", "trace", "ann", "-n", "1", "-o", "json"])
+        .success()
+        .stdout_json();
     assert_eq!(names(&back), [third, second, "ann"], "{back}");
-    let short = members.raptor_at(0, &["trace", last, "-m", "2", "-n", "1"]).run().status(1);
+    let short = members.raptor_at(0, &["net", "trace", last, "-m", "2", "-n", "1"]).run().status(1);
     let rows: Vec<&str> = short.stdout.lines().collect();
     assert_eq!(rows.len(), 3, "{short:?}");
     assert!(rows[0].starts_with("Hop  Node  "), "{short:?}");
@@ -109,7 +111,7 @@ fn check_trace_and_ping(members: &Members) {
         "{short:?}"
     );
 
-    let ping = ["ping", last, "-n", "3", "-i", "20ms", "-t", "20s", "-o", "json"];
+    let ping = ["net", "ping", last, "-n", "3", "-i", "20ms", "-t", "20s", "-o", "json"];
     let lines = members.raptor_at(0, &ping).success().stdout_json_lines();
     assert_eq!(lines.len(), 4, "{lines:?}");
     for (line, sequence) in lines[..3].iter().zip(1..) {
@@ -119,7 +121,7 @@ fn check_trace_and_ping(members: &Members) {
     let summary = &lines[3]["summary"];
     assert_eq!(summary["received"], 3, "{summary}");
     assert_eq!(summary["loss"], 0.0, "{summary}");
-    let text = members.raptor_at(0, &["ping", last, "-n", "1", "-t", "20s"]).success();
+    let text = members.raptor_at(0, &["net", "ping", last, "-n", "1", "-t", "20s"]).success();
     let first = text.stdout.lines().next().unwrap();
     assert!(
         first.starts_with(&format!("{last} (fc")) && first.ends_with(" ms over 3 links"),
@@ -129,7 +131,7 @@ fn check_trace_and_ping(members: &Members) {
 
 fn check_routes_and_links(members: &Members) {
     let [_, second, third, last] = members.names.as_slice() else { panic!("{:?}", members.names) };
-    let mesh = members.raptor_at(0, &["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = members.raptor_at(0, &["net", "links", "-o", "json"]).success().stdout_json();
     assert_eq!(mesh["node"], "ann");
     let routes = mesh["routes"].as_array().unwrap();
     let mut paths: Vec<_> = routes
@@ -145,7 +147,10 @@ fn check_routes_and_links(members: &Members) {
             (last.clone(), json!(second), json!(3)),
         ]
     );
-    let far = members.raptor_at(0, &["mesh", "--node", last, "-o", "json"]).success().stdout_json();
+    let far = members
+        .raptor_at(0, &["net", "links", "--node", last, "-o", "json"])
+        .success()
+        .stdout_json();
     assert_eq!(far["node"], json!(last));
     let links: Vec<String> =
         far["links"].as_array().unwrap().iter().map(|link| text(&link["node"])).collect();
@@ -160,7 +165,7 @@ fn check_port_forwarding(members: &Members) {
     let mut service = members.row.places[3].enter(sandbox, "perl").args(perl).start();
     let port = service.lines(1).pop().unwrap();
     let mut forward =
-        members.raptor_at(0, &["forward", &format!("0:{}:{port}", members.last())]).start();
+        members.raptor_at(0, &["net", "forward", &format!("0:{}:{port}", members.last())]).start();
     let line = forward.lines(1).pop().unwrap();
     let mut stream = TcpStream::connect(line.split_once(" -> ").unwrap().0).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -175,22 +180,22 @@ fn check_port_forwarding(members: &Members) {
 fn check_broken_path_is_reported(members: &Members) {
     members.row.cut(&members.sandbox, 2);
     let last = members.last();
-    let ping = members.raptor_at(0, &["ping", last, "-n", "2", "-i", "20ms", "-t", "200ms"]);
+    let ping = members.raptor_at(0, &["net", "ping", last, "-n", "2", "-i", "20ms", "-t", "200ms"]);
     let run: Run = ping.run().status(1);
     assert!(run.stdout.ends_with(&format!("{last}: 0 of 2 answered, 100 % lost\n")), "{run:?}");
     wait_until(CONVERGENCE_LIMIT, "no path to the last", || {
-        let run = members.raptor_at(0, &["trace", last]).run().status(1);
+        let run = members.raptor_at(0, &["net", "trace", last]).run().status(1);
         if run.stdout.contains(&format!("there is no path to {last}")) {
             Ok(())
         } else {
             Err(format!("{run:?}"))
         }
     });
-    let mesh = members.raptor_at(0, &["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = members.raptor_at(0, &["net", "links", "-o", "json"]).success().stdout_json();
     let mut routes = mesh["routes"].as_array().unwrap().iter();
     let route = routes.find(|route| route["node"] == last).unwrap();
     assert_eq!(route["hops"], Value::Null, "{mesh}");
     assert!(text(&route["reason"]).starts_with("no path: "), "{mesh}");
-    let asked = members.raptor_at(0, &["mesh", "--node", last]).run().status(1);
+    let asked = members.raptor_at(0, &["net", "links", "--node", last]).run().status(1);
     asked.stderr_contains(&format!("error: {last} cannot be reached: "));
 }

@@ -94,7 +94,7 @@ fn cluster_can_use_yggdrasil_as_its_only_network() {
             let count = members.iter().filter(is_alive_on_yggdrasil).count();
             if count == 2 { Ok(()) } else { Err(format!("{run:?}")) }
         });
-        let mesh = raptor_at(home, &["mesh", "-o", "json"]).success().stdout_json();
+        let mesh = raptor_at(home, &["net", "links", "-o", "json"]).success().stdout_json();
         let endpoint = text(&mesh["links"][0]["endpoint"]);
         assert!(endpoint.starts_with("[2") || endpoint.starts_with("[3"), "{mesh}");
         let devices = pair.left.enter(&sandbox, "ip").args(["-o", "link"]).success();

@@ -44,7 +44,7 @@ fn config() -> Value {
 }
 
 fn mesh(sandbox: &Sandbox, member: &Member) -> Value {
-    member.raptor(sandbox).args(["mesh", "-o", "json"]).success().stdout_json()
+    member.raptor(sandbox).args(["net", "links", "-o", "json"]).success().stdout_json()
 }
 
 /// Waits until `member` reports this kind of NAT.
@@ -77,7 +77,7 @@ pub fn wait_for_link(sandbox: &Sandbox, member: &Member, name: &str, expected: &
 /// Waits until packets from `member` reach `name` over this number of links.
 pub fn wait_for_hops(sandbox: &Sandbox, member: &Member, name: &str, expected: u64) {
     wait_until(CONVERGENCE_LIMIT, &format!("{expected} links to {name}"), || {
-        let ping = ["ping", name, "-n", "1", "-o", "json"];
+        let ping = ["net", "ping", name, "-n", "1", "-o", "json"];
         let run = member.raptor(sandbox).args(ping).run();
         let line = run.stdout.lines().next().and_then(|line| line.parse::<Value>().ok());
         let has_hops = line.is_some_and(|line| line["hops"] == expected);

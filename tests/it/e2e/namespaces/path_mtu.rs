@@ -42,9 +42,9 @@ fn cluster(sandbox: &Sandbox, [a, b]: [Namespace; 2]) -> [Member; 2] {
     [a, b]
 }
 
-/// Returns a member's only link, as `raptor mesh` reports it.
+/// Returns a member's only link, as `raptor net links` reports it.
 fn link(sandbox: &Sandbox, member: &Member) -> Value {
-    let mesh = member.raptor(sandbox).args(["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = member.raptor(sandbox).args(["net", "links", "-o", "json"]).success().stdout_json();
     mesh["links"][0].clone()
 }
 

@@ -114,7 +114,7 @@ impl<'a> Cluster<'a> {
 
     fn wait_for_value(&self, index: usize, name: &str) {
         wait_until(CONVERGENCE_LIMIT, &format!("{name} on m{index}"), || {
-            let run = self.raptor_at(index, &["config", "show", "--layer", "document"]).success();
+            let run = self.raptor_at(index, &["config", "get", "--layer", "document"]).success();
             let found = run.stdout_json()["server_types"][name]["modules"].clone();
             if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
         });
@@ -183,8 +183,9 @@ fn members_with_restricted_link_modes_are_reached_through_others() {
         [(2, json!({"link_mode": "leaf", "parent": "m1"})), (3, json!({"link_mode": "outbound"}))];
     // All members are connected directly. The leaf joins through a member that is not its parent.
     let cluster = Cluster::with_mesh_settings(&sandbox, 4, &cables, &mesh_settings);
-    let mesh =
-        |index: usize| cluster.raptor_at(index, &["-o", "json", "mesh"]).success().stdout_json();
+    let mesh = |index: usize| {
+        cluster.raptor_at(index, &["-o", "json", "net", "links"]).success().stdout_json()
+    };
     let links = |index: usize| {
         let view = mesh(index);
         let links = view["links"].as_array().unwrap().iter();
@@ -206,7 +207,7 @@ fn members_with_restricted_link_modes_are_reached_through_others() {
     cluster.write_through(2, 3, "pinned");
     let view = mesh(2);
     assert_eq!((&view["link_mode"], &view["parent"]), (&json!("leaf"), &json!("m1")));
-    let shown = cluster.raptor_at(0, &["-o", "wide", "mesh"]).success().stdout;
+    let shown = cluster.raptor_at(0, &["-o", "wide", "net", "links"]).success().stdout;
     assert!(shown.contains("leaf: it only links to its parent; best path through m"), "{shown}");
     let set = cluster.raptor_at(0, &["config", "set", "mesh.link_mode", "\"outbound\""]).run();
     set.status(1).stderr_contains("mesh.link_mode is a per-machine setting");
@@ -234,7 +235,8 @@ fn traffic_avoids_a_link_that_drops_packets() {
     // The detour has kept all members alive, so wait for the link itself. Otherwise, the time for
     // the next detour would include reconnecting this link.
     wait_until(CONVERGENCE_LIMIT, "the link on the mended cable", || {
-        let mesh = cluster.raptor_at(middle, &["-o", "json", "mesh"]).success().stdout_json();
+        let mesh =
+            cluster.raptor_at(middle, &["-o", "json", "net", "links"]).success().stdout_json();
         let is_back = mesh["links"].as_array().unwrap().iter().any(|link| link["node"] == "m2");
         if is_back { Ok(()) } else { Err(mesh) }
     });

@@ -119,8 +119,7 @@ fn assert_only_ways_back_in_are_removed(sandbox: &Sandbox) {
     assert!(!machines.contains("2999-") && machines.contains("planted"), "{machines}");
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
-    let settings =
-        sandbox.raptor(["config", "show", "--layer", "document"]).success().stdout_json();
+    let settings = sandbox.raptor(["config", "get", "--layer", "document"]).success().stdout_json();
     assert_eq!(
         (&settings["user"], &settings["hooks"], &settings["backup"]),
         (&json!({"word": "second", "last": 1}), &Value::Null, &Value::Null)
