@@ -265,9 +265,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_line_is_read_or_refused(line in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = parse_message::<GatewayRequest>(&line);
-            let _ = parse_message::<GatewayResponse>(&line);
+        fn message_is_read_only_if_it_is_complete(why in any::<String>(), cut in any::<usize>()) {
+            let response = GatewayResponse::Refused { why };
+            let line = serde_json::to_vec(&GatewayMessage::new(&response)).unwrap();
+            prop_assert_eq!(parse_message::<GatewayResponse>(&line).unwrap(), response);
+            prop_assert!(parse_message::<GatewayResponse>(&line[..cut % line.len()]).is_err());
+            prop_assert!(parse_message::<GatewayRequest>(&line).is_err());
         }
 
         #[test]
