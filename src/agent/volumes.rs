@@ -12,7 +12,7 @@ mod holdings;
 pub(crate) mod local;
 mod memory_limit;
 pub(crate) mod moves;
-pub(crate) mod offsite;
+pub mod offsite;
 mod omissions;
 pub(crate) mod owner;
 pub(crate) mod project_restore;

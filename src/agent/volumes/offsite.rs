@@ -6,7 +6,7 @@
 
 mod catalog;
 mod directory;
-pub(crate) mod download;
+pub mod download;
 mod upload;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
+use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::deployed_app_records;
 use raptor_api::{ApiClient, WriteRequest, fields};
@@ -312,6 +313,13 @@ async fn recover_apps(
     options: &RestoreOptions,
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
+    // A target that has never got an upload has no catalog, which only matters if one is needed.
+    if replicated_volume_groups(document).is_empty()
+        && !have_own_files(&deployed_app_records(document))
+    {
+        return Ok(VolumeRecoveryReport::default());
+    }
+
     let targets = volume_targets(document).into_iter();
     let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
         if !replicated_volume_groups(document).is_empty() {

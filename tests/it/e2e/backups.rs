@@ -65,7 +65,7 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     assert!(!directory.exists());
     for _ in 0..3 {
         let made = sandbox.raptor(["backup", target, "--keep", "2"]).success();
-        made.stdout_contains(" bytes, verified\n");
+        made.stdout_contains(" bytes, configuration verified\n");
     }
     assert_eq!(archives(&directory).len(), 2, "--keep 2 must leave two backups");
     let content = fs::read(directory.join(&archives(&directory)[1])).unwrap();

@@ -47,7 +47,7 @@ fn backups_are_written_and_read_over_sftp() {
     sandbox.raptor(["config", "set", "ssh.identity_file", &key]).success();
     for _ in 0..3 {
         let made = sandbox.raptor(["backup", &target, "--keep", "2"]).success();
-        made.stdout_contains(" bytes, verified\n");
+        made.stdout_contains(" bytes, configuration verified\n");
     }
     let names = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{SnapshotList, VolumeRestore};
 use raptor_machines::config::ArtefactDirectory;
+use raptor_model::AppRecords;
 use raptor_model::snapshot::RepositoryReport;
 use serde_json::{Value, json};
 
@@ -118,6 +119,11 @@ impl CopierHandler for BackedUpRepository {
             _ => Err(AgentError::Bug("a restore cannot write to a backup target".to_owned())),
         }
     }
+}
+
+/// Returns whether `apps` need project files or images that only a cluster or its backup target has.
+pub fn have_own_files(apps: &AppRecords) -> bool {
+    !kept_manifest_digests(apps).is_empty() || !never_pulled_images(apps).is_empty()
 }
 
 /// Downloads the apps' project files, and the locally built images that no member has, from the
