@@ -236,7 +236,9 @@ pub(super) fn make_old(sandbox: &Sandbox, name: &str, paths: &[String]) {
 /// pruning it needs `--force`.
 pub(super) fn prune_as_old(sandbox: &Sandbox, times: &[String]) -> Invocation {
     if !times.is_empty() {
-        make_old(sandbox, "local-1", times);
+        // A member that seems to have joined before the founder would count as failed.
+        let founder = times_of(sandbox, "local-1").unwrap();
+        make_old(sandbox, "local-1", &[times, &founder].concat());
     }
 
     let prune = sandbox.raptor(["prune", "--yes"]);
