@@ -40,6 +40,9 @@ mod web;
 /// Parses the arguments, runs the command, and returns its exit code. Errors are printed only here.
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().collect();
+    if let Some(arguments) = Arguments::of_helper_process(&words) {
+        return commands::run(arguments).unwrap_or_else(|error| report_error(&error, false)).into();
+    }
     let is_empty = |name: &str| std::env::var_os(name).is_some_and(|value| value.is_empty());
 
     // The help layout copies every global option into every command. That takes time, so it is only

@@ -1,9 +1,11 @@
 //! The top-level definition of the command line. clap turns the doc comments into help texts.
 
+use std::ffi::OsString;
+
 use clap::{Parser, Subcommand};
 
 use crate::cli::commands;
-use crate::cli::commands::agent::AgentCommand;
+use crate::cli::commands::agent::{AgentCommand, HelperProcessCommand};
 use crate::cli::global_options::GlobalArguments;
 
 /// Turn Linux machines into a self-healing cluster that runs Docker Compose files
@@ -104,6 +106,28 @@ pub enum Command {
 
     #[command(hide = true)]
     ConnectStream(commands::ssh::ConnectStreamArguments),
+}
+
+/// The part of the command line that follows `raptor agent task`.
+#[derive(Debug, Parser)]
+struct HelperArguments {
+    #[command(flatten)]
+    global: GlobalArguments,
+    #[command(subcommand)]
+    command: HelperProcessCommand,
+}
+
+impl Arguments {
+    /// Parses `words` if they start one of the agent's helper processes. Such a process may run as
+    /// long as a task, and the parser of all commands would leave megabytes on its heap.
+    pub(crate) fn of_helper_process(words: &[OsString]) -> Option<Self> {
+        if words.get(1..3)? != ["agent", "task"] {
+            return None;
+        }
+        let HelperArguments { global, command } =
+            HelperArguments::try_parse_from(&words[2..]).ok()?;
+        Some(Self { global, command: Command::Agent(AgentCommand::Task(command)) })
+    }
 }
 
 #[cfg(test)]
