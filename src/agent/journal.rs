@@ -172,8 +172,8 @@ impl JournalHandle {
         });
     }
 
-    /// Writes `event` in the background, with a new random id. Long texts are cut. A failure goes
-    /// to the log.
+    /// Writes `event` in the background, with a random id if its id is empty. Long texts are cut. A
+    /// failure goes to the log.
     pub(crate) fn record_event(&self, mut event: NewEvent) {
         let optional_texts = event.operator.iter_mut().chain(&mut event.error);
         for text in [&mut event.subject, &mut event.text].into_iter().chain(optional_texts) {
@@ -181,8 +181,11 @@ impl JournalHandle {
         }
 
         self.in_background(move |this| async move {
-            let id = random_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
-            this.append(NewEvent { id, ..event }).await.map(drop)
+            if event.id.is_empty() {
+                event.id =
+                    random_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            }
+            this.append(event).await.map(drop)
         });
     }
 

@@ -5,6 +5,7 @@
 
 mod bans;
 mod commands;
+mod conflicts;
 mod contacts;
 mod diagnostics;
 mod document;

@@ -55,6 +55,9 @@ pub struct AppIntent {
     /// When the app was first deployed. An app that reuses the name after `service rm` has a new
     /// time.
     pub created_at: Option<Timestamp>,
+    /// When a user last deployed, scaled, stopped, started, restarted or moved something of the app.
+    /// The document writes this field itself, and compares it with the time of a concurrent removal.
+    pub commanded_at: Option<Timestamp>,
     /// The specifications of all stored revisions, including old revisions that are kept for a
     /// rollback.
     pub revisions: BTreeMap<Revision, StoredSpec>,

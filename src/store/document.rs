@@ -17,6 +17,7 @@ mod changed_paths;
 mod clock;
 mod history;
 mod ipv4_addresses;
+mod later_command;
 mod merged_tree;
 mod records;
 mod stamp;
@@ -53,6 +54,7 @@ pub(crate) use clock::CLOCK_LEAD_MAX;
 pub use clock::{Hlc, agreed_time};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
 pub use ipv4_addresses::Ipv4Assignments;
+pub use later_command::{HiddenCommand, WriteOrigin};
 pub use records::{MalformedRecordError, Records};
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
@@ -99,6 +101,8 @@ pub struct ReceiveResult {
     /// The members that wrote a batch without knowing one of their own earlier batches. Either
     /// their disk was reset to an older state, or two machines use the same key.
     pub reverted: BTreeSet<NodeId>,
+    /// The commands that earlier writes have hidden. Pass each to [`Document::reinstate`].
+    pub hidden: Vec<HiddenCommand>,
 }
 
 /// The effects of the batches that [`Document::commit`] has confirmed as saved.
@@ -266,6 +270,19 @@ impl Document {
         note: &str,
         changes: &[FieldChange],
     ) -> Result<Option<Batch>, DocumentError> {
+        let time = Hlc::next(now, self.newest).timestamp();
+        let command_times = later_command::command_time_changes(changes, time);
+        self.write_batch(key, now, note, &[changes, &command_times].concat())
+    }
+
+    /// Like [`Self::write`], but does not record the time of a command.
+    fn write_batch(
+        &mut self,
+        key: &SecretKey,
+        now: Timestamp,
+        note: &str,
+        changes: &[FieldChange],
+    ) -> Result<Option<Batch>, DocumentError> {
         let author = key.node_id();
         if !self.is_admitted(author) {
             return Err(DocumentError::NotAdmitted { author });
@@ -307,7 +324,7 @@ impl Document {
 
         let mut outcome = CommitResult::default();
         if records_history && author != self.me {
-            outcome.lost = history::find_lost_updates(&self.merged, batch, author, self.me);
+            outcome.lost = history::find_lost_updates(&self.merged, batch, self.me);
         }
 
         let recorder = if records_history {
@@ -356,6 +373,7 @@ impl Document {
         received.refused = forged;
         new.extend(self.unadmitted.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
+        let hidden = new.iter().flat_map(|batch| self.commands_hidden_by(batch)).collect();
 
         // A batch can admit the author of another batch, and they arrive in any order. Repeat until
         // no more batches are accepted.
@@ -378,6 +396,8 @@ impl Document {
                 received.refused.push(DocumentError::StrangersFull);
             }
         }
+
+        received.hidden = self.still_hidden(hidden);
         received
     }
 

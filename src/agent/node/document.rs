@@ -8,15 +8,13 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
-use raptor_model::{
-    FieldChange, FieldPath, Json, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
-};
-use raptor_store::document::{Batch, CONFIG_SECTION, LostUpdate, agreed_time};
+use raptor_model::{FieldChange, Json, NodeId, Problem, Reason, Subject, Timestamp};
+use raptor_store::document::{Batch, CONFIG_SECTION, ReceiveResult, agreed_time};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
 use serde_json::json;
 
-use crate::cluster::document::{DocumentMembers, DocumentView};
+use crate::cluster::document::DocumentView;
 use crate::cluster::handle::ReplySender;
 use crate::node::storage::{StorageError, StorageResult};
 use crate::node::view::affects_secret_readers;
@@ -37,12 +35,6 @@ const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 const EXPORT_DELAY: Duration = Duration::from_millis(200);
 
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// The maximum number of warnings about the document that `raptor status` shows.
-const NOTICES_MAX: usize = 20;
-
-/// How long `raptor status` shows a warning about the document.
-const NOTICE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The callback that runs on the event loop when a write is on disk or has failed.
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
@@ -177,16 +169,30 @@ impl Core {
 
         let now = self.document_clock();
         let received = self.parts.document.receive(batches, now);
-        for error in received.refused {
+        for error in &received.refused {
             tracing::warn!(node = %source.short(), %error, "an update was rejected");
         }
         self.report_reverted(&received.reverted);
 
-        let ahead = received.ahead;
-        let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
+        let ReceiveResult { mut batches, hidden, ahead, .. } = received;
+        for command in &hidden {
+            let result = self.parts.document.reinstate(&self.parts.key, now, command, &mut batches);
+            if let Err(error) = result {
+                tracing::error!(app = command.app, %error, "a later command could not be applied");
+            }
+        }
+
+        // The source lacks what this member has just written.
+        let source = if hidden.is_empty() { Some(source) } else { None };
+        let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
+            if outcome.is_ok() {
+                for command in &hidden {
+                    core.report_lost_command(&command.app, &command.hidden_by, &command.command);
+                }
+            }
             let _ = reply.send(outcome.map(|()| ahead));
         };
-        self.store(received.batches, Some(source), Box::new(done));
+        self.store(batches, source, Box::new(done));
     }
 
     /// Calls `done` once all staged writes are on disk.
@@ -425,46 +431,6 @@ impl Core {
             }
             Err(error) => tracing::error!(%error, "no new session keys"),
         }
-    }
-
-    fn report_lost(&mut self, lost: &[LostUpdate]) {
-        let config = FieldPath::root().join(CONFIG_SECTION);
-        for lost in lost {
-            // Only lost settings are reported. Members correct their own records themselves.
-            let Some(path) = lost.path.relative_to(&config) else { continue };
-            let value = lost.value.as_ref().map_or("its removal", |value| value.as_str());
-            let text = format!(
-                "{path}: {value} of {} was replaced at {} by a change on {}, which did not know of it: {:?}",
-                lost.written_at,
-                lost.replaced_at,
-                self.name_of(lost.by),
-                lost.note
-            );
-            tracing::warn!("{text}");
-            self.notice(Reason::ChangeOverwritten, Subject::new(SubjectKind::Setting, path), text);
-        }
-    }
-
-    /// Returns the warnings about the document from the last day.
-    pub(crate) fn recent_document_warnings(&self) -> impl Iterator<Item = Problem> {
-        let now = wall_clock();
-        let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_LIFETIME);
-        recent.map(|(_, problem)| problem.clone())
-    }
-
-    fn notice(&mut self, reason: Reason, subject: Subject, message: String) {
-        if self.notices.len() >= NOTICES_MAX {
-            self.notices.pop_front();
-        }
-        let remedy = "check that this is what you intended; the warning expires after a day";
-        let problem = Problem::new(reason, [subject], message, remedy).into_warning();
-        self.notices.push_back((wall_clock(), problem));
-    }
-
-    fn name_of(&self, node: NodeId) -> String {
-        let DocumentMembers { members, evicted, .. } = self.document_members();
-        let admission = members.get(&node).or_else(|| evicted.get(&node));
-        admission.map_or_else(|| node.short(), |admission| admission.name.to_string())
     }
 
     pub(crate) fn export_settings_soon(&mut self) {

@@ -221,15 +221,17 @@ impl Core {
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         let features = &self.parts.features;
         let mut problems: Vec<Problem> = self.committed.backups.problems().collect();
-        let has_volumes =
-            || self.committed.apps.iter().any(|(app, it)| !volume_groups(app, it).is_empty());
-        problems.extend(self.committed.backups.undecided_targets().filter(|_| has_volumes()));
+        let mut apps = self.committed.apps.iter();
+        if apps.any(|(app, record)| !volume_groups(app, record).is_empty()) {
+            problems.extend(self.committed.backups.undecided_targets());
+        }
         problems.extend(self.member_problems());
         problems.extend(self.isolation_problem());
 
         problems.extend(self.machine_problems());
         problems.extend(self.local_problems());
         problems.extend(self.old_volume_problems());
+        problems.extend(self.undone_command_warnings());
         problems.extend(self.restore_problem());
         problems.extend(self.mute_warning());
         problems.extend(self.ipv4_problem());

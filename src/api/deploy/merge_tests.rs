@@ -2,11 +2,11 @@
 //! merges.
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
-use raptor_model::volume_history::DataOrigin;
+use raptor_model::volume_history::{DataOrigin, PendingDeletion};
 use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
-use raptor_store::document::{Document, Records};
+use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use serde_json::json;
 
 use super::*;
@@ -75,7 +75,8 @@ fn writes(
             let text = version.to_string();
             if secrets.get(name) != Some(&text) {
                 let id = format!("{version:016x}");
-                let value = json!({"values": {id: {"set_at": now, "sealed": text}}});
+                let value =
+                    json!({"owner": {"app": APP}, "values": {id: {"set_at": now, "sealed": text}}});
                 changes.push(FieldChange::Set {
                     path: format!("secrets.{name}").parse().unwrap(),
                     value,
@@ -146,12 +147,14 @@ struct Partition {
     sides: Vec<(SecretKey, Document)>,
     seconds: u64,
     log: Vec<Executed>,
+    lost: Vec<LostUpdate>,
 }
 
 impl Partition {
     /// Creates a partition whose two sides both know the effects of `commands`.
     fn after(commands: &[Command]) -> Self {
-        let mut partition = Self { sides: testing::cluster(2), seconds: 1, log: Vec::new() };
+        let mut partition =
+            Self { sides: testing::cluster(4), seconds: 1, log: Vec::new(), lost: Vec::new() };
         for command in commands {
             partition.run(0, *command);
         }
@@ -193,11 +196,29 @@ impl Partition {
         self.log.push(Executed { side, command, after: self.record(side) });
     }
 
+    /// Gives the member `to` all batches of `from`, as an agent does. Returns the hidden commands.
+    fn receive(&mut self, from: usize, to: usize) -> Vec<HiddenCommand> {
+        self.seconds += 1;
+        let now = at(self.seconds);
+        let batches = self.sides[from].1.saved_batches().cloned().collect();
+        let (key, document) = &mut self.sides[to];
+
+        let mut received = document.receive(batches, now);
+        for hidden in &received.hidden {
+            document.reinstate(key, now, hidden, &mut received.batches).unwrap();
+        }
+        self.lost.extend(document.commit(&received.batches).lost);
+        received.hidden
+    }
+
     /// Merges both documents, checks the rules of a merge, and returns the app.
     fn heal(&mut self) -> AppRecord {
         let before = [self.record(0), self.record(1)];
-        let [(_, left), (_, right)] = &mut self.sides[..] else { unreachable!() };
-        testing::meet(left, right);
+        self.receive(0, 1);
+        self.receive(1, 0);
+        self.receive(0, 1);
+        let [(_, left), (_, right), ..] = &mut self.sides[..] else { unreachable!() };
+        assert_eq!(left.digest(), right.digest());
         assert_eq!(all_app_records(&left.value()), *Records::read(left).apps);
         let stored = left.value()[APPS_SECTION][APP].clone();
         let merged = self.record(0);
@@ -222,16 +243,18 @@ impl Partition {
         let last =
             |is_meant: fn(Command) -> bool| self.log.iter().rfind(|run| is_meant(run.command));
 
-        if let Some(removal) = last(|command| command == Remove) {
+        if last(|command| command == Remove).is_some() {
+            let winner =
+                last(|command| !matches!(command, Recover | Move | Accept | Fail)).unwrap();
             let expected = AppRecord {
                 ownership: DataOwnership {
                     data: merged.ownership.data.clone(),
                     volumes: merged.ownership.volumes.clone(),
-                    ..before[removal.side].ownership.clone()
+                    ..before[winner.side].ownership.clone()
                 },
-                ..before[removal.side].clone()
+                ..before[winner.side].clone()
             };
-            assert_eq!(*merged, expected, "a removal beats all changes of the other side");
+            assert_eq!(*merged, expected, "the side of the last command decides");
             return;
         }
 
@@ -330,9 +353,72 @@ fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
             partition.run(0, later);
 
             let merged = partition.heal();
-            assert_eq!(merged.is_removed(), [earlier, later].contains(&Remove));
+            let changes_only_data = matches!(later, Recover | Move);
+            let is_removed = later == Remove || (earlier == Remove && changes_only_data);
+            assert_eq!(merged.is_removed(), is_removed, "{earlier:?}, then {later:?}");
             assert!(merged.ownership.volumes.contains_key(VOLUME));
         }
+    }
+}
+
+#[test]
+fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
+    // The removal also ends the history of this volume, because no revision has become ready.
+    let mut partition = Partition::after(&[Command::Deploy(0)]);
+    let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
+    partition.write(0, &[history.set_owner(VOLUME, key(1).node_id()).unwrap()]);
+    partition.heal();
+
+    let record = partition.record(1);
+    let history = HistoryChangeBuilder { app: APP, record: &record };
+    let pending =
+        PendingDeletion { name: VOLUME.to_owned(), node: key(1).node_id(), is_container: true };
+    let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
+    let mut removal = removal_changes(APP, &apps, &[], at(5));
+    removal.push(history.set_pending_deletions(&[pending]));
+    partition.write(1, &removal);
+    assert!(partition.record(1).ownership.volumes.is_empty());
+
+    partition.run(0, Command::Deploy(1));
+    let expected = partition.sides[0].1.value();
+    let hidden = partition.receive(1, 0);
+    assert_eq!(hidden[0].hidden_by.author, key(2).node_id());
+    assert!(partition.receive(0, 1).is_empty());
+    assert_eq!(partition.sides[1].1.value(), expected);
+}
+
+#[test]
+fn app_that_is_reinstated_late_does_not_undo_an_even_later_deploy() {
+    let mut partition = Partition::after(&FIVE_REVISIONS);
+    partition.run(1, Remove);
+    partition.receive(1, 3);
+    partition.run(0, Command::Deploy(5));
+    partition.receive(0, 2);
+
+    partition.receive(1, 0);
+    partition.run(0, Command::Deploy(6));
+    let expected = partition.record(0);
+    partition.receive(3, 2);
+
+    partition.receive(2, 0);
+    assert!(partition.receive(0, 2).is_empty());
+    assert_eq!(partition.record(2), expected);
+}
+
+#[test]
+fn removal_reports_only_a_deploy_that_it_did_not_know_of() {
+    for is_known in [true, false] {
+        let mut partition = Partition::after(&FIVE_REVISIONS);
+        partition.run(0, Command::Deploy(5));
+        if is_known {
+            partition.heal();
+        }
+        partition.run(1, Stop);
+        partition.run(1, Remove);
+        partition.heal();
+
+        let is_lost = |lost: &LostUpdate| lost.path.to_string() == "apps.shop.desired";
+        assert_eq!(partition.lost.iter().any(is_lost), !is_known);
     }
 }
 
@@ -371,8 +457,6 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
 
 #[test]
 fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
-    use raptor_model::volume_history::PendingDeletion;
-
     use crate::volume_history::DeletedVolume;
 
     let mut partition = Partition::after(&[Command::Deploy(1), Accept, Remove]);

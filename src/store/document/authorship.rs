@@ -18,12 +18,12 @@ use crate::document::{Document, Hlc, MEMBERS_SECTION};
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
-    "apps * standbys|grantors|outgoing_grantors|snapshot_holders",
+    "apps * standbys|grantors|outgoing_grantors|snapshot_holders|commanded_at",
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4|has_engine",
     "machines * claim|driver_scope|answered_at|renewed_at|warned_at|guests",
-    "certificates|backups|retired|revoked_ssh_keys",
+    "certificates|backups|retired|revoked_ssh_keys|undone_commands",
     "cluster|version",
 ];
 

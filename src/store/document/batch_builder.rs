@@ -190,7 +190,7 @@ impl BatchBuilder {
     fn birth_for(&self, keys: &[String]) -> Hlc {
         if let Some(app) = enclosing_app(keys) {
             // The birth of an app is the time of its last removal, or zero. Two members that create
-            // the same app therefore agree on its birth, and the next removal beats all their
+            // the same app therefore agree on its birth, and the next removal hides all their
             // changes.
             let section = self.working_copy.below.get(APPS_SECTION).map(|section| section.birth);
             let record = self.working_copy.find(app).map(WorkingCopy::youngest);
@@ -273,7 +273,13 @@ impl BatchBuilder {
         for key in &path {
             here = here.below.entry(key.clone()).or_default();
         }
-        let saw = here.newest();
+        // The coordinator writes to an app all the time. Only `desired` tells whether the removal of
+        // an app knew of its last deploy.
+        let is_app = matches!(&path[..], [section, _] if section == APPS_SECTION);
+        let saw = match here.below.get("desired") {
+            Some(desired) if is_app => desired.newest(),
+            _ => here.newest(),
+        };
         *here = WorkingCopy { own: value.clone(), birth, newest: saw, below: BTreeMap::new() };
 
         let replaced = self.changes.range(path.clone()..);

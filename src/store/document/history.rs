@@ -10,6 +10,7 @@ use raptor_model::{FieldChange, FieldPath, Json, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::document::batch::Batch;
+use crate::document::later_command::WriteOrigin;
 use crate::document::merged_tree::{LwwTimestamp, MergedTree, TreeNode};
 
 /// The maximum size of a value that the history records, in bytes.
@@ -113,14 +114,10 @@ pub struct LostUpdate {
     pub path: FieldPath,
     /// The value that was lost, or `None` if this member had deleted the path.
     pub value: Option<Json>,
-    /// When this member made its write.
-    pub written_at: Timestamp,
-    /// The member that overwrote the value.
-    pub by: NodeId,
-    /// When the other member made its write.
-    pub replaced_at: Timestamp,
-    /// The note of the other member's write.
-    pub note: String,
+    /// This member's write.
+    pub write: WriteOrigin,
+    /// The write that has replaced the value.
+    pub replaced_by: WriteOrigin,
 }
 
 /// Builds the history entry of a batch, from the document's values before and after the batch is
@@ -180,14 +177,9 @@ fn recorded_value(merged: &MergedTree, keys: &[String]) -> RecordedValue {
     }
 }
 
-/// Returns the recent writes of `me` that `batch` will overwrite although its author `by` did not
-/// know of them.
-pub(super) fn find_lost_updates(
-    merged: &MergedTree,
-    batch: &Batch,
-    by: NodeId,
-    me: NodeId,
-) -> Vec<LostUpdate> {
+/// Returns the recent writes of `me` that `batch` will overwrite although its author did not know
+/// of them.
+pub(super) fn find_lost_updates(merged: &MergedTree, batch: &Batch, me: NodeId) -> Vec<LostUpdate> {
     let mut lost = Vec::new();
     let replaced_at = batch.time().timestamp();
     batch.for_each_change(|path, _, change| {
@@ -212,17 +204,12 @@ pub(super) fn find_lost_updates(
                 && !is_known
                 && !is_same
                 && lost.len() < CHANGES_MAX
+                && let Some(write) = WriteOrigin::of(old_batch)
+                && let Some(replaced_by) = WriteOrigin::of(batch)
             {
                 let path = FieldPath::from_keys(node_path.iter().cloned()).unwrap_or_default();
                 let value = old.value.map(Json::from_checked);
-                lost.push(LostUpdate {
-                    path,
-                    value,
-                    written_at,
-                    by,
-                    replaced_at,
-                    note: batch.note().to_owned(),
-                });
+                lost.push(LostUpdate { path, value, write, replaced_by });
             }
         };
 

@@ -324,9 +324,12 @@ fn who_lost_a_write_is_notified() {
     let received = a.receive(b.saved_batches().cloned().collect(), at(40));
     let lost = a.commit(&received.batches).lost;
     assert_eq!(lost.len(), 1);
-    assert_eq!((lost[0].path.to_string().as_str(), lost[0].by), ("config.scale", key_b.node_id()));
+    assert_eq!(
+        (lost[0].path.to_string().as_str(), lost[0].replaced_by.author),
+        ("config.scale", key_b.node_id())
+    );
     assert_eq!(lost[0].value.as_ref().unwrap().as_str(), "10");
-    assert_eq!((lost[0].written_at, lost[0].replaced_at), (at(20), at(30)));
+    assert_eq!((lost[0].write.at, lost[0].replaced_by.at), (at(20), at(30)));
     // A write that knows what it replaces causes no lost update.
     meet(&mut a, &mut b);
     write_at(&mut a, &key_a, 50, &[set("config.scale", 11)]);

@@ -161,7 +161,7 @@ fn follows_removal(world: &World, command: &Command, app: App) -> bool {
             && other.has_succeeded()
     };
 
-    // A removal on the other side of a partition also beats later deploys.
+    // In a partition, the member that took the command may not have known of a later deploy.
     let was_split = world.faults.iter().any(|injected| injected.fault.may_split_cluster());
     let earlier =
         world.commands.iter().rev().filter(|other| other.time.start <= command.time.start);

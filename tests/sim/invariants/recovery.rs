@@ -334,9 +334,7 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
             earlier.pop();
         }
         let Some(last) = earlier.pop() else { continue };
-        let is_contested = earlier.iter().any(|other| {
-            other.time.end > last.time.start || other.operation == Operation::Remove(app)
-        });
+        let is_contested = earlier.iter().any(|other| other.time.end > last.time.start);
         if is_contested || !last.has_succeeded() || !members.contains(&last.machine) {
             continue;
         }
@@ -347,7 +345,8 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
         let servers = world.servers(app);
         let has_won = match &last.operation {
             Operation::Deploy { version, .. } => {
-                servers.iter().all(|server| version_of(&server.spec) == version)
+                !document["apps"][app.name()].is_null()
+                    && servers.iter().all(|server| version_of(&server.spec) == version)
             }
             Operation::Scale { replicas: wanted, .. } => replicas == *wanted || replicas == 0,
             Operation::Start(_) => replicas > 0,
