@@ -203,7 +203,7 @@ mod tests {
         document["secrets"] = json!({ "cluster-ssh": value });
         let later = now.after(REPLACE_AFTER);
         assert!(renewal_change_if_due(&document, later).unwrap().is_none());
-        document["secrets"]["cluster-ssh"]["exposed"] =
+        document["secrets"]["cluster-ssh"]["values"][&id]["exposed"] =
             json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
         let created = renewal_change_if_due(&document, later).unwrap();
         let Some(FieldChange::Set { path, .. }) = created else { panic!("none is made") };
@@ -226,13 +226,9 @@ mod tests {
         assert!(!is_renewal_due(Some(&known), later), "nobody knows it");
         let reason = "evicted".to_owned();
         let exposure = SecretExposure { name: "m".parse().unwrap(), value: id, reason, at: now };
-        let mut known_by_an_earlier_build = known.clone();
-        known_by_an_earlier_build.exposed.insert(key(2).node_id(), exposure.clone());
         let value = known.values.values_mut().next().unwrap();
         value.exposed.insert(key(2).node_id(), exposure);
-        for known in [&known, &known_by_an_earlier_build] {
-            assert!(!is_renewal_due(Some(known), now) && is_renewal_due(Some(known), later));
-        }
+        assert!(!is_renewal_due(Some(&known), now) && is_renewal_due(Some(&known), later));
         known.values.clear();
         assert!(is_renewal_due(Some(&known), now), "there is none");
     }

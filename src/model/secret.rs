@@ -53,11 +53,6 @@ pub struct SecretRecord {
     /// concurrently.
     #[serde(default, deserialize_with = "skip_remnants")]
     pub values: BTreeMap<String, EncryptedValue>,
-    /// The members that know a value although they may no longer read the secret. This is the
-    /// format of earlier versions, which records only one value for each member.
-    /// [`EncryptedValue::exposed`] is the current format.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub exposed: BTreeMap<NodeId, SecretExposure>,
     /// A stolen member that knows the current value. The document does not store this field:
     /// [`mark_stolen`] sets it.
     #[serde(skip)]
@@ -295,9 +290,8 @@ impl SecretRecord {
     /// Returns the former recipients that know the current value. If there are any, the secret
     /// should be rotated.
     pub fn current_value_exposures(&self) -> BTreeMap<NodeId, &SecretExposure> {
-        let Some((current, value)) = self.current() else { return BTreeMap::new() };
-        let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);
-        earlier.chain(&value.exposed).map(|(node, exposure)| (*node, exposure)).collect()
+        let Some((_, value)) = self.current() else { return BTreeMap::new() };
+        value.exposed.iter().map(|(node, exposure)| (*node, exposure)).collect()
     }
 }
 

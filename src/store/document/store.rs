@@ -83,12 +83,6 @@ pub enum DocumentStoreError {
         /// The format version in the file's header.
         version: u32,
     },
-    /// The directory was written by a version of raptor from before the first release.
-    #[error("{directory} contains a document of an older format, which this build cannot read")]
-    Older {
-        /// The document's directory.
-        directory: PathBuf,
-    },
     /// A file's header has the id of another cluster.
     #[error("{path} belongs to another cluster")]
     OtherCluster {
@@ -115,10 +109,6 @@ impl DocumentStore {
         genesis: &Genesis,
         me: NodeId,
     ) -> Result<OpenedStore, DocumentStoreError> {
-        if directory.join("genesis.json").exists() {
-            return Err(DocumentStoreError::Older { directory: directory.to_owned() });
-        }
-
         create_directory(directory)?;
         let cluster = genesis.cluster_id();
         let found = read_and_repair(directory, cluster)?;
