@@ -166,6 +166,7 @@ routes! {
     GET    "/v1/blobs/{kind}/{digest}"        GetBlob => Bytes, UNLIMITED;
     PUT    "/v1/blobs/{kind}/{digest}"        PutBlob => (), UNLIMITED;
     GET    "/v1/project-files"                ListProjectFiles => BTreeSet<String>, QUICK;
+    GET    "/v1/project-files/{manifest}"     HasSecondCopy => bool, QUICK;
 
     GET    "/v1/mesh"                         GetMesh => MeshView, SLOW;
     POST   "/v1/echo"                         EchoRequest => EchoReport, SLOW;
@@ -382,6 +383,14 @@ pub struct GetDocumentEntry {
 /// stores.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
+
+/// Asks whether the project files of a revision would survive the loss of the receiving member. The
+/// response is also `true` if no other member could keep them.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HasSecondCopy {
+    /// The SHA-256 of the revision's manifest.
+    pub manifest: String,
+}
 
 /// Requests the authors of the document's current values, together with the receiving member's
 /// history of changes.

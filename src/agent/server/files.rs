@@ -2,24 +2,31 @@
 
 use std::collections::BTreeSet;
 use std::io::SeekFrom;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use raptor_api::blobs::{GetBlob, PutBlob};
 use raptor_api::compression::{compressed_body, decompressed};
 use raptor_api::error::format_error_chain;
-use raptor_api::request::{ListImages, ListProjectFiles};
+use raptor_api::request::{HasSecondCopy, ListImages, ListProjectFiles};
 use raptor_api::transport::file_body;
 use raptor_api::{AgentError, ExportImage, FindImages, PrefetchImage};
 use raptor_machines::config::ArtefactError;
+use raptor_model::Status;
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::io::AsyncSeekExt as _;
 
+use crate::blobs::project_fetcher::PackList;
 use crate::server::access::{may_download, may_have_image};
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
+
+/// How long another member may take to list its project files.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -29,6 +36,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             let names = agent.project_files().file_sizes().into_keys();
             Ok(names.filter(|name| !name.starts_with('.')).collect::<BTreeSet<String>>())
         })
+        .json(|agent, HasSecondCopy { manifest }| has_second_copy(agent, manifest))
         .json(|agent, ListImages| async move { agent.images().list().await })
         .json(|agent, FindImages { mut images }| async move {
             images.retain(|image| may_have_image(&agent, image));
@@ -53,6 +61,36 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, bring| {
             run_detached(async move { agent.images().load_from_member(&bring).await })
         })
+}
+
+async fn has_second_copy(agent: AgentContext, manifest: String) -> Result<bool, AgentError> {
+    // Without the manifest, this member is not the one that has the only copy.
+    let Some(list) = PackList::read(agent.project_files(), &manifest).await else {
+        return Ok(true);
+    };
+
+    let mut others = agent.cluster().members().await?;
+    others.retain(|member| {
+        member.id != agent.cluster().me()
+            && member.status == Status::Alive
+            && !member.role.is_worker()
+    });
+    let mut listings: FuturesUnordered<_> = others
+        .iter()
+        .map(|member| agent.api().call_with_timeout(LISTING_TIMEOUT, member.id, &ListProjectFiles))
+        .collect();
+
+    let mut has_keeper = false;
+    while let Some(listing) = listings.next().await {
+        match listing {
+            Ok(files) if list.packs.keys().chain([&manifest]).all(|file| files.contains(file)) => {
+                return Ok(true);
+            }
+            Err(AgentError::Forbidden(_)) => {}
+            _ => has_keeper = true,
+        }
+    }
+    Ok(!has_keeper)
 }
 
 /// Runs `work` in its own tokio task, so that it finishes even if the caller disconnects.

@@ -12,6 +12,7 @@ mod readiness;
 mod routes;
 mod runtime_plugins;
 mod sealing;
+mod second_copy;
 mod stopping;
 mod theft;
 mod unreachable;
