@@ -33,6 +33,7 @@ pub mod jobs;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
+mod migration;
 pub mod notify;
 pub mod one_off;
 pub mod problems;

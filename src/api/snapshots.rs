@@ -295,6 +295,7 @@ pub struct VolumeRecoveryResult {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestLease {
     /// Identifies the app and the owner to which the lease applies.
+    #[serde(flatten, with = "crate::migration")]
     pub repository: RepositoryId,
     /// The lease that the request is about.
     pub lease: Lease,
