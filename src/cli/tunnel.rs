@@ -100,7 +100,7 @@ impl LocalListener {
 /// Returns the ids of root and of the user who runs this command, even through `sudo`.
 fn own_users() -> Arc<[u32]> {
     let user = geteuid();
-    let sudo_user = std::env::var("SUDO_UID").ok().filter(|_| user.is_root());
+    let sudo_user = if user.is_root() { std::env::var("SUDO_UID").ok() } else { None };
     let sudo_user = sudo_user.and_then(|id| id.parse().ok());
     [0, user.as_raw()].into_iter().chain(sudo_user).collect()
 }

@@ -91,7 +91,8 @@ fn translate_traefik(labels: &Labels) -> Option<Translation> {
         // A router that names no service uses the container's only service.
         let service = match left.get(&key("service")) {
             Some(name) => Some(name.trim_end_matches("@docker").to_ascii_lowercase()),
-            None => ports.keys().next().filter(|_| ports.len() == 1).cloned(),
+            None if ports.len() == 1 => ports.keys().next().cloned(),
+            None => None,
         };
         let mut port = UNKNOWN_PORT;
         if let Some((service, number)) = service.and_then(|name| ports.get_key_value(&name)) {

@@ -81,12 +81,7 @@ impl Core {
     pub(super) fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
         let now = self.now();
         let me = self.me();
-        let mut statuses = self.member_statuses();
-        // After a restart, a dead member that joined recently would otherwise count as still
-        // booting, which delays its replacement by the startup timeout.
-        for (node, (status, _)) in &mut statuses {
-            *status = self.status_of(*node).unwrap_or(*status);
-        }
+        let statuses = self.member_statuses();
 
         let mut members = BTreeMap::new();
         for (node, admission) in &self.committed.admissions.members {

@@ -285,10 +285,15 @@ impl Core {
 
     /// Returns whether this member knew `node` when its agent started, or joined after `node` did.
     fn has_run_before(&self, node: NodeId) -> bool {
-        let added_at = |node| self.document_members().members.get(&node).map(|it| it.added_at);
-        let is_older = added_at(node).zip(added_at(self.me())).is_some_and(|(its, own)| its < own);
-        self.members_at_start.contains(&node)
-            || (is_older && may_run_unseen(node, Status::Booting, &self.committed.machines))
+        if self.members_at_start.contains(&node) {
+            return true;
+        }
+
+        let members = &self.document_members().members;
+        let Some(other) = members.get(&node) else { return false };
+        let Some(own) = members.get(&self.me()) else { return false };
+        other.added_at < own.added_at
+            && may_run_unseen(node, Status::Booting, &self.committed.machines)
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {

@@ -122,8 +122,8 @@ impl Core {
     /// count as suspect.
     pub(crate) fn member_statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
         let mut statuses = self.parts.gossip.statuses();
-        for node in &self.awaited_restarts {
-            statuses.entry(*node).and_modify(|(status, _)| *status = Status::Suspect);
+        for (node, (status, _)) in &mut statuses {
+            *status = self.status_of(*node).unwrap_or(*status);
         }
         statuses
     }

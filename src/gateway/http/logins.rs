@@ -102,8 +102,11 @@ pub(super) async fn check_access(
         .iter()
         .try_for_each(|options| admission::check_access(options, client, headers));
     let needs_password = restrictions.iter().any(|options| options.basic_auth.is_some());
+    if !needs_password {
+        return verdict;
+    }
     // A browser sends its first request without a login.
-    let Some(login) = headers.get(AUTHORIZATION).filter(|_| needs_password) else { return verdict };
+    let Some(login) = headers.get(AUTHORIZATION) else { return verdict };
 
     // Any other login ends the exemption, because a proxy may use one connection for many visitors.
     let previous = lock(&accepted.0).take();

@@ -95,9 +95,10 @@ impl Controller for ImageKeeper {
 
     async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
         // A machine that accepts no tasks serves no images either.
-        let Some(wanted) = input.as_ref().filter(|_| self.accept.tasks) else {
+        if !self.accept.tasks {
             return Ok(Requeue::OnChange);
-        };
+        }
+        let Some(wanted) = input else { return Ok(Requeue::OnChange) };
 
         let mut failures = BTreeMap::new();
         for (image, _) in wanted.iter().filter(|(_, need)| **need == Need::Required) {

@@ -218,7 +218,7 @@ fn is_port_or_range(text: &str) -> bool {
     // nftables reads a number with a leading zero as octal.
     let port = |digits: &str| {
         let is_decimal = digits.starts_with(|first| matches!(first, '1'..='9'));
-        digits.parse::<u16>().ok().filter(|_| is_decimal)
+        if is_decimal { digits.parse::<u16>().ok() } else { None }
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     matches!((port(first), port(last)), (Some(first), Some(last)) if first <= last)
