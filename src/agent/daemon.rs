@@ -502,11 +502,9 @@ impl StartedAgent {
 
 /// Records why the machine is out of the cluster, so that its agent does not start again.
 fn record_exclusion(home: &Home, reason: StopReason) -> AgentFailure {
-    let saved = initialise::load_key_and_machine_file(home).and_then(|(_, mut file)| {
+    let saved = initialise::update_machine_file(home, |file| {
         file.evicted |= reason == StopReason::Evicted;
         file.copied |= reason == StopReason::Copied;
-        initialise::save_machine_file(home, &file)?;
-        Ok(file)
     });
     match saved {
         Ok(file) => cluster_of(&file).err().unwrap_or(AgentFailure::NoCluster),

@@ -139,6 +139,21 @@ pub fn save_machine_file(home: &Home, file: &MachineFile) -> Result<(), HomeErro
     Ok(write_atomic(&home.machine_file(), &text)?)
 }
 
+/// Applies `change` to the machine's `agent.json`, and returns the new content.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or written.
+pub fn update_machine_file(
+    home: &Home,
+    change: impl FnOnce(&mut MachineFile),
+) -> Result<MachineFile, HomeError> {
+    let (_, mut file) = load_key_and_machine_file(home)?;
+    change(&mut file);
+    save_machine_file(home, &file)?;
+    Ok(file)
+}
+
 fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
     let path = home.machine_file();
     if !path.exists() {

@@ -5,6 +5,7 @@
 //! in a running upgrade, and `stores` in the catalog of a backup target.
 
 mod app;
+mod revision;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +19,7 @@ use crate::snapshot::Snapshot;
 use crate::time::Timestamp;
 
 pub(crate) use app::{convert_app_fields, volume_histories};
+pub use revision::{ListedFile, ListedFiles, RemovedKey};
 
 /// The first protocol whose agents can work with a converted document.
 pub const CONVERTED_PROTOCOL: u32 = 2;
@@ -49,8 +51,11 @@ impl OldFormat {
 
     /// Converts a whole document to the current format.
     pub fn convert(self, document: &mut Value) {
-        for secret in records(document, "secrets").filter(|secret| secret.get("owner").is_none()) {
-            secret["owner"] = json!(self.secret_owner(secret["note"].as_str().unwrap_or_default()));
+        for secret in records(document, "secrets") {
+            if secret.get("owner").is_none() {
+                let note = secret["note"].as_str().unwrap_or_default();
+                secret["owner"] = json!(self.secret_owner(note));
+            }
         }
         for machine in records(document, "machines") {
             rename(machine, "lease", "claim");
@@ -82,6 +87,9 @@ impl OldFormat {
     }
 }
 
+/// The fields of an app that only a document of an [`OldFormat`] stores.
+pub const OLD_APP_FIELDS: [&str; 2] = ["last_good", "volumes"];
+
 /// Converts the content of `mutable_config.json`, or the settings in the document.
 pub fn convert_settings(settings: &mut Value) {
     if let Some(fleet) = settings.get_mut("fleet") {
@@ -91,8 +99,10 @@ pub fn convert_settings(settings: &mut Value) {
 
 /// Completes the snapshots of a catalog that recorded only when they arrived.
 pub fn convert_snapshots(snapshots: &mut [Snapshot]) {
-    for snapshot in snapshots.iter_mut().filter(|it| it.taken_at == Timestamp::default()) {
-        snapshot.taken_at = snapshot.at;
+    for snapshot in snapshots {
+        if snapshot.taken_at == Timestamp::default() {
+            snapshot.taken_at = snapshot.at;
+        }
     }
 }
 

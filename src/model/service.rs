@@ -21,6 +21,7 @@ use crate::hash_key::HashKey;
 use crate::json::Json;
 use crate::label::Selector;
 use crate::member::MemberAttributes;
+use crate::migration::{ListedFiles, RemovedKey};
 use crate::name::Name;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
@@ -143,6 +144,8 @@ pub struct ServiceSpec {
 
     /// The memory that a member must have free for each task, in bytes.
     pub reserved_memory_bytes: u64,
+    /// Ignored. Stored revisions may have this key.
+    pub reserved_cpu_millis: RemovedKey,
 }
 
 /// The mechanism that runs the tasks of a service.
@@ -842,6 +845,10 @@ pub struct VolumeSpec {
     pub driver_options: BTreeMap<String, String>,
     /// The labels that the volume gets when it is created.
     pub labels: BTreeMap<String, String>,
+    /// Ignored. Stored revisions may have this key.
+    pub initial_files: RemovedKey,
+    /// Ignored. Stored revisions may have this key.
+    pub owner: RemovedKey,
 }
 
 impl VolumeSpec {
@@ -968,6 +975,9 @@ pub enum MountSource {
         #[serde(default, skip_serializing_if = "is_default")]
         mode: u32,
     },
+    /// Project files in a stored revision that has no manifest. No deploy writes this source.
+    #[serde(untagged)]
+    Listed(ListedFiles),
 }
 
 /// A secret of the cluster that is mounted into a task as a file.
@@ -1020,7 +1030,9 @@ impl Mount {
                         .iter()
                         .any(|prefix| path.starts_with(prefix))
                 }
-                MountSource::Inline { .. } | MountSource::Tmpfs { .. } => false,
+                MountSource::Inline { .. } | MountSource::Tmpfs { .. } | MountSource::Listed(_) => {
+                    false
+                }
             }
     }
 }

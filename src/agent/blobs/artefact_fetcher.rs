@@ -9,6 +9,7 @@ use raptor_api::blobs::BlobKind;
 use raptor_api::error::format_error_chain;
 use raptor_machines::binary;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
+use raptor_model::migration::ListedFile;
 use raptor_planner::upgrade::BinaryFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 use crate::blobs::fetch::{Blob, Blobs};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
+use crate::tasks::migration::listed_files;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -40,8 +42,15 @@ pub(crate) struct ArtefactFetcher {
 fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> {
     let document = &view.document;
     let is_worker = document.workers.contains_key(&view.me);
-    let mut required =
-        if is_worker { BTreeMap::new() } else { document.artefacts.as_deref()?.clone() };
+    let mut required = BTreeMap::new();
+    if !is_worker {
+        required.clone_from(document.artefacts.as_deref()?);
+        for ListedFile { sha256, size_bytes, .. } in listed_files(&document.apps) {
+            let artefact =
+                Artefact { sha256: sha256.clone(), bytes: *size_bytes, ..Artefact::default() };
+            required.insert(format!("file {sha256}"), artefact);
+        }
+    }
 
     let Some(upgrade) = &document.upgrade else { return Some(required) };
     for (architecture, BinaryFile { sha256, bytes }) in &upgrade.binaries {

@@ -190,6 +190,12 @@ impl DocumentView {
         true
     }
 
+    /// Returns whether the artefact with this `sha256` is a binary of the current upgrade.
+    pub(crate) fn is_upgrade_binary(&self, sha256: &str) -> bool {
+        let mut binaries = self.upgrade.iter().flat_map(|upgrade| upgrade.binaries.values());
+        binaries.any(|binary| binary.sha256 == sha256)
+    }
+
     fn update_backups(&mut self, document: &Document) {
         self.recovery_keys = document.recovery_keys();
 

@@ -4,14 +4,15 @@
 //! without its data. The conversion therefore waits until all full members have been upgraded.
 //! Until then, apps are read through the conversion, and cannot be changed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
-use raptor_machines::initialise::{load_key_and_machine_file, save_machine_file};
+use raptor_machines::initialise::update_machine_file;
 use raptor_machines::machine_file::MACHINE_FILE_VERSION;
-use raptor_model::migration::{CONVERTED_PROTOCOL, OldFormat};
-use raptor_model::{FieldChange, Name};
+use raptor_model::migration::{CONVERTED_PROTOCOL, OLD_APP_FIELDS, OldFormat};
+use raptor_model::{FieldChange, FieldPath, Name};
 use raptor_store::document::{APPS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION};
 
 use crate::node::Core;
@@ -20,8 +21,9 @@ const NOTE: &str = "convert the records of an earlier version";
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-fn is_in(change: &FieldChange, sections: &[&str]) -> bool {
-    change.path().keys().first().is_some_and(|section| sections.contains(&section.as_str()))
+fn concerns_apps(change: &FieldChange) -> bool {
+    let section = change.path().keys().first().map(String::as_str);
+    matches!(section, Some(APPS_SECTION | VOLUME_HISTORIES_SECTION))
 }
 
 impl Core {
@@ -29,13 +31,28 @@ impl Core {
         OldFormat::of_member_state(self.parts.file.version)
     }
 
+    fn has_old_apps(&self) -> bool {
+        self.staged.apps.keys().any(|app| {
+            let record = FieldPath::root().join(APPS_SECTION).join(app);
+            OLD_APP_FIELDS
+                .iter()
+                .any(|field| self.parts.document.json(&record.join(*field)).is_some())
+        })
+    }
+
     /// Fails if `changes` concern apps while the document has an earlier format.
     pub(super) fn check_is_converted(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
-        let is_held = |change| is_in(change, &[APPS_SECTION, VOLUME_HISTORIES_SECTION]);
-        if self.old_format().is_none() || !changes.iter().any(is_held) {
+        if !changes.iter().any(concerns_apps) {
             return Ok(());
         }
-        let name = self.member_without(CONVERTED_PROTOCOL).map_or("a member", Name::as_str);
+
+        // A member that has joined during the upgrade can tell the format only from the document.
+        let lagging = self.member_without(CONVERTED_PROTOCOL);
+        let is_old = self.old_format().is_some() || (lagging.is_some() && self.has_old_apps());
+        if !is_old {
+            return Ok(());
+        }
+        let name = lagging.map_or("a member", Name::as_str);
         Err(AgentError::Conflict(format!(
             "apps cannot be changed until {name} runs this version of raptor; finish the upgrade, or run `raptor prune` for a member that will not return"
         )))
@@ -52,16 +69,17 @@ impl Core {
             return;
         }
 
-        let mut changes = format.changes(&self.parts.document.value());
         if self.member_without(CONVERTED_PROTOCOL).is_some() {
             // Old agents ignore the owners of secrets, and new agents need them to start tasks.
-            changes.retain(|change| is_in(change, &[SECRETS_SECTION]));
+            let sections = BTreeSet::from([SECRETS_SECTION.to_owned()]);
+            let changes = format.changes(&self.parts.document.text_of(Some(&sections)).to_value());
             if !changes.is_empty() {
                 self.write_correction(NOTE, &changes);
             }
             return;
         }
 
+        let changes = format.changes(&self.parts.document.value());
         let old_version = std::mem::replace(&mut self.parts.file.version, MACHINE_FILE_VERSION);
         let done = move |core: &mut Self, written: Result<(), AgentError>| {
             let saved = written.map_err(|error| error.to_string());
@@ -74,11 +92,8 @@ impl Core {
     }
 
     fn save_format_version(&self) -> Result<(), String> {
-        let home = &self.parts.home;
-        let saved = load_key_and_machine_file(home).and_then(|(_, mut file)| {
-            file.version = MACHINE_FILE_VERSION;
-            save_machine_file(home, &file)
-        });
-        saved.map_err(|error| format_error_chain(&error))
+        let saved =
+            update_machine_file(&self.parts.home, |file| file.version = MACHINE_FILE_VERSION);
+        saved.map(drop).map_err(|error| format_error_chain(&error))
     }
 }

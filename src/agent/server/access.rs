@@ -198,11 +198,7 @@ pub(super) async fn may_download(agent: &AgentContext, kind: BlobKind, digest: &
     let Some(grant) = document.grants.get(&worker) else { return false };
 
     match kind {
-        BlobKind::Artefact => {
-            let mut binaries =
-                document.upgrade.iter().flat_map(|upgrade| upgrade.binaries.values());
-            binaries.any(|binary| binary.sha256 == digest)
-        }
+        BlobKind::Artefact => document.is_upgrade_binary(digest),
         BlobKind::ProjectFile => {
             if grant.manifests.contains(digest) {
                 return true;

@@ -23,12 +23,9 @@ pub(super) async fn send_upgrade_binary(
     offset: u64,
     send: &mut SendStream,
 ) -> Result<(), AgentError> {
-    let document = agent.cluster().document();
-    let mut binaries = document.upgrade.iter().flat_map(|upgrade| upgrade.binaries.values());
-    let is_wanted = binaries.any(|binary| binary.sha256 == sha256);
-    let Some(path) = agent.artefacts().find(sha256).filter(|_| is_wanted) else {
-        return write_body_frame(send, &[]).await;
-    };
+    let is_binary = agent.cluster().document().is_upgrade_binary(sha256);
+    let path = if is_binary { agent.artefacts().find(sha256) } else { None };
+    let Some(path) = path else { return write_body_frame(send, &[]).await };
 
     let mut file = File::open(path).await.map_err(|error| unavailable(&error))?;
     file.seek(SeekFrom::Start(offset)).await.map_err(|error| unavailable(&error))?;

@@ -39,6 +39,7 @@ use crate::process::file_job::{FileJob, FileJobError, LONG_TIMEOUT};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
+use crate::tasks::migration;
 use crate::tasks::project_merge::{Changes, Merge, diff_trees, has_service_writes, set_attributes};
 
 /// How long a task waits for its files while the download makes no progress.
@@ -236,6 +237,9 @@ impl ProjectDirectories {
                     self.merge(app, mount, manifest, record, &mut files.notices)
                 } else if let Some(name) = copy_name(&mount.source) {
                     self.copy(app, &name, &mount.source, manifest)
+                } else if let MountSource::Listed(listed) = &mount.source {
+                    let artefacts = ArtefactDirectory::new(&Home::new(self.home.clone()));
+                    migration::unpack(listed, &artefacts, &self.copies)
                 } else {
                     continue;
                 };
@@ -607,8 +611,8 @@ impl Controller for ProjectCleaner {
     }
 }
 
-/// The names of the copies that are still needed, keyed by app. `None` means that the app has a
-/// task whose mounts are unknown.
+/// The names of the copies that are still needed, keyed by their directory, which is named after the
+/// app. `None` keeps the whole directory, as for an app with a task whose mounts are unknown.
 type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// Returns the copies that any stored revision or task needs, or `None` until this member's tasks
@@ -625,6 +629,10 @@ fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
 
     let mut needed = BTreeMap::new();
     for (app, service) in kept.chain(running) {
+        for listed in service.into_iter().flat_map(migration::listed_mounts) {
+            needed.insert(migration::directory_name(listed), None);
+        }
+
         let names = needed.entry(app.to_owned()).or_insert_with(|| Some(BTreeSet::new()));
         let Some(service) = service else {
             *names = None;

@@ -44,7 +44,7 @@ impl OldGeneration {
 
 /// Converts all apps, and moves the owners of their volumes to the section `volumes`.
 pub(super) fn convert_apps(document: &mut Value) {
-    let mut histories = Vec::new();
+    let mut histories_by_app = BTreeMap::new();
     let apps = document.get_mut("apps").and_then(Value::as_object_mut).into_iter().flatten();
     for (name, app) in apps.filter(|(_, app)| app.is_object()) {
         convert_app_fields(app);
@@ -55,14 +55,16 @@ pub(super) fn convert_apps(document: &mut Value) {
         {
             take(app, "volumes");
             take(app, "generations");
-            histories.extend(found.into_iter().map(|(key, history)| (name.clone(), key, history)));
+            histories_by_app.insert(name.clone(), found);
         }
     }
 
-    for (app, key, history) in histories {
-        if document["volumes"][&app]["histories"][&key].is_null() {
-            let generations = json!({"generations": history.generations});
-            set(document, &["volumes", &app, "histories", &key], generations);
+    for (app, histories) in histories_by_app {
+        for (key, history) in histories {
+            if document["volumes"][&app]["histories"][&key].is_null() {
+                let generations = json!({"generations": history.generations});
+                set(document, &["volumes", &app, "histories", &key], generations);
+            }
         }
     }
 }
@@ -127,11 +129,15 @@ pub(crate) fn volume_histories(
     for key in owners.keys() {
         changes.entry(key.clone()).or_default();
     }
-    let convert = |(key, changes): (String, BTreeMap<String, OldGeneration>)| {
-        let history = history_of(owners.get(&key).copied(), changes.into_values().collect())?;
-        Some((key, history))
-    };
-    Ok(changes.into_iter().filter_map(convert).collect())
+
+    let mut histories = BTreeMap::new();
+    for (key, changes) in changes {
+        let owner = owners.get(&key).copied();
+        if let Some(history) = history_of(owner, changes.into_values().collect()) {
+            histories.insert(key, history);
+        }
+    }
+    Ok(histories)
 }
 
 /// Builds the history of one volume. `recorded_owner` is `None` if the volume has been deleted.

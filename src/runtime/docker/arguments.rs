@@ -278,7 +278,10 @@ fn mount_argument(
             return podman_volume_argument(spec, mount, name, subpath.as_deref());
         }
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
-        MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
+        MountSource::HostPath { .. }
+        | MountSource::Project { .. }
+        | MountSource::Inline { .. }
+        | MountSource::Listed(_) => {
             let path =
                 bind_source(spec, mount).ok_or_else(|| missing_content_error(&mount.target))?;
             vec!["type=bind".to_owned(), field("source", &path)]
@@ -414,7 +417,10 @@ fn bind_source(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     let is_pinned = spec.carried.contains_key(&mount.target);
     match &mount.source {
         MountSource::HostPath { path } if !is_pinned => Some(path.clone()),
-        MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
+        MountSource::HostPath { .. }
+        | MountSource::Project { .. }
+        | MountSource::Inline { .. }
+        | MountSource::Listed(_) => {
             spec.carried.get(&mount.target).map(|path| path.to_string_lossy().into_owned())
         }
         // The engine gives volumes the shared label anyway, and `--volume` would drop their driver.

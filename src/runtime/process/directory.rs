@@ -503,7 +503,7 @@ pub(super) fn mount_source(
             Some(subpath.as_ref().map_or(directory.clone(), |subpath| directory.join(subpath)))
         }
         MountSource::HostPath { path } => Some(PathBuf::from(path)),
-        MountSource::Project { .. } | MountSource::Inline { .. } => {
+        MountSource::Project { .. } | MountSource::Inline { .. } | MountSource::Listed(_) => {
             let path = spec.carried.get(&mount.target);
             Some(path.cloned().ok_or_else(|| missing_content_error(&mount.target))?)
         }

@@ -220,6 +220,35 @@ fn target_of_backup_2_restores_the_app_with_its_volume_files_and_secret() {
 }
 
 #[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn revision_that_lists_its_files_runs_with_them_and_keeps_its_fingerprint() {
+    let recorded = sample("listed-files");
+    let old_task: TaskSpec = serde_json::from_value(read(&recorded.join("task.json"))).unwrap();
+    let sandbox = Sandbox::new();
+    sandbox.program("cp").arg("-R").arg(recorded.join("home/.")).arg(sandbox.home()).success();
+    sandbox.program("chmod").args(["-R", "go="]).arg(sandbox.home()).success();
+
+    let _agent = sandbox.raptor(["agent", "run"]).start();
+    wait_for_conversion(&sandbox.home().join("agent/agent.json"));
+    wait_until(CONVERGENCE_LIMIT, "the task to append to its data", || {
+        let log = fs::read_to_string(sandbox.home().join("volumes/notes_dir-data/log")).unwrap();
+        let expected = "first line\nwelcome correct-horse\nwelcome correct-horse\n";
+        if log == expected { Ok(()) } else { Err(log) }
+    });
+
+    let task = sandbox.home().join("services/tasks").join(old_task.id.to_string());
+    let task: TaskSpec = serde_json::from_value(read(&task.join("task.json"))).unwrap();
+    assert_eq!(task.fingerprint, old_task.fingerprint);
+    // A task that runs during the upgrade mounts these directories, so they must stay.
+    for target in ["run", "site"] {
+        let old_path = old_task.carried[target].to_str().unwrap();
+        let (_, relative) = old_path.split_once("/local-1/").unwrap();
+        assert!(task.carried[target].ends_with(relative), "{:?}", task.carried);
+    }
+    sandbox.raptor(["service", "rm", "notes", "--allow-no-snapshot"]).success();
+}
+
+#[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn old_state_is_converted_only_when_every_member_is_known_to_be_upgraded() {
     let shop = Shop::new(2);
