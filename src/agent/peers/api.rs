@@ -82,11 +82,18 @@ impl MemberApi {
         let response = self.client(node).call(request).await;
         response.map_err(|error| match error_without_member_name(error) {
             AgentError::Unavailable(reason) => {
-                AgentError::Unavailable(format!("{}: {reason}", member.name))
+                AgentError::Unavailable(with_member_name(member.name.as_str(), &reason))
             }
             other => other,
         })
     }
+}
+
+/// Puts the name of a member before its error `message`, unless the message begins with that name.
+/// A member names itself if it has failed in a request to its own API.
+pub(crate) fn with_member_name(name: &str, message: &str) -> String {
+    let prefix = format!("{name}: ");
+    format!("{prefix}{}", message.strip_prefix(&prefix).unwrap_or(message))
 }
 
 /// Converts the error of a request to a member, for a message that already names that member.
@@ -96,5 +103,17 @@ pub(crate) fn error_without_member_name(error: ClientError) -> AgentError {
             AgentError::Unavailable(cause.describe("it"))
         }
         other => other.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_each_member_once() {
+        assert_eq!(with_member_name("a", "cannot write"), "a: cannot write");
+        assert_eq!(with_member_name("a", "a: cannot write"), "a: cannot write");
+        assert_eq!(with_member_name("a", "ab: cannot write"), "a: ab: cannot write");
     }
 }

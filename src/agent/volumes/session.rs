@@ -23,6 +23,7 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse, ResumeWritersJob};
+use crate::peers::api::with_member_name;
 use crate::volumes::copier::CopyJob;
 use crate::volumes::guard::{find_writers, pause_note_path};
 use crate::volumes::{VolumeContext, unavailable};
@@ -88,7 +89,7 @@ async fn await_response<T>(
             Err(AgentError::NotFound(what))
         }
         Ok(Err(ClientError::Rejected(error))) => {
-            Err(AgentError::Unavailable(format!("{name}: {error}")))
+            Err(AgentError::Unavailable(with_member_name(name, &error.to_string())))
         }
         Ok(Err(_)) => Err(AgentError::Unavailable(format!("{name} is unreachable"))),
         Err(_) => Err(AgentError::Unavailable(format!("{name} did not respond in time"))),
