@@ -343,6 +343,7 @@ pub fn removal_changes(
     let history = HistoryChangeBuilder { app, record };
     let mut changes = vec![app_record(app).unset(), history.set_removed_at(now)];
     changes.extend(history.preserve_snapshot_holders());
+    changes.extend(history.preserve_unnamed_volumes());
 
     for key in record.ownership.volumes.keys() {
         let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));

@@ -136,6 +136,26 @@ impl HistoryChangeBuilder<'_> {
         holders.iter().map(|(holder, kept)| self.set_kept_snapshots(*holder, kept)).collect()
     }
 
+    /// Returns the changes that copy the app's anonymous volumes from its record to its volume
+    /// histories. They replace the volumes that an earlier removal has kept for the same mounts.
+    pub(crate) fn preserve_unnamed_volumes(self) -> Vec<FieldChange> {
+        let current = &self.record.ownership.unnamed_volumes;
+        let mut changes = Vec::new();
+        for (name, kept) in &self.record.ownership.data.kept_unnamed_volumes {
+            if !current.contains_key(name) && current.values().any(|volume| volume == kept) {
+                changes.push(self.forget_unnamed_volume(name));
+            }
+        }
+        for (name, volume) in current {
+            changes.push(self.set(&["kept_unnamed_volumes", name], json!(volume)));
+        }
+        changes
+    }
+
+    fn forget_unnamed_volume(self, name: &str) -> FieldChange {
+        FieldChange::Unset { path: self.path(&["kept_unnamed_volumes", name]) }
+    }
+
     pub(crate) fn set_removed_at(self, now: Timestamp) -> FieldChange {
         self.set(&["app_removed_at"], json!(now))
     }
@@ -368,6 +388,9 @@ impl DeletedVolume<'_> {
                 if *owner == node && data_name(app, key) == name {
                     changes.extend(writer.end_ownership(key));
                     changes.push(OwnershipFields(app).unnamed_volumes().entry(key).unset());
+                    if record.ownership.data.kept_unnamed_volumes.contains_key(key) {
+                        changes.push(writer.forget_unnamed_volume(key));
+                    }
                 }
             }
 

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::UnnamedVolume;
 use crate::identity::NodeId;
 use crate::time::Timestamp;
 
@@ -32,6 +33,10 @@ pub struct AppVolumeHistories {
     /// The volumes whose last restore was from a fork. The keys are those of [`Self::histories`].
     #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
     pub restored_forks: BTreeMap<String, RestoredFork>,
+    /// Where the app mounted its anonymous volumes when it was removed, so that the next deploy
+    /// reuses them. The keys are the names of the volumes.
+    #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept_unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
 
 /// The record that a user has replaced the data of a volume with a fork.
@@ -101,6 +106,7 @@ impl AppVolumeHistories {
             kept_snapshots: entries_of(&record["kept_snapshots"]),
             pending_deletions: Vec::new(),
             restored_forks: BTreeMap::new(),
+            kept_unnamed_volumes: entries_of(&record["kept_unnamed_volumes"]),
         }
     }
 

@@ -343,7 +343,8 @@ pub struct DataPlan {
     /// The owners of existing volumes and paths, by their keys in
     /// [`raptor_model::DataOwnership::volumes`].
     pub volumes: BTreeMap<String, NodeId>,
-    /// The anonymous volumes of Compose's containers that the app keeps using, by volume name.
+    /// The anonymous volumes that the app continues with, by volume name. They come from Compose's
+    /// containers, or `service rm` has kept them.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// For each absolute path that the app mounts, which members lack it and whether it may be
     /// created.
@@ -396,6 +397,7 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
     if input.record.observed.last_good.is_none() {
         takeover::check_projects_with_same_name(input, taken, &data_uses, &mut plan);
     }
+    continuity::reuse_unnamed_volumes(input, &mut plan);
     continuity::check(input, &data_uses, &mut plan);
 
     // Existing data is placed first, because it decides the member for everything that is mounted

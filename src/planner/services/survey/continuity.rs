@@ -1,6 +1,6 @@
 //! Finds the changes of a Compose file that separate a service from the data that it has had.
 
-use raptor_model::service::{Mount, MountSource, paths_overlap};
+use raptor_model::service::{Mount, MountSource, Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
@@ -8,6 +8,45 @@ use crate::services::survey::{
     DataKind, DataPlan, DataPlanInput, DataUses, FoundContents, data_of, is_container, mounted,
 };
 use crate::services::volumes::driver_change_error;
+
+/// Gives the services that a deploy adds the anonymous volumes which `service rm` has kept for them.
+pub(super) fn reuse_unnamed_volumes(input: &DataPlanInput<'_>, plan: &mut DataPlan) {
+    let record = input.record;
+    for (name, volume) in &record.ownership.data.kept_unnamed_volumes {
+        let Some(service) = input.spec.services.get(&volume.service) else { continue };
+        let is_added =
+            record.current_specs().all(|spec| !spec.services.contains_key(&volume.service));
+        let is_taken_over = plan.unnamed_volumes.values().any(|other| other == volume);
+
+        // A global service has such a volume on each member, and the document records no owner.
+        let is_usable = if service.replicas == Replicas::Global {
+            volume.slot == 0
+        } else {
+            has_owner(record, name)
+        };
+        if is_added && is_usable && !is_taken_over && !hides_unnamed_volume(service, &volume.target)
+        {
+            plan.unnamed_volumes.insert(name.clone(), volume.clone());
+            plan.findings.push(format!("uses {name} for {} of {}", volume.target, volume.service));
+            plan.refusals.extend(unavailable_owner_refusal(input, name));
+        }
+    }
+}
+
+/// Returns the reason to reject the deploy if the survey shows that the owner of the kept volume
+/// `name` has left or is unreachable. Its service would wait for that member.
+fn unavailable_owner_refusal(input: &DataPlanInput<'_>, name: &str) -> Option<String> {
+    let owner = *input.record.ownership.volumes.get(name)?;
+    let place = match input.members.iter().find(|member| member.node == owner) {
+        Some(member) if !member.is_alive => format!("{}, which is unreachable", member.name),
+        None if !input.members.is_empty() => "a member that has left".to_owned(),
+        _ => return None,
+    };
+    Some(format!(
+        "{name} is on {place}: run `raptor volume restore {name} --at latest --node NAME` to \
+         continue from its last snapshot, or `raptor volume create {name} --node NAME` to start empty"
+    ))
+}
 
 /// Checks that a deploy keeps using the app's existing data. Rejects a change of a volume's driver,
 /// and asks the user to confirm if a service would start without its data.
@@ -18,7 +57,7 @@ pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &
 
     let abandoned = match good {
         Some(good) => replaced_data(input, good),
-        None => unmounted_kept_data(input, data_uses),
+        None => unmounted_kept_data(input, data_uses, plan),
     };
     for key in &abandoned {
         plan.warnings.push(format!(
@@ -102,12 +141,16 @@ fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
 /// Returns the keys of the data that `service rm` has kept and the deploy does not mount.
 ///
 /// The result is empty unless the deploy starts with some new, empty data.
-fn unmounted_kept_data(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
+fn unmounted_kept_data(
+    input: &DataPlanInput<'_>,
+    data_uses: &DataUses<'_>,
+    plan: &DataPlan,
+) -> Vec<String> {
     let record = input.record;
     let starts_empty = data_uses.iter().any(|(key, data_use)| {
         data_use.is_written && !has_owner(record, key) && !is_found(input, key)
     });
-    if !starts_empty {
+    if !starts_empty && !renames_unnamed_volume(input) {
         return Vec::new();
     }
 
@@ -116,9 +159,28 @@ fn unmounted_kept_data(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> V
         .volumes
         .keys()
         .filter(|key| record.ownership.data.predates_app_removal(key));
-    kept.filter(|key| !data_uses.keys().any(|mounted_key| paths_overlap(mounted_key, key)))
-        .cloned()
-        .collect()
+    let is_mounted = |key: &String| {
+        plan.unnamed_volumes.contains_key(key)
+            || record.ownership.unnamed_volumes.contains_key(key)
+            || data_uses.keys().any(|mounted_key| paths_overlap(mounted_key, key))
+    };
+    kept.filter(|key| !is_mounted(key)).cloned().collect()
+}
+
+/// Returns whether the service of a kept anonymous volume is gone, and a new service has an
+/// anonymous volume at the same path. That service would start empty.
+fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
+    let kept = &input.record.ownership.data.kept_unnamed_volumes;
+    let services = &input.spec.services;
+    let is_new = |name: &String| kept.values().all(|volume| volume.service != *name);
+
+    kept.values().filter(|volume| !services.contains_key(&volume.service)).any(|volume| {
+        services.iter().any(|(name, service)| {
+            is_new(name)
+                && mount_at(service, &volume.target).is_some()
+                && !hides_unnamed_volume(service, &volume.target)
+        })
+    })
 }
 
 /// Returns the service in `spec` that continues the service `name` of the last good revision.

@@ -546,6 +546,41 @@ fn app_that_was_removed_continues_only_with_its_current_data() {
 }
 
 #[test]
+fn app_that_was_removed_reuses_its_anonymous_volumes() {
+    let kept = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/db".to_owned() };
+    let after_removal = |mounts: &[&str]| {
+        let mut case = Case::new(mounts);
+        case.record = removed_after_recovery();
+        case.record.ownership.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept.clone());
+        case
+    };
+
+    // Without a mount, the path is a `VOLUME` of the image.
+    for mounts in [[":/db"].as_slice(), &[], &["logs:/logs"]] {
+        let plan = after_removal(mounts).plan();
+        assert_eq!(plan.unnamed_volumes["shop_db"], kept);
+        assert!(plan.missing_data.is_empty(), "{mounts:?}");
+    }
+
+    let hidden = after_removal(&["new:/db"]);
+    let mut renamed = after_removal(&[":/db"]);
+    let service = renamed.spec.services.remove("db").unwrap();
+    renamed.spec.services.insert("store".to_owned(), service);
+    for plan in [hidden.plan(), renamed.plan()] {
+        assert!(plan.unnamed_volumes.is_empty());
+        assert_eq!(plan.missing_data, ["start without the data in shop_db"]);
+    }
+
+    let mut deleted = after_removal(&[":/db"]);
+    deleted.record.ownership.volumes.clear();
+    assert!(deleted.plan().unnamed_volumes.is_empty());
+
+    let mut without_owner = after_removal(&[":/db"]);
+    without_owner.members.remove(1);
+    without_owner.assert_refused("shop_db is on a member that has left");
+}
+
+#[test]
 fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.apps.insert("store".to_owned(), removed_after_recovery().into());

@@ -1,4 +1,4 @@
-//! Tests that anonymous volumes live as long as they do under Compose, and that a missing volume is
+//! Tests that anonymous volumes live as long as named volumes do, and that a missing volume is
 //! never silently recreated empty.
 
 use crate::e2e::services::Shop;
@@ -93,13 +93,16 @@ fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
     starting.finish(CONVERGENCE_LIMIT).success();
     assert_eq!(app.shell("ls /var/lib/db; cat /cache/f"), "b");
 
-    // As after `docker compose down`, the next deploy gets empty volumes, and the old volumes stay.
+    app.shell("echo c >/var/lib/db/f");
     sandbox.raptor(["service", "rm", &app.name]).success();
     app.deploy("two");
-    assert_eq!(app.shell("ls /cache"), "");
+    assert_eq!(app.shell("cat /var/lib/db/f /cache/f"), "c\nb");
+
     sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
     let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
     let names = rows.as_array().unwrap().iter().map(|row| text(&row["name"]));
     let left: Vec<String> = names.filter(|name| name.starts_with(&app.name)).collect();
-    assert!(left.len() == 2 && volumes.iter().all(|name| left.contains(name)), "{left:?}");
+    assert!(left.is_empty(), "{left:?}");
+    app.deploy("two");
+    assert_eq!(app.shell("ls /cache"), "");
 }
