@@ -85,6 +85,7 @@ pub(crate) struct VolumeState {
     home: Home,
     pub(crate) repositories: Repositories,
     pub(crate) granted: grantor::GrantedLeases,
+    pub(crate) relays: offsite::relay::Relays,
     holders: lease_holder::LeaseHolders,
     /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and
     /// backups also take locks here, under names of their own.
@@ -106,6 +107,7 @@ impl VolumeState {
             home: home.clone(),
             repositories: Repositories::new(home.snapshots_directory()),
             granted: grantor::GrantedLeases::new(home),
+            relays: offsite::relay::Relays::default(),
             holders: lease_holder::LeaseHolders::default(),
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
@@ -145,6 +147,7 @@ pub(crate) async fn run(agent: &VolumeContext) {
         owner::run(agent),
         repositories::rekey::run(agent),
         agent.driver.run(repositories::RepositoryUpkeep::new(agent)),
+        agent.driver.run(repositories::handover::HistoryHandover { agent: agent.clone() }),
         failover::run(agent),
         agent.driver.run(offsite::VolumeBackups { agent: agent.clone() })
     );

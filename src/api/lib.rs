@@ -37,6 +37,7 @@ mod migration;
 pub mod notify;
 pub mod one_off;
 pub mod problems;
+pub mod relayed_target;
 pub mod request;
 pub mod ring;
 pub mod snapshots;

@@ -37,17 +37,18 @@ use crate::fleet::{
 };
 use crate::notify::{CallTarget, DeliveryResult, TestTarget};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
+use crate::relayed_target::{GetRelayedFile, RelayTarget};
 use crate::ring::{
     Lap, NextLap, NextLapResponse, OfferToken, PassToken, TokenChallenge, WatchRing,
 };
 use crate::snapshots::{
-    BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile, ListBackedUpSnapshots,
-    ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData, OpenRepository, PlanEvacuation,
-    PlanMoves, PutRepositoryFile, RecoverVolume, RejectData, RepositoryCheck, RepositorySession,
-    RequestLease, RestoreSnapshots, RestoreVolumes, RevokeLease, SnapshotList, SnapshotReceipt,
-    SuspendFailover, TakeSnapshot, VolumeBackupResult, VolumeMoveResult, VolumeRecoveryResult,
-    VolumeRestoreResult,
+    BackUpVolumes, CheckRepository, CloseRepository, CopyHistory, DrainMember, FetchAppFiles,
+    ForgetSnapshot, GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile,
+    ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData,
+    OpenRepository, PlanEvacuation, PlanMoves, PutRepositoryFile, RecoverVolume, RejectData,
+    RepositoryCheck, RepositorySession, RequestLease, RestoreSnapshots, RestoreVolumes,
+    RevokeLease, SnapshotList, SnapshotReceipt, SuspendFailover, TakeSnapshot, VolumeBackupResult,
+    VolumeMoveResult, VolumeRecoveryResult, VolumeRestoreResult,
 };
 use crate::usage::{
     ClusterUsage, GetOwnUsage, GetOwnUsageHistory, GetUsage, GetUsageHistory, OwnUsage,
@@ -197,6 +198,7 @@ routes! {
     POST   "/v1/volumes/backup"               BackUpVolumes => VolumeBackupResult, UNLIMITED;
     GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
+    GET    "/v1/volumes/relays/{token}"       RelayTarget => UpgradedStream, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => VolumeRecoveryResult, UNLIMITED;
     GET    "/v1/computers"                    GetHosts => HostGroups, SLOW;
     GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
@@ -212,6 +214,7 @@ routes! {
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckRepository => RepositoryCheck, UNLIMITED;
+    POST   "/v1/snapshots/copy"               CopyHistory => NodeId, UNLIMITED;
     POST   "/v1/volumes/restore"              RestoreVolumes => VolumeRestoreResult, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => VolumeRestoreResult, UNLIMITED;
 
@@ -239,6 +242,7 @@ routes! {
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
     DELETE "/v1/volumes/own"                  RemoveOwnVolume => (), SLOW;
+    GET    "/v1/volumes/relays/{token}/file"  GetRelayedFile => Bytes, UNLIMITED;
     GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<RepositoryReport>, QUICK;
     POST   "/v1/leases"                       RequestLease => LeaseState, SLOW;
     DELETE "/v1/leases"                       RevokeLease => (), SLOW;

@@ -13,6 +13,8 @@ use raptor_model::snapshot::{
 };
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
+use raptor_planner::services::evacuation::HistoryCopy;
+use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::plan::DataMove;
 use serde::{Deserialize, Serialize};
 
@@ -107,6 +109,10 @@ pub struct PlanEvacuation {
     /// [`RejectData`], so that no new data arrives and a plan without moves and losses stays valid.
     #[serde(default)]
     pub is_final: bool,
+    /// True if the snapshot history on an unreachable standby does not count as a loss. A rule
+    /// must be able to replace a dead machine without an operator.
+    #[serde(default)]
+    pub gives_up_unreachable_history: bool,
 }
 
 impl PlanEvacuation {
@@ -114,6 +120,7 @@ impl PlanEvacuation {
     /// reachable, and the plan includes the members that run inside its machine.
     pub fn of_member(node: NodeId, name: Name, destroys_machine: bool) -> Self {
         let mut request = Self { leaving: [(node, name)].into(), ..Self::default() };
+        request.gives_up_unreachable_history = true;
         if destroys_machine {
             request.destroyed.insert(node);
             request.unchecked.insert(node);
@@ -159,6 +166,12 @@ pub struct CheckRepository {
     #[serde(default)]
     pub only_locates: bool,
 }
+
+/// Adds the snapshots of a repository to the same repository on another member. The response is the
+/// member that has received them.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct CopyHistory(pub HistoryCopy);
 
 /// The response to [`CheckRepository`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -330,7 +343,8 @@ pub struct RevokeLease {
 /// target.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackUpVolumes {
-    /// The name of the backup target in `backup.targets`.
+    /// The name of the backup target in `backup.targets`, or of a
+    /// [`crate::relayed_target::RelayedTarget`] on the receiving member.
     pub target: String,
 }
 
@@ -511,6 +525,13 @@ pub enum SessionOutcome {
         id: String,
         /// The time since the volumes were compared with the snapshot.
         age: Duration,
+    },
+    /// The session has copied snapshots from the same repository on another member.
+    Copied {
+        /// The snapshots, oldest first, with the ids that they have in this repository.
+        snapshots: Vec<Snapshot>,
+        /// Which of the snapshots the other member has already searched for forks.
+        forked_until: ForkedUntil,
     },
     /// The caller has found damaged data, so the repository should be verified.
     FoundDamage,

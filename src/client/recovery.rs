@@ -1,5 +1,6 @@
 //! Backs up and restores a cluster, and locks out stolen members.
 
+mod app_data;
 pub mod backup;
 pub mod lockout;
 pub(crate) mod overwrite;

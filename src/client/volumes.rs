@@ -7,6 +7,7 @@ pub mod list;
 pub mod offsite;
 mod project;
 pub mod recovery;
+pub(crate) mod relay;
 pub mod restore;
 pub mod restore_options;
 pub mod snapshots;

@@ -36,6 +36,7 @@ mod scan;
 mod shadow;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod tree_blob;
 mod unpack;
 mod untrusted;

@@ -8,7 +8,7 @@ use crate::files::{FileKind, LocalRepository, RepositoryFiles as _};
 use crate::repository::SnapshotRepository;
 use crate::room::fits_beside_reserve;
 use crate::untrusted::RewriteTarget;
-use crate::verify::{check_distinct_ids, verify_snapshots};
+use crate::verify::verify_snapshots;
 
 impl LocalRepository {
     /// Creates the repository `target` with a new master key, and copies the snapshots in `kept`
@@ -33,31 +33,10 @@ impl LocalRepository {
 
         let target = SnapshotRepository::new(RewriteTarget::new(self, target)?, new_password, None);
         target.create()?;
-        let new_ids: BTreeMap<String, String> =
-            SnapshotRepository::new(self.clone(), password, None).with_open(|source| {
-                check_distinct_ids(&source)?;
-                let mut snapshots = source.get_all_snapshots()?;
-                snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));
-                if snapshots.len() != kept.len() {
-                    return Err(SnapshotError::Damaged("a snapshot is missing".to_owned()));
-                }
-                // An ID is the hash of the encrypted file, so each copy must carry its old ID.
-                for snapshot in &mut snapshots {
-                    snapshot.description = Some(snapshot.id.to_hex().to_string());
-                }
+        let source = SnapshotRepository::new(self.clone(), password, None);
+        let new_ids = source.copy_snapshots(kept, &target)?;
 
-                target.with_open(|target| {
-                    let target = target.to_indexed_ids()?;
-                    source.to_indexed()?.copy(&target, &snapshots)?;
-                    let copies = target.get_all_snapshots()?.into_iter();
-                    Ok(copies
-                        .filter_map(|copy| Some((copy.description?, copy.id.to_hex().to_string())))
-                        .collect())
-                })
-            })?;
-
-        // The copy skips whatever the old index lacks, and the caller is about to delete the old
-        // repository.
+        // The caller is about to delete the old repository.
         target.with_open(|target| verify_snapshots(&target.to_indexed()?))?;
         Ok(new_ids)
     }

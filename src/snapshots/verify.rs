@@ -31,8 +31,23 @@ pub(crate) fn check_distinct_ids(repository: &Repository<impl Open>) -> Result<(
 pub(crate) fn verify_snapshots(
     repository: &Repository<IndexedFullStatus>,
 ) -> Result<(), SnapshotError> {
-    let mut pending: Vec<TreeId> =
-        repository.get_all_snapshots()?.iter().map(|snapshot| snapshot.tree).collect();
+    let roots = repository.get_all_snapshots()?.iter().map(|snapshot| snapshot.tree).collect();
+    verify_trees(repository, roots)?;
+
+    visit_index(repository, BlobType::Data, |id| {
+        let id = id.to_hex();
+        if id_of(&repository.cat_blob(BlobType::Data, &id)?) != *id {
+            return Err(SnapshotError::damaged("a chunk does not match its hash"));
+        }
+        Ok(())
+    })
+}
+
+/// Fails unless the index has all trees and chunks below the `pending` trees.
+pub(crate) fn verify_trees(
+    repository: &Repository<IndexedFullStatus>,
+    mut pending: Vec<TreeId>,
+) -> Result<(), SnapshotError> {
     let mut seen = BTreeSet::<Id>::new();
     while let Some(tree) = pending.pop() {
         if !seen.insert(*tree) {
@@ -46,14 +61,7 @@ pub(crate) fn verify_snapshots(
             }
         }
     }
-
-    visit_index(repository, BlobType::Data, |id| {
-        let id = id.to_hex();
-        if id_of(&repository.cat_blob(BlobType::Data, &id)?) != *id {
-            return Err(SnapshotError::damaged("a chunk does not match its hash"));
-        }
-        Ok(())
-    })
+    Ok(())
 }
 
 /// Calls `visit` with the ID of each blob of one type, pack by pack.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::request::Evict;
-use raptor_api::snapshots::PlanEvacuation;
+use raptor_api::snapshots::{CopyHistory, PlanEvacuation};
 use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
 use raptor_machines::compute::ComputeCause;
 use raptor_machines::compute::pool::PoolError;
@@ -173,7 +173,8 @@ impl StepRunner {
         self.client.send_eviction(Evict { node: node.to_string(), force, destroys_machine }).await
     }
 
-    /// Fails if removing the member would lose data.
+    /// Copies the member's snapshots to a member that stays, and fails if removing the member would
+    /// lose other data.
     ///
     /// The eviction repeats this check, but first makes the member reject new data for a minute.
     /// Because a rule keeps retrying, that alone would never let a task with data start on a member
@@ -187,7 +188,10 @@ impl StepRunner {
         let Some(member) = members.iter().find(|member| member.id == node) else { return Ok(()) };
         let removal = PlanEvacuation::of_member(node, member.name.clone(), destroys_machine);
         let plan = self.client.call(&removal).await?;
-        if plan.is_complete() {
+        if plan.moves.is_empty() && plan.losses.is_empty() {
+            for copy in plan.history_copies {
+                self.client.call(&CopyHistory(copy)).await?;
+            }
             return Ok(());
         }
 

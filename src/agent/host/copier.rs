@@ -27,6 +27,8 @@ pub enum CopierJob {
     Create(CreateRepositoryJob),
     /// Copies snapshots to a repository with a new key.
     Rekey(RekeyJob),
+    /// Copies snapshots to another member.
+    Transfer(TransferJob),
     /// Deletes unneeded snapshots and data from a repository.
     Prune(PruneJob),
     /// Finds the damaged snapshots in a repository.
@@ -96,6 +98,21 @@ pub struct RekeyJob {
     pub new_password: String,
     /// The directory of the new repository.
     pub new_directory: PathBuf,
+}
+
+/// Copies snapshots from a local repository to the repository of the [`CopierHandler`].
+#[derive(Serialize, Deserialize)]
+pub struct TransferJob {
+    /// The password of the local repository.
+    pub password: String,
+    /// The directory of the local repository.
+    pub directory: PathBuf,
+    /// The ids of the snapshots to copy.
+    pub snapshots: BTreeSet<String>,
+    /// The password of the repository that receives the snapshots.
+    pub target_password: String,
+    /// Whether the job's memory is limited, because a worker may have forged the local repository.
+    pub is_untrusted: bool,
 }
 
 /// Removes everything from a repository that the `kept` snapshots do not need.

@@ -12,6 +12,7 @@ use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::fleet::PlanWithout;
 use raptor_api::one_off::{PlaceRun, StartRun};
+use raptor_api::relayed_target::GetRelayedFile;
 use raptor_api::request::{
     CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetMetrics, GetOwnCommand,
     GetOwnLogs, GetOwnMesh, ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence,
@@ -19,7 +20,7 @@ use raptor_api::request::{
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
-    CheckRepository, CloseRepository, ForgetSnapshot, GetDataRejection, GetEngineId,
+    CheckRepository, CloseRepository, CopyHistory, ForgetSnapshot, GetDataRejection, GetEngineId,
     GetRepositoryFile, ListOwnSnapshots, ListRepositoryFiles, MoveData, OpenRepository, PlanMoves,
     PutRepositoryFile, RejectData, RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover,
     TakeSnapshot,
@@ -88,6 +89,7 @@ static MEMBER_ROUTES: RouteList = routes_of![
     PinImage,
     ListOwnVolumes,
     ListOwnSnapshots,
+    GetRelayedFile,
     RequestLease,
     RevokeLease,
     SuspendFailover,
@@ -106,6 +108,7 @@ static TASK_ROUTES: RouteList = routes_of![
     MoveData,
     ForgetSnapshot,
     CheckRepository,
+    CopyHistory,
     OpenRepository,
     ListRepositoryFiles,
     GetRepositoryFile,

@@ -15,8 +15,9 @@ use raptor_api::snapshots::{
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_planner::services::evacuation::{
-    ClusterReachability, Departure, EvacuationPlan, VolumeListing,
+    ClusterReachability, Departure, EvacuationPlan, SnapshotHolder, VolumeListing,
 };
+use raptor_sys::clock::wall_clock;
 use tokio::time::timeout;
 
 use crate::cluster::handle::Command;
@@ -115,7 +116,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     }
 
     let leaving = leaving_members(&request, &seen);
-    let mut departure = Departure { leaving, ..Departure::default() };
+    let mut departure = Departure { leaving, now: wall_clock(), ..Departure::default() };
     let mut objection = None;
     if request.is_final {
         let volumes = agent.volume_context();
@@ -147,6 +148,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     departure.repositories.retain(|repository| {
         departure.leaving.contains_key(&repository.holder) || targets.contains(&repository.holder)
     });
+
+    prepare_history_check(&mut departure, &request, &seen, &targets);
 
     if request.is_final {
         let confirmed = confirm_rejections(&agent, &mut departure, &(&sources - &workers)).await;
@@ -215,6 +218,33 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         // An incomplete plan stops the removal too, and explains more.
         Some(objection) if plan.is_complete() => Err(objection),
         _ => Ok(plan),
+    }
+}
+
+/// Notes in `departure` which of the `staying` full members can store snapshots, and which leaving
+/// members may have snapshots that cannot be copied now.
+fn prepare_history_check(
+    departure: &mut Departure,
+    request: &PlanEvacuation,
+    seen: &FleetObservation,
+    staying: &BTreeSet<NodeId>,
+) {
+    for node in staying.iter().copied().filter(|node| seen.accept_config_of(*node).tasks) {
+        let host = seen.host_groups.representative(node);
+        departure.holders.push(SnapshotHolder {
+            node,
+            host,
+            is_drained: seen.drained.contains(&node),
+        });
+    }
+
+    if request.gives_up_unreachable_history {
+        return;
+    }
+    for node in departure.leaving.keys() {
+        if !departure.reachable.contains(node) && !request.vanished.contains(node) {
+            departure.with_unreachable_history.insert(*node);
+        }
     }
 }
 

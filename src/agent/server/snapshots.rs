@@ -6,11 +6,13 @@ use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
+use raptor_api::relayed_target::{FileOperation, GetRelayedFile, RelayTarget};
 use raptor_api::snapshots::{
-    BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots,
-    MoveData, PutRepositoryFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, SuspendFailover,
-    TakeSnapshot, VolumeMoveResult, VolumeRestoreResult,
+    BackUpVolumes, CheckRepository, CloseRepository, CopyHistory, DrainMember, FetchAppFiles,
+    ForgetSnapshot, GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots,
+    ListRepositoryFiles, ListSnapshots, MoveData, PutRepositoryFile, RecoverVolume,
+    RestoreSnapshots, RestoreVolumes, SuspendFailover, TakeSnapshot, VolumeMoveResult,
+    VolumeRestoreResult,
 };
 use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
@@ -21,7 +23,7 @@ use crate::server::files::run_detached;
 use crate::server::routes::Routes;
 use crate::volumes::failover::lease_holder::suspend_failover_for_app_removal;
 use crate::volumes::moves::move_data;
-use crate::volumes::offsite::{self, download};
+use crate::volumes::offsite::{self, download, relay};
 use crate::volumes::owner::take_requested_snapshot;
 use crate::volumes::recovery::{list_all_repositories, recover};
 use crate::volumes::restore::restore;
@@ -35,9 +37,7 @@ const PIECE_SIZE: usize = 64 * 1024;
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(repository_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all_repositories(&agent).await })
-        .json(|agent, ListOwnSnapshots| async move {
-            agent.copies.repositories.list(agent.cluster.me()).await
-        })
+        .json(|agent, ListOwnSnapshots| async move { agent.copies.repositories.list(&agent).await })
         .json(|agent, request: RecoverVolume| {
             run_detached(async move { recover(&agent, &request).await })
         })
@@ -70,6 +70,15 @@ pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
                 .repositories
                 .forget_snapshot(&agent, &request.repository, &request.id)
                 .await
+        })
+        .json(|agent, request: CopyHistory| async move {
+            if request.0.source != agent.cluster.me() {
+                return agent.api.call_member(request.0.source, &request).await;
+            }
+            run_detached(
+                async move { agent.copies.repositories.copy_history(&agent, &request.0).await },
+            )
+            .await
         })
         .json(|agent, request: CheckRepository| async move {
             if request.node != agent.cluster.me() {
@@ -163,6 +172,13 @@ fn backup_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
         })
         .json(|agent, FetchAppFiles { target }| async move {
             download::fetch_app_files(&agent, &target).await
+        })
+        .upgrade(|agent, RelayTarget { token }| async move { Ok(relay::accept(&agent, token)) })
+        .raw(|agent, GetRelayedFile { token, name }, _| async move {
+            let missing = AgentError::NotFound(format!("the backup target has no file {name}"));
+            let relays = &agent.copies.relays;
+            let content = relays.perform(token, FileOperation::Read, name, Vec::new()).await?;
+            Ok(content.ok_or(missing)?.into_response())
         })
 }
 

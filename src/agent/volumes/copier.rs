@@ -27,7 +27,7 @@ use serde_json::Value;
 use crate::host::Host;
 use crate::host::copier::{
     CheckSnapshotsJob, CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob,
-    RekeyJob, ResumeWritersJob, TakeSnapshotJob, UnpackVolumeJob,
+    RekeyJob, ResumeWritersJob, TakeSnapshotJob, TransferJob, UnpackVolumeJob,
 };
 use crate::process::job::{self, JobError, JobEvent, JobProcess, JobRequest};
 use crate::volumes::guard::{PauseGuard, WriterList};
@@ -252,6 +252,23 @@ impl CopyJob for RekeyJob {
     }
 }
 
+impl CopyJob for TransferJob {
+    /// The id of each snapshot in the receiving repository, keyed by its local id.
+    type Output = BTreeMap<String, String>;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Transfer;
+
+    /// Takes no lock, because the local repository is only read.
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        if self.is_untrusted {
+            memory_limit::enforce().map_err(|error| snapshot_unavailable(&error))?;
+        }
+
+        let source = SnapshotRepository::new(LocalRepository(self.directory), &self.password, None);
+        let target = SnapshotRepository::new(AgentConnection, &self.target_password, None);
+        source.copy_snapshots(&self.snapshots, &target)
+    }
+}
+
 impl CopyJob for PruneJob {
     type Output = ();
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Prune;
@@ -282,6 +299,7 @@ fn dispatch(job: CopierJob) -> Result<Value, SnapshotError> {
         CopierJob::Resume(job) => perform(job),
         CopierJob::Create(job) => perform(job),
         CopierJob::Rekey(job) => perform(job),
+        CopierJob::Transfer(job) => perform(job),
         CopierJob::Prune(job) => perform(job),
         CopierJob::Check(job) => perform(job),
         CopierJob::Untrusted(job) => {

@@ -7,11 +7,13 @@
 mod catalog;
 mod directory;
 pub mod download;
+pub(crate) mod relay;
 mod upload;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::relayed_target::RelayedTarget;
 use raptor_api::snapshots::{BackUpVolumes, VolumeBackupResult};
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::display::abridged_list;
@@ -84,6 +86,11 @@ pub(crate) async fn back_up_now(
     agent: &VolumeContext,
     request: &BackUpVolumes,
 ) -> Result<VolumeBackupResult, AgentError> {
+    // The document has no record of a one-off target, so any full member can write to it.
+    if request.target.parse::<RelayedTarget>().is_ok() {
+        return upload::upload_all_apps(agent, &request.target).await;
+    }
+
     // A member that has just started does not know its cluster yet.
     let find = || async {
         agent.cluster.observe_fleet().await.map(|fleet| backup_member(&fleet)).transpose()

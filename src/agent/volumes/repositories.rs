@@ -5,7 +5,9 @@
 //! Nothing is deleted from a repository while a session is open, and a session that has expired
 //! cannot add to the catalog.
 
+pub(crate) mod handover;
 mod isolation;
+mod origin;
 pub(crate) mod rekey;
 mod shares;
 
@@ -51,6 +53,7 @@ use crate::peers::caller::Caller;
 use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::removed_app_fork_fault;
 use crate::volumes::recovery::list_all_repositories;
+use crate::volumes::rejection::check_accepts_data;
 use crate::volumes::repositories::isolation::{WorkerUpkeep, author_role};
 use crate::volumes::repositories::shares::RepositoryDiskUsage;
 use crate::volumes::{VolumeContext, holdings, run_blocking_io, unavailable, worker_access};
@@ -112,6 +115,9 @@ struct Catalog {
     notice: Option<Notice>,
     /// The time and the size in bytes of each upload during the last day.
     traffic: Vec<(Timestamp, u64)>,
+    /// The ids of the snapshots that each other member has received from this repository.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    handed_over: BTreeMap<NodeId, BTreeSet<String>>,
 }
 
 /// A message for the operator about a repository.
@@ -183,6 +189,7 @@ impl Repositories {
         self.directory.join(repository.to_string()).join(name)
     }
 
+    /// Returns the ids of all repositories on the disk, including those of other clusters.
     fn ids(&self) -> io::Result<BTreeSet<RepositoryId>> {
         let mut ids = BTreeSet::new();
         let entries = match fs::read_dir(&self.directory) {
@@ -244,16 +251,15 @@ impl Repositories {
         Ok(result)
     }
 
-    /// Lists all repositories with their snapshots. A repository whose catalog cannot be read has
-    /// no snapshots, and the error as its notice.
-    pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<RepositoryReport>, AgentError> {
-        let ids = self.ids().map_err(|error| {
-            let directory = self.directory.display();
-            AgentError::Unavailable(format!("cannot list the snapshots in {directory}: {error}"))
-        })?;
-
+    /// Lists this cluster's repositories with their snapshots. A repository whose catalog cannot be
+    /// read has no snapshots, and the error as its notice.
+    pub(crate) async fn list(
+        &self,
+        agent: &VolumeContext,
+    ) -> Result<Vec<RepositoryReport>, AgentError> {
+        let me = agent.cluster.me();
         let mut reports = Vec::new();
-        for id in ids {
+        for id in self.own_ids(agent).await? {
             let (snapshots, notice) = match self.catalog(&id).await {
                 Ok(Catalog { snapshots, notice, .. }) => {
                     let recent = notice.filter(|notice| wall_clock().since(notice.at) < DAY);
@@ -276,7 +282,7 @@ impl Repositories {
     /// snapshots its disk holds. Fails only if the marker files cannot be saved.
     async fn try_publish(&self, agent: &VolumeContext) -> Result<(), AgentError> {
         let _in_order = self.catalog_locks.lock("").await;
-        let listed = self.list(agent.cluster.me()).await;
+        let listed = self.list(agent).await;
         let is_complete = listed.is_ok();
         let failure = listed
             .as_ref()
@@ -508,7 +514,8 @@ impl Repositories {
     ) -> Result<Option<u64>, AgentError> {
         let OpenSession { repository, opened_at, received_bytes, .. } =
             self.renew(agent, session)?;
-        let adds_snapshot = matches!(outcome, SessionOutcome::Added { .. });
+        let is_copy = matches!(outcome, SessionOutcome::Copied { .. });
+        let adds_snapshot = is_copy || matches!(outcome, SessionOutcome::Added { .. });
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
             worker_access::sanitize_session_outcome(
@@ -518,8 +525,11 @@ impl Repositories {
                 age,
                 &mut outcome,
             )?;
+            if is_copy {
+                check_accepts_data(agent)?;
+            }
             // An upload that adds no snapshot has used the link all the same.
-            if received_bytes > 0 && !matches!(outcome, SessionOutcome::Added { .. }) {
+            if received_bytes > 0 && !adds_snapshot {
                 catalog.traffic.push((wall_clock(), received_bytes));
             }
             catalog.close(outcome, wall_clock())
@@ -883,19 +893,11 @@ impl Catalog {
                 same.current_at = now.before(age);
                 self.traffic.push((now, 0));
             }
+            SessionOutcome::Copied { snapshots, forked_until } => {
+                self.add_copies(snapshots, forked_until, now)?;
+            }
             SessionOutcome::Added { snapshot, age } => {
-                let is_valid = is_plain_name(&snapshot.id)
-                    && is_plain_name(&snapshot.name)
-                    && serde_json::to_vec(&snapshot)
-                        .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
-                if !is_valid {
-                    return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
-                }
-                if self.snapshots.len() >= SNAPSHOTS_MAX {
-                    let reason = "the repository has reached its limit of snapshots; run `raptor volume forget` to \
-                         delete one";
-                    return Err(AgentError::Invalid(reason.to_owned()));
-                }
+                self.check_addition(&snapshot, 1)?;
 
                 let at = now.before(age);
                 self.traffic.push((now, snapshot.sent_bytes));
@@ -908,6 +910,22 @@ impl Catalog {
             }
         }
         Ok(self.update_daily_traffic(now))
+    }
+
+    /// Fails if `snapshot` is malformed, or if the catalog has no space for `count` more snapshots.
+    fn check_addition(&self, snapshot: &Snapshot, count: usize) -> Result<(), AgentError> {
+        let is_valid = is_plain_name(&snapshot.id)
+            && is_plain_name(&snapshot.name)
+            && serde_json::to_vec(snapshot).is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
+        if !is_valid {
+            return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
+        }
+        if self.snapshots.len() + count > SNAPSHOTS_MAX {
+            let reason = "the repository has reached its limit of snapshots; run `raptor volume forget` to \
+                 delete one";
+            return Err(AgentError::Invalid(reason.to_owned()));
+        }
+        Ok(())
     }
 
     /// Forgets uploads that are older than a day, and estimates from the others how many bytes
@@ -936,6 +954,10 @@ impl Catalog {
 
         let ids = self.ids();
         self.new_ids.retain(|_, id| ids.contains(id.as_str()));
+        for sent in self.handed_over.values_mut() {
+            sent.retain(|id| ids.contains(id));
+        }
+        self.handed_over.retain(|_, sent| !sent.is_empty());
         self
     }
 }
@@ -1005,7 +1027,7 @@ impl Controller for RepositoryUpkeep {
         let repositories = &agent.copies.repositories;
         repositories.publish(agent).await;
 
-        let ids = repositories.ids();
+        let ids = repositories.own_ids(agent).await;
         for repository in ids.iter().flatten() {
             // A record that this version cannot read may need any snapshot.
             let apps = agent.cluster.apps();

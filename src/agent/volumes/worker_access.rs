@@ -39,6 +39,7 @@ pub(super) fn sanitize_session_outcome(
         limit_snapshot_claims(outcome, session_age, upload.worker.is_local);
         match outcome {
             SessionOutcome::Nothing | SessionOutcome::FoundDamage => Ok(()),
+            SessionOutcome::Copied { .. } => Err(UploadError::NotOwner),
             SessionOutcome::Added { snapshot, .. } => upload.check_addition(snapshot, known),
             SessionOutcome::Unchanged { id, .. } => {
                 let mut named = known.iter().filter(|snapshot| snapshot.id == *id);

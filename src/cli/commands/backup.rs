@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use raptor_client::display::printable;
 use raptor_client::error::ExitStatus;
 use raptor_client::recovery::backup::{
     BackupOptions, BackupOutcome, BackupPlan, BackupReport, plan_backup,
 };
-use raptor_client::volumes::offsite::ADD_TARGET_EXAMPLE;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
@@ -16,12 +16,13 @@ use crate::cli::output::{Report, ReportText};
 
 /// Back up the cluster's configuration, secrets, modules and volumes
 ///
-/// The backup is encrypted, and you need the recovery key to restore it. raptor reads every backup
-/// back to verify it.
+/// The backup is encrypted, and you need the recovery key to restore it. raptor reads the
+/// configuration back to verify it.
 ///
-/// Volumes go only to the targets in the setting `backup.targets`, because the members upload them.
-/// If volumes are left out without `--config-only`, the command exits with status 3. Other files on
-/// the machines are not included.
+/// The backup includes a new snapshot of every replicated volume. The members upload the volumes to
+/// the targets in the setting `backup.targets`. For a target that you name, the data travels through
+/// this command. If a volume is missing, the command exits with status 3. Other files on the
+/// machines are not included.
 ///
 /// A target is a directory, or a file whose name ends in `.raptor`. It can be a local path, or a
 /// URL in one of these forms: `http(s)://HOST/PATH`, `webdav(s)://HOST/PATH`,
@@ -96,9 +97,15 @@ impl Report for BackupReport {
             }
         }
         self.volumes.remarks(text);
+        if !self.unreplicated.is_empty() {
+            text.stderr_line(format!(
+                "warning: the backup does not include {}",
+                printable(&self.unreplicated.join(", "))
+            ));
+        }
         if !self.missing.is_empty() {
             text.stderr_line(format!(
-                "error: the backup lacks the data of {}\n  hint: volumes go only to a configured target with `volumes` set to true; add one, as in `raptor {ADD_TARGET_EXAMPLE}`, and run `raptor backup`, or add --config-only",
+                "error: the backup lacks the data of {}\n  hint: set `volumes` to true for a target in `backup.targets`, name a target as in `raptor backup /mnt/backups`, or add --config-only",
                 self.missing.join(", ")
             ));
         }

@@ -19,8 +19,7 @@ use crate::cli::output::{Report, ReportText, print_report};
 ///
 /// You need the backup and the cluster's recovery key. raptor creates one machine with the
 /// configuration and secrets from the backup, and the cluster's rules then create the other
-/// machines. Apps get their data back if a backup target in that configuration has
-/// `"volumes": true`.
+/// machines. Apps get their data back from the directory `volumes` beside the backup.
 ///
 /// raptor first looks for machines of the old cluster, and stops if it finds any. The new cluster
 /// has its own ID, and never manages the machines of the old cluster.

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::deployed_app_records;
-use raptor_api::snapshots::{PlanEvacuation, TakeSnapshot};
+use raptor_api::snapshots::{CopyHistory, PlanEvacuation, TakeSnapshot};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, Status};
 use raptor_planner::services::evacuation::{
-    EvacuationPlan, Loss, OrphanedApp, find_orphaned_volumes,
+    EvacuationPlan, HistoryCopy, Loss, OrphanedApp, find_orphaned_volumes,
 };
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -32,6 +32,10 @@ use crate::session::Session;
 /// How long the record of a finished move may take to reach the member that performs the removal.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often the snapshots of the leaving members are copied at most. A further round sends the
+/// snapshots that have arrived during a long copy.
+const HISTORY_ROUNDS_MAX: usize = 3;
 
 /// The plan for the data of members that are about to be removed: what moves, and what would be
 /// lost.
@@ -110,12 +114,15 @@ impl Evacuation {
         Ok(plan)
     }
 
-    /// Formats the plan with one line for each move and each loss.
+    /// Formats the plan with one line for each move, each copy and each loss.
     pub fn lines(&self) -> Vec<String> {
         let verb = if self.force { "give up" } else { "stop unless --force gives up" };
         let moves = self.moves().into_iter().map(|planned| planned.describe());
         let losses = self.plan.losses.iter().map(|loss| format!("{verb} {}", describe(loss)));
-        moves.chain(losses).collect()
+        let mut copies: Vec<String> =
+            self.plan.history_copies.iter().map(HistoryCopy::describe).collect();
+        copies.dedup();
+        moves.chain(copies).chain(losses).collect()
     }
 
     /// Extends the confirmation prompt of the removal, if data will be lost.
@@ -168,7 +175,17 @@ impl Evacuation {
     ) -> Result<EvacuationPlan, CommandError> {
         self.check_removal_allowed()?;
         let accepted: BTreeSet<String> = self.plan.losses.iter().map(Loss::describe_data).collect();
+        let may_leave_snapshots =
+            !self.plan.moves.is_empty() || !self.plan.history_copies.is_empty();
         self.perform_moves(session, client, interrupt).await?;
+        if may_leave_snapshots {
+            let copying = Box::pin(self.copy_histories(session, client));
+            let mut interrupt = interrupt.clone();
+            tokio::select! {
+                copied = copying => copied?,
+                () = interrupt.raised() => return Err(CommandError::interrupted()),
+            }
+        }
 
         // The confirmation and the moves may have taken hours, so the first plan proves nothing.
         self.request.is_final = !self.force;
@@ -226,6 +243,45 @@ impl Evacuation {
         if let Err(error) = copied {
             let cause = error.on_one_line();
             session.note(&format!("warning: cannot check that moved data has a copy: {cause}"));
+        }
+        Ok(())
+    }
+
+    /// Copies the snapshots of the leaving members to members that stay. With `--force`, a failed
+    /// copy is only a warning.
+    async fn copy_histories(
+        &mut self,
+        session: &Session,
+        client: &ApiClient,
+    ) -> Result<(), CommandError> {
+        for round in 0..HISTORY_ROUNDS_MAX {
+            // A move changes the best target, and leaves a last snapshot behind.
+            self.refresh(session, client).await?;
+            if round > 0 && !self.plan.awaits_history_copy() {
+                break;
+            }
+
+            let mut has_failed = false;
+            for copy in &self.plan.history_copies {
+                session.note(&printable(&copy.describe()));
+                let request = CopyHistory(copy.clone());
+                let Err(error) = announce_if_slow("the copy", client.call(&request)).await else {
+                    continue;
+                };
+
+                let message = printable(&format!("cannot copy {}: {error}", copy.describe_data()));
+                if !self.force {
+                    return Err(CommandError::remote(message).with_detail("no member was removed").with_hint(
+                        "fix the cause (`raptor volume check` removes damaged snapshots), or add --force to \
+                         give up these snapshots",
+                    ));
+                }
+                session.note(&format!("warning: {message}"));
+                has_failed = true;
+            }
+            if has_failed || self.plan.history_copies.is_empty() {
+                break;
+            }
         }
         Ok(())
     }

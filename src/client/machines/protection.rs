@@ -99,7 +99,7 @@ async fn find_missing_copies(
     Ok(missing)
 }
 
-/// Warns about the named snapshots of `volumes` that are only on the host with the live data.
+/// Warns about the named snapshots of `volumes` that stay on the host with the live data.
 /// `moved_to` is the new owner after a move, which the member behind `client` may not have heard of
 /// yet.
 pub async fn warn_of_unprotected_snapshots(
@@ -111,9 +111,10 @@ pub async fn warn_of_unprotected_snapshots(
     let responses = tokio::try_join!(
         client.app_sections(),
         client.call(&ListSnapshots),
-        client.call(&GetHosts)
+        client.call(&GetHosts),
+        client.members()
     );
-    let (document, listed, hosts) = match responses {
+    let (document, listed, hosts, members) = match responses {
         Ok(responses) => responses,
         Err(error) => {
             session.note(&format!("warning: cannot check where the named snapshots are: {error}"));
@@ -123,6 +124,17 @@ pub async fn warn_of_unprotected_snapshots(
 
     for mut volume in app_volumes(&deployed_app_records(&document)) {
         volume.node = moved_to.or(volume.node);
+
+        // The owner hands its snapshots over to its next standby, which prefers another host.
+        let has_other_host = members.iter().any(|member| {
+            member.status == Status::Alive
+                && !member.role.is_worker()
+                && volume.node.is_some_and(|owner| !hosts.are_on_same_host(member.id, owner))
+        });
+        if has_other_host {
+            continue;
+        }
+
         let names = unprotected_snapshots(&volume, &listed.repositories, &hosts);
         if volumes.contains(&volume.name) && !names.is_empty() {
             session.note(&format!(

@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use futures_util::StreamExt;
 use raptor_agent::backups;
 use raptor_api::error::format_error_chain;
+use raptor_api::relayed_target::VOLUMES_DIRECTORY;
 use raptor_api::{AgentStatus, ApiClient, WriteRequest, fields};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
+use raptor_model::FieldChange;
 use raptor_store::backup::{BackupLocation, BackupTargetAccess, Credentials, backend, catalog};
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::wall_clock;
@@ -18,15 +20,15 @@ use serde_json::{Value, json};
 
 use crate::change::PlannedChange;
 use crate::configuration::trust;
-use crate::connect::agent;
+use crate::connect::agent::{self, Connection};
 use crate::doctor::MANUAL_BACKUP_KEY;
 use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::machines::throwaway;
 use crate::secrets;
 use crate::session::Session;
 use crate::volumes::offsite::{
-    VolumeBackup, are_volumes_covered_or_excluded, back_up, replicated_volume_groups,
-    replicated_volume_names, volume_targets,
+    FreshSnapshots, VolumeBackup, are_volumes_covered_or_excluded, back_up, has_data_to_back_up,
+    replicated_volume_groups, replicated_volume_names, unreplicated_data, volume_targets,
 };
 
 /// The maximum number of backup targets that are written at the same time.
@@ -118,28 +120,83 @@ pub async fn plan_backup(
             keep,
         )
         .await?;
-        if outcomes.iter().any(|outcome| outcome.error.is_none()) {
+
+        let mut report = BackupReport { archives: outcomes, ..BackupReport::default() };
+        if report.archives.iter().any(|outcome| outcome.error.is_none()) {
             record_backup(session, &connection.client, &document).await;
         }
+        if options.is_config_only {
+            return Ok(report);
+        }
 
-        // Volumes only go to the configured targets.
-        let sends_volumes = options.targets.is_empty() && !options.is_config_only;
-        let is_intended = options.is_config_only
-            || (options.targets.is_empty() && are_volumes_covered_or_excluded(&document));
-        let missing = if is_intended { Vec::new() } else { replicated_volume_names(&document) };
-        let targets = if sends_volumes {
-            volume_targets(&document).into_iter().map(|(name, _)| name).collect()
+        if options.targets.is_empty() {
+            let names = volume_targets(&document).into_iter().map(|(name, _)| name).collect();
+            let groups = replicated_volume_groups(&document);
+            report.volumes = back_up(&connection.client, &groups, None, names).await;
+            if !are_volumes_covered_or_excluded(&document) {
+                report.missing = replicated_volume_names(&document);
+            }
         } else {
-            Vec::new()
-        };
-        let volumes =
-            back_up(&connection.client, &replicated_volume_groups(&document), None, targets).await;
-        Ok(BackupReport { archives: outcomes, volumes, missing })
+            report.volumes =
+                relay_volumes(&connection, &document, &targets, &report.archives).await;
+            record_volumes(session, &connection.client, &report.volumes).await;
+        }
+        report.unreplicated = unreplicated_data(&document);
+        Ok(report)
     }))
 }
 
+/// Sends the apps' data through this command to each of the one-off `targets` that has got the
+/// archive. `archives` has the outcome for each target, in the same order.
+async fn relay_volumes(
+    connection: &Connection,
+    document: &Value,
+    targets: &[BackupLocation],
+    archives: &[BackupOutcome],
+) -> Vec<VolumeBackup> {
+    let mut written = Vec::new();
+    for (target, archive) in targets.iter().zip(archives) {
+        if archive.error.is_none() {
+            written.push(target);
+        }
+    }
+    if written.is_empty() || !has_data_to_back_up(document) {
+        return Vec::new();
+    }
+
+    let groups = replicated_volume_groups(document);
+    let snapshots = FreshSnapshots::take(&connection.client, &groups, None).await;
+    let mut backups = Vec::new();
+    for target in written {
+        backups.push(snapshots.relay_to(connection, target, volumes_title(target)).await);
+    }
+    backups
+}
+
+/// Returns the address under which the volumes at `target` are reported. If the target names a
+/// file, the volumes are not in that file, but in a directory beside it.
+fn volumes_title(target: &BackupLocation) -> String {
+    let around_file = target.file.as_ref().and_then(|file| target.title.rsplit_once(file.as_str()));
+    match around_file {
+        Some((directory, query)) => format!("{directory}{VOLUMES_DIRECTORY}{query}"),
+        None => target.title.clone(),
+    }
+}
+
+/// Records for `raptor doctor` which volumes the one-off `backups` have, and the time of their data.
+async fn record_volumes(session: &Session, client: &ApiClient, backups: &[VolumeBackup]) {
+    let complete = backups.iter().find(|backup| !backup.has_failed());
+    if let Some(backup) = complete
+        && !backup.result.volumes.is_empty()
+    {
+        let record = json!({ "volumes": backup.result.volumes });
+        write_record(session, client, vec![fields::last_backup(MANUAL_BACKUP_KEY).set(&record)])
+            .await;
+    }
+}
+
 /// The result of `raptor backup`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BackupReport {
     /// The result of backing up the cluster's document, for each backup target.
     pub archives: Vec<BackupOutcome>,
@@ -147,6 +204,8 @@ pub struct BackupReport {
     pub volumes: Vec<VolumeBackup>,
     /// The volumes that no target has got, although the user has not excluded them.
     pub missing: Vec<String>,
+    /// The apps' data that raptor does not replicate, and that no backup therefore includes.
+    pub unreplicated: Vec<String>,
 }
 
 /// Serialises the results as one list, with the archives first.
@@ -166,7 +225,10 @@ async fn record_backup(session: &Session, client: &ApiClient, document: &Value) 
     // A target that works from this host may still fail on the members, so only their own attempt
     // ends the problem.
     changes.extend(backups::backup_retry_changes(document));
+    write_record(session, client, changes).await;
+}
 
+async fn write_record(session: &Session, client: &ApiClient, changes: Vec<FieldChange>) {
     if let Err(error) =
         client.write_document(&WriteRequest { note: "backup".to_owned(), changes }).await
     {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
-use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::deployed_app_records;
 use raptor_api::{ApiClient, WriteRequest, fields};
@@ -21,7 +20,9 @@ use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterId, FieldChangeError, Machine, Member, Name, Status, Timestamp};
 use raptor_planner::services::desired::with_pre_start_jobs;
-use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, backend, catalog};
+use raptor_store::backup::{
+    Archive, ArchiveError, ArchiveHeader, BackupLocation, FoundArchive, backend, catalog,
+};
 use raptor_store::document::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
@@ -40,12 +41,11 @@ use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
 use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::with_quarantined_pool;
+use crate::recovery::app_data::recover_apps;
 use crate::recovery::backup::{read_credentials, target_access_settings};
 use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
-use crate::volumes::offsite::{
-    VolumeRecoveryReport, recover_all, replicated_volume_groups, volume_targets,
-};
+use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
 
 /// The options of `raptor restore`.
 #[derive(Debug, Clone)]
@@ -256,9 +256,12 @@ async fn perform(
     let mut apps = VolumeRecoveryReport::default();
     if is_new_cluster && !options.drill {
         let document = &backup.archive.content.document;
-        apps = recover_apps(&session, &connection.client, document, options, &interrupt).await?;
+        apps = recover_apps(&session, &connection, document, &backup.location, &interrupt).await?;
     }
-    mark_finished(&connection.client).await?;
+    // Only a repeated restore can read the named target again.
+    if apps.errors.is_empty() {
+        mark_finished(&connection.client).await?;
+    }
 
     let members = connection.client.members().await?;
     let drill = if options.drill { Some(drill_next_steps(&session)) } else { None };
@@ -302,45 +305,6 @@ async fn find_unfinished(
         is_same_backup && !has_data && !has_new_apps
     };
     Ok(if can_continue { Some(unfinished) } else { None })
-}
-
-/// Recovers the volumes of all apps from a backup target. Prefers the target that the backup came
-/// from, if that target stores volumes.
-async fn recover_apps(
-    session: &Session,
-    client: &ApiClient,
-    document: &Value,
-    options: &RestoreOptions,
-    interrupt: &Interrupt,
-) -> Result<VolumeRecoveryReport, CommandError> {
-    // A target that has never got an upload has no catalog, which only matters if one is needed.
-    if replicated_volume_groups(document).is_empty()
-        && !have_own_files(&deployed_app_records(document))
-    {
-        return Ok(VolumeRecoveryReport::default());
-    }
-
-    let targets = volume_targets(document).into_iter();
-    let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
-        if !replicated_volume_groups(document).is_empty() {
-            session.note(
-                "warning: none of the backup's targets stores volumes, so the apps have no data",
-            );
-        }
-        return Ok(VolumeRecoveryReport::default());
-    };
-
-    let hint = format!(
-        "the cluster is restored; run `raptor volume recover --from {}` to retry the apps",
-        quote_for_hint(&target)
-    );
-    let recovered = recover_all(session, client, target, None, interrupt).await;
-    let recovered = recovered
-        .map_err(|error| error.with_hint("run the same command again to continue the restore"))?;
-    if !recovered.errors.is_empty() {
-        session.note(&hint);
-    }
-    Ok(recovered)
 }
 
 /// Asks the user to trust the settings and module files in the backup. Any full member can make a
@@ -817,6 +781,8 @@ struct Backup {
     archive: Archive,
     /// The recovery key that decrypted the backup.
     key: AgeIdentity,
+    /// The place that the user has named, where the volumes are too.
+    location: BackupLocation,
 }
 
 /// Reads the backup that `options` names, decrypts it, and checks that a member of the cluster made
@@ -872,7 +838,7 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
             CommandError::user(error).with_hint("add --allow-unverified to restore it anyway")
         );
     }
-    Ok(Backup { name, archive, key })
+    Ok(Backup { name, archive, key, location: target })
 }
 
 /// Returns the path or URL of the backup `name` in the directory `target`.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::ApiClient;
-use raptor_api::deploy::deployed_app_records;
+use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::snapshots::{
     BackUpVolumes, FetchAppFiles, RecoverVolume, TakeSnapshot, VolumeBackupResult,
     VolumeRecoveryResult,
@@ -11,7 +12,8 @@ use raptor_api::snapshots::{
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, NodeId};
-use raptor_planner::services::copies::{VolumeGroup, volume_groups};
+use raptor_planner::services::copies::{VolumeGroup, copy_exclusions_by_name, volume_groups};
+use raptor_store::backup::BackupLocation;
 use raptor_store::document::CONFIG_SECTION;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -26,6 +28,7 @@ use crate::interrupt::Interrupt;
 use crate::journal;
 use crate::machines::throwaway;
 use crate::session::Session;
+use crate::volumes::relay::{Relay, RelayAccess};
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
 /// Returns the name and URL of each backup target that stores volumes. Only the shared
@@ -65,7 +68,7 @@ pub(crate) fn replicated_volume_groups(document: &Value) -> Vec<VolumeGroup> {
 /// The result of writing volumes to one backup target.
 #[derive(Debug, Serialize)]
 pub struct VolumeBackup {
-    /// The name of the backup target.
+    /// The name or the address of the backup target.
     pub target: String,
     /// The volumes that the target has now, and the errors.
     #[serde(flatten)]
@@ -79,8 +82,74 @@ impl VolumeBackup {
     }
 }
 
-/// Takes a snapshot of each group, and then brings the `targets` up to date. `required` is the
-/// volume that the user has named, if any.
+/// The snapshots that a backup has taken first, so that it holds the current data.
+pub(crate) struct FreshSnapshots<'a> {
+    groups: &'a [VolumeGroup],
+    /// A message for each volume whose current data is in no snapshot.
+    unsaved: Vec<String>,
+}
+
+impl<'a> FreshSnapshots<'a> {
+    /// Takes a snapshot of each group. `required` is the volume that the user has named, if any.
+    pub(crate) async fn take(
+        client: &ApiClient,
+        groups: &'a [VolumeGroup],
+        required: Option<&str>,
+    ) -> Self {
+        let mut unsaved = Vec::new();
+        for group in groups {
+            let request = TakeSnapshot {
+                required: required.map(str::to_owned),
+                ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
+            };
+            match take_snapshot(client, &request).await {
+                Ok(receipt) => unsaved.extend(omitted_volume_warnings(group, &receipt)),
+                Err(error) => unsaved.push(format!("{} has no new snapshot: {error}", group.app)),
+            }
+        }
+        Self { groups, unsaved }
+    }
+
+    /// Brings a target that only this command has opened up to date. `title` names it for the user.
+    pub(crate) async fn relay_to(
+        &self,
+        connection: &Connection,
+        location: &BackupLocation,
+        title: String,
+    ) -> VolumeBackup {
+        match Relay::open(connection, location, RelayAccess::ReadWrite).await {
+            Ok(relay) => {
+                let sending = self.send_to(&connection.client, relay.name(), title);
+                relay.serve_during(sending).await
+            }
+            Err(error) => VolumeBackup { target: title, result: failure(error.on_one_line()) },
+        }
+    }
+
+    /// Brings the target `name` up to date. `title` names it for the user.
+    async fn send_to(&self, client: &ApiClient, name: String, title: String) -> VolumeBackup {
+        let request = BackUpVolumes { target: name };
+        let sent =
+            announce_if_slow(&format!("{title} to store the volumes"), client.call(&request)).await;
+        let mut result = sent.unwrap_or_else(|error| failure(error.to_string()));
+        if result.errors.is_empty() {
+            let volumes = self.groups.iter().flat_map(|group| &group.volumes);
+            let missing = volumes.filter(|volume| !result.volumes.contains_key(&volume.name));
+            result.errors = missing
+                .map(|volume| format!("{} has no snapshot; `raptor status` says why", volume.name))
+                .collect();
+        }
+        result.errors.extend_from_slice(&self.unsaved);
+        VolumeBackup { target: title, result }
+    }
+}
+
+fn failure(error: String) -> VolumeBackupResult {
+    VolumeBackupResult { errors: vec![error], ..VolumeBackupResult::default() }
+}
+
+/// Takes a snapshot of each group, and then brings the configured `targets` up to date. `required`
+/// is the volume that the user has named, if any.
 pub(crate) async fn back_up(
     client: &ApiClient,
     groups: &[VolumeGroup],
@@ -91,39 +160,32 @@ pub(crate) async fn back_up(
         return Vec::new();
     }
 
-    let mut unsaved = Vec::new();
-    for group in groups {
-        let request = TakeSnapshot {
-            required: required.map(str::to_owned),
-            ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
-        };
-        match take_snapshot(client, &request).await {
-            Ok(receipt) => unsaved.extend(omitted_volume_warnings(group, &receipt)),
-            Err(error) => unsaved.push(format!("{} has no new snapshot: {error}", group.app)),
-        }
-    }
-
+    let snapshots = FreshSnapshots::take(client, groups, required).await;
     let mut backups = Vec::new();
     for target in targets {
-        let request = BackUpVolumes { target: target.clone() };
-        let sent =
-            announce_if_slow(&format!("{target} to store the volumes"), client.call(&request))
-                .await;
-        let mut result = sent.unwrap_or_else(|error| VolumeBackupResult {
-            errors: vec![error.to_string()],
-            ..VolumeBackupResult::default()
-        });
-        if result.errors.is_empty() {
-            let names = groups.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name);
-            let missing = names.filter(|name| !result.volumes.contains_key(*name));
-            result.errors = missing
-                .map(|name| format!("{name} has no snapshot; `raptor status` says why"))
-                .collect();
-        }
-        result.errors.extend_from_slice(&unsaved);
-        backups.push(VolumeBackup { target, result });
+        backups.push(snapshots.send_to(client, target.clone(), target).await);
     }
     backups
+}
+
+/// Returns whether the apps in `document` have volumes, project files or images that a backup
+/// target stores.
+pub(crate) fn has_data_to_back_up(document: &Value) -> bool {
+    !replicated_volume_groups(document).is_empty()
+        || have_own_files(&deployed_app_records(document))
+}
+
+/// Describes the data of the apps that no backup includes, each with the reason.
+pub(crate) fn unreplicated_data(document: &Value) -> Vec<String> {
+    let mut descriptions = BTreeSet::new();
+    for record in deployed_app_records(document).values() {
+        for (name, reason) in running_spec(record).into_iter().flat_map(copy_exclusions_by_name) {
+            if let Some(reason) = reason {
+                descriptions.insert(format!("{name} ({reason})"));
+            }
+        }
+    }
+    descriptions.into_iter().collect()
 }
 
 /// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that

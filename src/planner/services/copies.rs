@@ -2,6 +2,7 @@
 //! each volume is protected, and what a recovery does.
 
 mod failover;
+mod handover;
 mod project_paths;
 mod protection;
 mod recovery;
@@ -27,6 +28,8 @@ pub use failover::{
     UnreachableOwner, configured_failover_ms, effective_failover_ms, has_fresh_copies, lease_terms,
     may_fail_over, needs_lease, plan_failover, shared_volume_obstacle, tenure,
 };
+pub(crate) use handover::unique_snapshots;
+pub use handover::{history_destinations, merge_history, missing_snapshots};
 pub(crate) use project_paths::split_by_path;
 pub use project_paths::{paths_owned_by_author, written_paths_on};
 pub use protection::{

@@ -5,6 +5,7 @@
 //! member already, or is a [`Loss`]. What cannot be checked counts as a loss.
 
 mod disk_check;
+mod history;
 mod listing;
 mod loss;
 mod staleness;
@@ -16,7 +17,7 @@ use std::fmt;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::{
-    AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
+    AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +31,7 @@ use crate::services::volumes::{
 };
 
 pub use disk_check::{DiskCheck, OriginalVolumes, UnreachableMember, may_run_unseen};
+pub use history::{HistoryCopy, SnapshotHolder};
 pub use listing::{FoundVolume, VolumeListing};
 pub use loss::{Loss, LossReason};
 pub use staleness::ClusterReachability;
@@ -39,6 +41,9 @@ pub use staleness::ClusterReachability;
 pub struct EvacuationPlan {
     /// The moves that must finish before any member is removed.
     pub moves: Vec<DataMove>,
+    /// The snapshots that are copied to remaining members after those moves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history_copies: Vec<HistoryCopy>,
     /// The data that is lost even after those moves. Only `--force` accepts a loss.
     pub losses: Vec<Loss>,
     /// The volumes that would have to start again from an older copy if the members were removed
@@ -53,7 +58,12 @@ pub struct EvacuationPlan {
 impl EvacuationPlan {
     /// Returns whether the members can be removed right now without losing any data.
     pub fn is_complete(&self) -> bool {
-        self.moves.is_empty() && self.losses.is_empty()
+        self.moves.is_empty() && self.losses.is_empty() && !self.awaits_history_copy()
+    }
+
+    /// Returns whether the removal would lose snapshots unless [`Self::history_copies`] are made.
+    pub fn awaits_history_copy(&self) -> bool {
+        self.history_copies.iter().any(|copy| copy.is_required)
     }
 
     /// Names all data that is lost if the members are removed right now.
@@ -62,6 +72,12 @@ impl EvacuationPlan {
         for planned in &self.moves {
             for volume in &planned.volumes {
                 subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
+            }
+        }
+        for copy in self.history_copies.iter().filter(|copy| copy.is_required) {
+            let subject = copy.describe_data();
+            if !subjects.contains(&subject) {
+                subjects.push(subject);
             }
         }
         subjects
@@ -140,6 +156,12 @@ pub struct Departure {
     /// The unreachable members that may have data which `apps` does not show. See
     /// [`ClusterReachability::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
+    /// The unreachable members whose snapshot history counts as a loss, if they are standbys.
+    pub with_unreachable_history: BTreeSet<NodeId>,
+    /// The reachable members that can store snapshots.
+    pub holders: Vec<SnapshotHolder>,
+    /// The current time, against which the age of snapshots is measured.
+    pub now: Timestamp,
     /// The snapshot repositories that the reachable members have listed.
     pub repositories: Vec<RepositoryReport>,
     /// The volumes that each member has reported. The caller must query the reachable leaving
@@ -169,22 +191,33 @@ impl Departure {
             member.check_last_copies();
             member.check_named_snapshots();
             member.check_guests_of_worker();
+            member.check_history();
         }
 
+        let history_copies = self.history_copies();
         EvacuationPlan {
             moves: self.moves().cloned().collect(),
             losses: losses.into_iter().collect(),
             orphans: find_orphaned_volumes(&self.apps, &self.repositories, |node| {
                 !self.stays(node)
             }),
-            redundant_repositories: self.redundant_repositories(),
+            redundant_repositories: self.redundant_repositories(&history_copies),
+            history_copies,
         }
     }
 
-    fn redundant_repositories(&self) -> BTreeMap<NodeId, BTreeSet<RepositoryId>> {
+    fn redundant_repositories(
+        &self,
+        copies: &[HistoryCopy],
+    ) -> BTreeMap<NodeId, BTreeSet<RepositoryId>> {
         let mut redundant = BTreeMap::<NodeId, BTreeSet<RepositoryId>>::new();
         for repository in &self.repositories {
-            if !self.stays(repository.holder) && self.is_redundant(repository) {
+            let awaits_copy = copies.iter().any(|copy| {
+                copy.is_required
+                    && copy.source == repository.holder
+                    && copy.repository == repository.id
+            });
+            if !self.stays(repository.holder) && !awaits_copy && self.is_redundant(repository) {
                 redundant.entry(repository.holder).or_default().insert(repository.id.clone());
             }
         }
@@ -583,8 +616,8 @@ impl<'a> LeavingMember<'a> {
         }
     }
 
-    /// Records a loss for each named snapshot or fork that no remaining member has. Only an
-    /// operator may delete these.
+    /// Records a loss for each named snapshot or fork that no remaining member has or gets. Only
+    /// an operator may delete these.
     fn check_named_snapshots(&mut self) {
         let departure = self.departure;
         let node = self.node;
@@ -604,8 +637,13 @@ impl<'a> LeavingMember<'a> {
             departure.repositories.iter().filter(|repository| repository.holder == node)
         {
             let app = &repository.id.app;
+            let can_be_copied = !departure.history_targets(repository).is_empty();
             for snapshot in repository.snapshots.iter().filter(|snapshot| !snapshot.kind.expires())
             {
+                if can_be_copied && !snapshot.is_damaged {
+                    continue;
+                }
+
                 let is_elsewhere = |volume: &String| {
                     departure
                         .staying_snapshots(app, repository.id.owner)

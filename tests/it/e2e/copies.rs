@@ -3,6 +3,7 @@
 
 mod eviction;
 mod failover;
+mod handover;
 mod history;
 mod moves;
 mod offsite;
@@ -264,18 +265,18 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
         if is_copied && copy["forks"][0].is_null() { Ok(()) } else { Err(copy) }
     });
 
-    // A named snapshot blocks `destroy`. With `--force` the volume still moves, and the old files
-    // are saved first.
+    // The volume moves with its named snapshot, and the old files are saved first.
     fs::write(new.join("second"), "write").unwrap();
-    let destroy = || sandbox.raptor(["destroy", standby, "--yes"]).limit(2 * LIMIT);
-    destroy().run().status(1).stderr_contains("the snapshot manual-");
-    destroy().args(["--force"]).success().stderr_contains("giving up the snapshot manual-");
+    sandbox.raptor(["volume", "rm", "lost", "--yes"]).success();
+    sandbox.raptor(["destroy", standby, "--yes"]).limit(2 * LIMIT).success();
     wait_until(LIMIT, "the service on the last member", || {
         let row = app.shop.service("db");
         if row["ready"] == 1 && row["nodes"][0] == owner.as_str() { Ok(()) } else { Err(row) }
     });
     assert!(app.directory(owner).join("second").exists());
-    assert!(app.history().iter().any(|row| row["kind"] == "before_restore"));
+    for kind in ["manual", "before_restore"] {
+        assert!(app.history().iter().any(|row| row["kind"] == kind), "{kind}");
+    }
 }
 
 #[test]

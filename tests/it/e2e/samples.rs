@@ -199,14 +199,9 @@ fn target_of_backup_2_restores_the_app_with_its_volume_files_and_secret() {
     sandbox.program("cp").arg("-R").arg(recorded.join("target")).arg(&target).success();
 
     let key = install_key(&sandbox, &recorded);
-    let restore = || {
-        let command = sandbox.raptor(["restore", "--yes", "--key"]).arg(&key).arg(&target);
-        command.limit(2 * CONVERGENCE_LIMIT).run()
-    };
-    // The backup names the path at which the target was recorded.
-    restore().status(1).stderr_contains("finds no volumes of this cluster in nas");
-    sandbox.raptor(["config", "set", "backup.targets.nas.url"]).arg(&target).success();
-    restore().status(0).stderr_contains("notes_data gets the data of");
+    // The backup's settings name the path at which the target was recorded, which does not exist.
+    let restore = sandbox.raptor(["restore", "--yes", "--key"]).arg(&key).arg(&target);
+    restore.limit(2 * CONVERGENCE_LIMIT).success().stderr_contains("notes_data gets the data of");
 
     // The task appends one line, which it builds from a project file and a secret.
     let expected = fs::read_to_string(recorded.join("log")).unwrap() + "welcome correct-horse\n";

@@ -58,8 +58,9 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
     let backup = ["volume", "backup", "shop_data"];
     sandbox.raptor(backup).run().status(1).stderr_contains("no backup target stores volumes");
     let once = || sandbox.raptor(["backup"]).arg(sandbox.path().join("once"));
-    once().run().status(3).stderr_contains("the backup lacks the data of shop_data");
     once().arg("--config-only").success().stdout_contains("configuration verified");
+    assert!(!sandbox.path().join("once/volumes").exists());
+    once().success().stdout_contains("once: shop_data of ");
 
     // A target that an earlier version has stored gets no volumes until its owner decides.
     let url = sandbox.path().join("copies");

@@ -9,7 +9,7 @@ use axum::body::Bytes;
 use rand::RngExt as _;
 use raptor_agent::host::copier::{
     CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob, TakeSnapshotJob,
-    UnpackVolumeJob,
+    TransferJob, UnpackVolumeJob,
 };
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
@@ -68,6 +68,17 @@ impl Copier<'_> {
                     }
                 }
                 Value::Null
+            }
+            CopierJob::Transfer(TransferJob { directory, snapshots, .. }) => {
+                let repository = LocalRepository(directory);
+                let mut new_ids = BTreeMap::new();
+                for id in snapshots {
+                    let archive = repository.read(FileKind::Snapshot, &id).map_err(failed)?;
+                    self.call(CopierRequest::Write(FileKind::Snapshot, id.clone()), archive)
+                        .await?;
+                    new_ids.insert(id.clone(), id);
+                }
+                json!(new_ids)
             }
             CopierJob::Check(_) => json!({}),
             CopierJob::Untrusted(job) => return Box::pin(self.run(*job)).await,

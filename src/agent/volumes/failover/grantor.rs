@@ -197,7 +197,7 @@ impl GrantedLeases {
     ) -> Result<(), AgentError> {
         let reject = |reason: &str| Err(AgentError::Conflict(reason.to_owned()));
         let apps = agent.cluster.apps();
-        let repositories = agent.copies.repositories.list(agent.cluster.me()).await?;
+        let repositories = agent.copies.repositories.list(agent).await?;
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));

@@ -2,6 +2,7 @@
 
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
+use raptor_api::relayed_target::{FileOperation, RelayedTarget, VOLUMES_DIRECTORY};
 use raptor_model::ClusterId;
 use raptor_store::backup::BackupLocation;
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
@@ -10,6 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::backups::scheduler::open_target;
 use crate::volumes::offsite::catalog::Catalog;
+use crate::volumes::offsite::relay;
 use crate::volumes::repositories::rekey::password_prefix;
 use crate::volumes::{VolumeContext, unavailable};
 
@@ -19,25 +21,52 @@ const CATALOG: &str = "catalog";
 /// whole file has to fit into memory.
 pub(super) const PIECE_SIZE: u64 = 4 << 20;
 
+/// The way in which this member reaches a backup target.
+enum Target {
+    /// The member opens a target from `backup.targets` itself.
+    Configured(BackupLocation),
+    /// A command relays the target. Only the member to which it is connected can write.
+    Relayed { agent: Box<VolumeContext>, relayed: RelayedTarget },
+}
+
+impl Target {
+    fn open(agent: &VolumeContext, name: &str) -> Result<Self, AgentError> {
+        if let Ok(relayed) = name.parse() {
+            return Ok(Self::Relayed { agent: Box::new(agent.clone()), relayed });
+        }
+
+        let found = agent.cluster.document().backups.config.targets.get(name).cloned();
+        let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {name:?}"));
+        let location = open_target(&found.ok_or_else(unknown)?, &agent.vault, &agent.copies.home);
+        location.map(Self::Configured).map_err(|error| unavailable(&error))
+    }
+
+    fn title(&self) -> &str {
+        match self {
+            Self::Configured(location) => &location.title,
+            Self::Relayed { .. } => "the backup target",
+        }
+    }
+}
+
 /// The directory with one cluster's volume backups at a backup target, and the key that encrypts
 /// its files.
 pub(crate) struct BackupDirectory {
-    target: BackupLocation,
+    target: Target,
     key: BackupMacKey,
     path: String,
 }
 
 impl BackupDirectory {
-    /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets`. The
-    /// directory's name depends on the recovery key, so a new recovery key starts a new directory.
+    /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets` or that of
+    /// a [`RelayedTarget`]. The directory's name depends on the recovery key, so a new recovery key
+    /// starts a new directory.
     pub(crate) fn open(
         agent: &VolumeContext,
         target: &str,
         cluster: ClusterId,
     ) -> Result<Self, AgentError> {
-        let found = agent.cluster.document().backups.config.targets.get(target).cloned();
-        let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
-        let target = open_target(&found.ok_or_else(unknown)?, &agent.vault, &agent.copies.home);
+        let target = Target::open(agent, target)?;
 
         let key = agent
             .vault
@@ -50,10 +79,14 @@ impl BackupDirectory {
             ))
         })?;
 
-        let target = target.map_err(|error| unavailable(&error))?;
         let mut directory = Self { target, key, path: String::new() };
-        directory.path = format!("volumes/{}", directory.name_for(&format!("cluster {cluster}")));
+        let name = directory.name_for(&format!("cluster {cluster}"));
+        directory.path = format!("{VOLUMES_DIRECTORY}/{name}");
         Ok(directory)
+    }
+
+    pub(crate) fn is_relayed(&self) -> bool {
+        matches!(self.target, Target::Relayed { .. })
     }
 
     /// Returns whether a repository with this password was created under the same recovery key as
@@ -80,19 +113,45 @@ impl BackupDirectory {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, AgentError> {
-        self.target.backend.get(&self.full_path(name)).await.map_err(|error| unavailable(&error))
+        let path = self.full_path(name);
+        match &self.target {
+            Target::Configured(location) => {
+                location.backend.get(&path).await.map_err(|error| unavailable(&error))
+            }
+            Target::Relayed { agent, relayed } => relay::read(agent, *relayed, path).await,
+        }
     }
 
     pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), AgentError> {
-        self.target
-            .backend
-            .put(&self.full_path(name), content)
-            .await
-            .map_err(|error| unavailable(&error))
+        let path = self.full_path(name);
+        match &self.target {
+            Target::Configured(location) => {
+                location.backend.put(&path, content).await.map_err(|error| unavailable(&error))
+            }
+            Target::Relayed { agent, relayed } => {
+                let relays = &agent.copies.relays;
+                relays
+                    .perform(relayed.token, FileOperation::Write, path, content.to_vec())
+                    .await
+                    .map(drop)
+            }
+        }
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), AgentError> {
-        self.target.backend.delete(&self.full_path(name)).await.map_err(|error| unavailable(&error))
+        let path = self.full_path(name);
+        match &self.target {
+            Target::Configured(location) => {
+                location.backend.delete(&path).await.map_err(|error| unavailable(&error))
+            }
+            Target::Relayed { agent, relayed } => {
+                let relays = &agent.copies.relays;
+                relays
+                    .perform(relayed.token, FileOperation::Delete, path, Vec::new())
+                    .await
+                    .map(drop)
+            }
+        }
     }
 
     /// Encrypts `text` for the file `name`. The result cannot be decrypted under another name.
@@ -108,7 +167,7 @@ impl BackupDirectory {
     /// Fails with [`AgentError::NotFound`] if the file is missing, and with [`AgentError::Refused`]
     /// if it was changed.
     pub(crate) async fn get_sealed(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, AgentError> {
-        let title = &self.target.title;
+        let title = self.target.title();
         let full_path = self.full_path(name);
         let missing = || AgentError::NotFound(format!("{title} has no file {full_path}"));
         let opened = self.key.open(&full_path, &self.get(name).await?.ok_or_else(missing)?);

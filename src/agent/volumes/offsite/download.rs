@@ -37,6 +37,7 @@ async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, Age
     }
 
     if found.is_empty() {
+        // `raptor restore` recognises a target without volumes by this kind of error.
         return Err(AgentError::Conflict(format!(
             "a member finds no volumes of this cluster in {target}; `raptor config get backup.targets` \
              shows where it looks"
@@ -84,7 +85,9 @@ impl BackedUpRepository {
                 }
             }
         }
-        Err(AgentError::NotFound(format!("{target} does not have that snapshot any more")))
+        Err(AgentError::NotFound(
+            "the backup target does not have that snapshot any more".to_owned(),
+        ))
     }
 
     pub(crate) fn password(&self) -> &str {

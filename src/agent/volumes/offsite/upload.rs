@@ -171,7 +171,9 @@ impl<'a> Upload<'a> {
     /// Saves the catalog. Fails if another member writes the backups now, or has changed the
     /// catalog at the target.
     async fn save(&mut self) -> Result<(), AgentError> {
-        check_responsible(self.agent).await?;
+        if !self.directory.is_relayed() {
+            check_responsible(self.agent).await?;
+        }
         if self.directory.read_catalog().await?.unwrap_or_default().serial != self.catalog.serial {
             return Err(AgentError::Conflict(
                 "another member has written to it meanwhile".to_owned(),

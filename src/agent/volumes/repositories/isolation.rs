@@ -87,13 +87,18 @@ impl Repositories {
     }
 }
 
+/// Returns how long a job on a worker's repository of this size may take.
+pub(super) fn job_timeout(repository_bytes: u64) -> Duration {
+    JOB_TIMEOUT_MIN + Duration::from_secs(repository_bytes / BYTES_PER_SECOND_MIN)
+}
+
 /// Limits the duration of a job on a worker's repository, and marks the errors that may quote its
 /// files as untrusted.
 async fn confine<T>(
     repository_bytes: u64,
     job: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, SnapshotError> {
-    let limit = JOB_TIMEOUT_MIN + Duration::from_secs(repository_bytes / BYTES_PER_SECOND_MIN);
+    let limit = job_timeout(repository_bytes);
     match timeout(limit, job).await {
         Ok(Err(SnapshotError::Damaged(reason))) => {
             Err(SnapshotError::Damaged(mark_worker_text(&reason)))

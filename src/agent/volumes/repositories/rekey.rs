@@ -48,7 +48,7 @@ pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
 
 /// Returns the password prefix for the current recovery key, or `None` if the cluster has no
 /// recovery key, or this member has not received the secret yet.
-fn current_prefix(agent: &VolumeContext) -> Option<String> {
+pub(super) fn current_prefix(agent: &VolumeContext) -> Option<String> {
     let secret = agent.vault.decrypt(BACKUP_MAC_KEY_SECRET).ok()?;
     Some(password_prefix(&BackupMacKey::from_text(&secret)?))
 }
@@ -86,8 +86,9 @@ impl Controller for KeyRotation {
 
         // The repositories of workers go last, because a forged repository can use up its whole
         // timeout.
-        let mut ids =
-            Vec::from_iter(repositories.ids().context("cannot list the snapshot repositories")?);
+        let mut ids = Vec::from_iter(
+            repositories.own_ids(agent).await.context("cannot list the snapshot repositories")?,
+        );
         ids.sort_by_cached_key(|repository| author_role(agent, repository).is_worker());
         for repository in ids {
             if self.failed_at.contains_key(&repository)

@@ -52,6 +52,10 @@ pub enum LossReason {
     LastFiles,
     /// Another member, which `data` names, runs inside the machine of this worker.
     Guest,
+    /// No member that stays can store the member's snapshots.
+    NoHolder,
+    /// The member is a standby that does not respond, so its snapshots cannot be copied.
+    UnreachableStandby,
     /// A named snapshot or a fork is on no member that stays.
     OnlySnapshot {
         /// The name of the snapshot or fork.
@@ -137,6 +141,14 @@ impl fmt::Display for Loss {
                 formatter,
                 "the current files are unavailable; bring back their member, run `raptor volume recover`, or \
                  resume from the old files with `raptor volume create {volume} --node {member}`"
+            ),
+            LossReason::NoHolder => formatter.write_str(
+                "no remaining member can store it; add a full member, or bring one back",
+            ),
+            LossReason::UnreachableStandby => write!(
+                formatter,
+                "{member} is unreachable, so it cannot be copied; bring {member} back first. The volumes \
+                 themselves are not affected"
             ),
             LossReason::Guest => {
                 write!(formatter, "it runs inside that machine; destroy it first, which moves its data")

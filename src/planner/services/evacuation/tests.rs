@@ -17,6 +17,7 @@ use super::*;
 const OWNER: u64 = 1;
 const STANDBY: u64 = 2;
 const THIRD: u64 = 3;
+const HOUR_MS: u64 = 3_600_000;
 const VOLUME: &str = "shop_db";
 
 fn node(number: u64) -> NodeId {
@@ -60,6 +61,8 @@ fn removing(leaving: &[u64]) -> Departure {
         leaving: leaving.iter().map(|number| (node(*number), name(*number))).collect(),
         apps: [("shop".to_owned(), record.into())].into(),
         reachable: [OWNER, STANDBY, THIRD].map(node).into(),
+        // The scheduled snapshots are too old to count as history, unless a test says otherwise.
+        now: Timestamp::from_millis(30 * 24 * HOUR_MS),
         ..Departure::default()
     };
     departure.with_snapshot(STANDBY, snapshot(5)).with_volume(OWNER, VOLUME, "first")
@@ -494,4 +497,56 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
     let claim = serde_json::json!({"claimant": node(OWNER), "at": Timestamp::default()});
     assert!(check(serde_json::json!({"claim": claim}), None, Status::Alive));
     assert!(!check(serde_json::json!({"claim": claim, "rule": "default"}), None, Status::Alive));
+}
+
+/// Returns the removal of the standby, an hour after its snapshot. The `holders` can store
+/// snapshots.
+fn removing_history(holders: &[u64]) -> Departure {
+    let holder = |number: &u64| SnapshotHolder {
+        node: node(*number),
+        host: node(*number),
+        is_drained: false,
+    };
+    let holders = holders.iter().map(holder).collect();
+    Departure { holders, now: Timestamp::from_millis(HOUR_MS), ..removing(&[STANDBY]) }
+}
+
+#[test]
+fn history_of_a_standby_is_at_risk_until_a_remaining_member_has_it() {
+    let departure = removing_history(&[OWNER, THIRD]);
+
+    let plan = departure.plan();
+    assert_eq!(plan.history_copies[0].targets, [node(THIRD), node(OWNER)]);
+    assert_eq!(plan.data_at_risk(), ["the snapshot history of shop on m2"]);
+    assert!(
+        !plan.is_complete() && plan.losses.is_empty() && plan.redundant_repositories.is_empty()
+    );
+
+    let copied = departure.with_snapshot(THIRD, snapshot(5)).plan();
+    assert!(copied.is_complete() && copied.history_copies.is_empty());
+}
+
+#[test]
+fn fresh_scheduled_snapshot_is_copied_but_holds_up_no_removal() {
+    let mut departure = Departure { now: Timestamp::from_millis(9), ..removing_history(&[OWNER]) };
+    let plan = departure.plan();
+    assert!(plan.is_complete() && !plan.history_copies.is_empty());
+
+    for kind in [SnapshotKind::BeforeDeploy, SnapshotKind::Manual, SnapshotKind::Fork] {
+        departure.repositories[0].snapshots[0].kind = kind;
+        let plan = departure.plan();
+        assert!(!plan.is_complete() && plan.losses.is_empty(), "{kind:?}");
+    }
+}
+
+#[test]
+fn history_that_cannot_be_copied_is_a_loss() {
+    assert_eq!(removing_history(&[]).reasons(), [LossReason::NoHolder]);
+
+    let mut departure = removing_history(&[THIRD]).with_unreachable(STANDBY);
+    departure.with_unreachable_history.insert(node(STANDBY));
+    assert_eq!(departure.reasons(), [LossReason::UnreachableStandby]);
+
+    departure.shop().ownership.standbys.insert(node(OWNER), [STANDBY, THIRD].map(node).into());
+    assert_eq!(departure.with_snapshot(THIRD, snapshot(4)).reasons(), []);
 }

@@ -146,3 +146,44 @@ fn store_password_from_before_a_theft_opens_no_later_backup() {
     app.volume("restore", &["--at", "early", "--as", "old"]).success();
     assert_eq!(count(&app.directory(&app.owner).with_file_name("old"), "a"), last);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn one_off_backup_has_the_current_data_and_restores_after_it_was_moved() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let last = app.rest(&app.owner);
+    let target = sandbox.path().join("target");
+
+    fs::create_dir(&target).unwrap();
+    fs::write(target.join("volumes"), "").unwrap();
+    let blocked = sandbox.raptor(["backup"]).arg(&target).run().status(3);
+    assert!(!blocked.stdout.contains(VOLUME), "{}", blocked.stdout);
+    fs::remove_file(target.join("volumes")).unwrap();
+
+    // Either member can be the one that relays, whichever writes the scheduled backups.
+    for member in [&app.owner, &app.standby] {
+        let backup = sandbox.raptor_at(member, ["backup"]).arg(&target).success();
+        backup.stdout_contains("target: shop_data of ");
+    }
+    sandbox.raptor(["destroy", "--all", "--yes"]).success();
+    fs::remove_dir_all(sandbox.path().join("shop")).unwrap();
+    let moved = sandbox.path().join("moved");
+    fs::rename(&target, &moved).unwrap();
+
+    // A restore that lacks data can be continued.
+    let pack = files(&moved, "/data/").remove(0);
+    let aside = sandbox.path().join("pack");
+    let packs = pack.ancestors().nth(2).unwrap();
+    fs::rename(packs, &aside).unwrap();
+    let restore = || sandbox.raptor(["restore", "--yes"]).arg(&moved).limit(2 * LIMIT);
+    restore().run().stderr_contains("shop_data is not recovered");
+    fs::rename(&aside, packs).unwrap();
+    restore().success().stderr_contains("shop_data gets the data of");
+
+    let node = wait_until(LIMIT, "the service", || {
+        let row = app.shop.service("db");
+        if row["ready"] == 1 { Ok(text(&row["nodes"][0])) } else { Err(row) }
+    });
+    assert_eq!(count(&app.directory(&node), "a"), last);
+}

@@ -1,0 +1,81 @@
+//! Brings the apps' volumes, project files and images into a cluster that a restore has created.
+
+use raptor_api::snapshots::ListBackedUpSnapshots;
+use raptor_api::{AgentError, ClientError};
+use raptor_store::backup::BackupLocation;
+use raptor_sys::wait::announce_if_slow;
+use serde_json::Value;
+
+use crate::connect::agent::Connection;
+use crate::display::printable;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::session::Session;
+use crate::volumes::offsite::{
+    VolumeRecoveryReport, has_data_to_back_up, recover_all, replicated_volume_groups,
+    volume_targets,
+};
+use crate::volumes::relay::{Relay, RelayAccess};
+
+const RETRY_HINT: &str = "run the same command again to continue the restore";
+
+/// Recovers the data of the apps in the backup's `document` from the place that the user has
+/// `named`. If that place has only the configuration, a target of the backup's settings is used.
+pub(super) async fn recover_apps(
+    session: &Session,
+    connection: &Connection,
+    document: &Value,
+    named: &BackupLocation,
+    interrupt: &Interrupt,
+) -> Result<VolumeRecoveryReport, CommandError> {
+    // A target that has never got an upload has no catalog, which only matters if one is needed.
+    if !has_data_to_back_up(document) {
+        return Ok(VolumeRecoveryReport::default());
+    }
+
+    let client = &connection.client;
+    let recovery = async {
+        let relay = Relay::open(connection, named, RelayAccess::ReadOnly).await?;
+        let relayed = relay.name();
+        let work = async {
+            match choose_target(session, connection, document, named, relayed).await? {
+                Some(target) => recover_all(session, client, target, None, interrupt).await,
+                None => Ok(VolumeRecoveryReport::default()),
+            }
+        };
+        relay.serve_during(work).await
+    };
+
+    let recovered = Box::pin(recovery).await.map_err(|error| error.with_hint(RETRY_HINT))?;
+    if !recovered.errors.is_empty() {
+        session.note(&format!("the cluster lacks some data; fix the cause, and {RETRY_HINT}"));
+    }
+    Ok(recovered)
+}
+
+/// Returns the name of the target that has the apps' data, or `None` if there is no such target.
+/// `relayed` is the name under which the members reach the `named` place.
+async fn choose_target(
+    session: &Session,
+    connection: &Connection,
+    document: &Value,
+    named: &BackupLocation,
+    relayed: String,
+) -> Result<Option<String>, CommandError> {
+    let request = ListBackedUpSnapshots { target: relayed.clone() };
+    match announce_if_slow("the backup target", connection.client.call(&request)).await {
+        Ok(_) => return Ok(Some(relayed)),
+        Err(ClientError::Rejected(AgentError::Conflict(_))) => {}
+        Err(error) => return Err(error.into()),
+    }
+
+    let title = &named.title;
+    if let Some((name, url)) = volume_targets(document).into_iter().next() {
+        session.note(&printable(&format!("{title} has no volumes, so they come from {url}")));
+        return Ok(Some(name));
+    }
+    if !replicated_volume_groups(document).is_empty() {
+        session.note(&format!("warning: {title} has no volumes, so the apps have no data"));
+    }
+    Ok(None)
+}
