@@ -189,10 +189,9 @@ fn member_state_3_and_backup_4_open() {
     check_member_and_backup("0.1.0");
 }
 
-#[test]
-#[ignore = "end to end: run by ./runtests.sh"]
-fn target_of_backup_2_restores_the_app_with_its_volume_files_and_secret() {
-    let recorded = sample("target-2");
+/// Restores the app of a sample target with its volume, its project files and its secret.
+fn check_target(name: &str) {
+    let recorded = sample(name);
     let sandbox = Sandbox::new();
     sandbox.destroys_on_drop();
     let target = sandbox.path().join("target");
@@ -212,6 +211,24 @@ fn target_of_backup_2_restores_the_app_with_its_volume_files_and_secret() {
         let logs: String = logs.collect();
         if logs == expected { Ok(()) } else { Err(logs) }
     });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn target_of_backup_2_restores_with_its_data() {
+    check_target("target-2");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn target_of_backup_3_restores_with_its_data() {
+    check_target("target-3");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn target_of_backup_4_restores_with_its_data() {
+    check_target("target-4");
 }
 
 #[test]

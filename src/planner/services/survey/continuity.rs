@@ -1,6 +1,6 @@
 //! Finds the changes of a Compose file that separate a service from the data that it has had.
 
-use raptor_model::service::{Mount, MountSource, Replicas, paths_overlap};
+use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
@@ -167,8 +167,9 @@ fn unmounted_kept_data(
     kept.filter(|key| !is_mounted(key)).cloned().collect()
 }
 
-/// Returns whether the service of a kept anonymous volume is gone, and a new service has an
-/// anonymous volume at the same path. That service would start empty.
+/// Returns whether the service of a kept anonymous volume is gone, and a new service may have
+/// an anonymous volume at the same path. That service would start empty. The volumes of its image are
+/// not known before a member has the image.
 fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
     let kept = &input.record.ownership.data.kept_unnamed_volumes;
     let services = &input.spec.services;
@@ -177,7 +178,7 @@ fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
     kept.values().filter(|volume| !services.contains_key(&volume.service)).any(|volume| {
         services.iter().any(|(name, service)| {
             is_new(name)
-                && mount_at(service, &volume.target).is_some()
+                && matches!(service.runtime, Runtime::Docker { .. })
                 && !hides_unnamed_volume(service, &volume.target)
         })
     })

@@ -563,10 +563,13 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
     }
 
     let hidden = after_removal(&["new:/db"]);
-    let mut renamed = after_removal(&[":/db"]);
-    let service = renamed.spec.services.remove("db").unwrap();
-    renamed.spec.services.insert("store".to_owned(), service);
-    for plan in [hidden.plan(), renamed.plan()] {
+    let renamed = |mounts: &[&str]| {
+        let mut case = after_removal(mounts);
+        let service = case.spec.services.remove("db").unwrap();
+        case.spec.services.insert("store".to_owned(), service);
+        case
+    };
+    for plan in [hidden.plan(), renamed(&[":/db"]).plan(), renamed(&[]).plan()] {
         assert!(plan.unnamed_volumes.is_empty());
         assert_eq!(plan.missing_data, ["start without the data in shop_db"]);
     }
