@@ -1,7 +1,10 @@
 //! Brings traffic to tasks: routes for the gateway, service discovery, and certificates.
 
 pub mod certificates;
+pub(crate) mod closed_ports;
 pub(crate) mod cloud_metadata;
+pub(crate) mod docker_user;
+pub mod fence_notice;
 pub(crate) mod firewall;
 pub(crate) mod gateway;
 pub(crate) mod hosts_file;

@@ -8,3 +8,4 @@ pub mod link_policy;
 pub(crate) mod port_mapping;
 pub mod tcp_forward;
 pub(crate) mod udp_over_stream;
+pub mod worker_filter;

@@ -470,7 +470,8 @@ impl TaskStateSummary {
     }
 }
 
-/// A published port that is blocked by the `firewall` module of a member.
+/// A published port that is blocked by the `firewall` module of a member, or because of a
+/// `DOCKER-USER` rule that is not understood.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedPort {
     /// The service that publishes the port, as `APP/SERVICE`.
@@ -479,6 +480,9 @@ pub struct BlockedPort {
     pub port: u16,
     /// The transport protocol of the published port.
     pub protocol: PortProtocol,
+    /// The text of the `DOCKER-USER` rule, or `None` if the `firewall` module blocks the port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unclear_rule: Option<String>,
 }
 
 /// A member's report to the coordinator about its tasks, runtimes and gateway.

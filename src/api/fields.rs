@@ -15,6 +15,7 @@ use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
     SecretOwner, SecretRecord, Selector, Timestamp, Tombstones,
 };
+use raptor_planner::docker_user::PortRules;
 use raptor_planner::host_groups::GUESTS_KEY;
 use raptor_planner::services::volumes::MODULE_DATA_KEY;
 use raptor_planner::upgrade::Upgrade;
@@ -39,6 +40,12 @@ pub const CLUSTER_SECTION: &str = "cluster";
 /// The confirmation is not in the key's own record, because a late write there would bring a
 /// replaced key back.
 pub const RECOVERY_SAVED_SECTION: &str = "recovery_saved";
+
+/// The key of [`Field::port_rules`] in a member's record.
+pub const PORT_RULES_KEY: &str = "port_rules";
+
+/// The key of [`Field::filtered_services`] in a member's record.
+pub const FILTERED_SERVICES_KEY: &str = "filtered_services";
 
 /// A typed path into the cluster's document. The value at the path has the type `T`.
 #[derive(Debug)]
@@ -189,6 +196,17 @@ impl Field<MemberRecord> {
         reviewed: BTreeSet<String>,
         evicted: bool,
         stolen: bool,
+        added_at: Timestamp,
+    }
+
+    /// Returns the field with the `DOCKER-USER` rules of the member's host.
+    pub fn port_rules(&self) -> Field<PortRules> {
+        self.child(PORT_RULES_KEY)
+    }
+
+    /// Returns the field with the services to which [`Self::port_rules`] apply on all members.
+    pub fn filtered_services(&self) -> Field<BTreeSet<String>> {
+        self.child(FILTERED_SERVICES_KEY)
     }
 }
 

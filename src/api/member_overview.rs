@@ -90,6 +90,7 @@ pub fn build_member_row(
         restarting_for_ms: restarting_for
             .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
         last_seen_at: observed.last_seen_at,
+        is_rootless: false,
     }
 }
 

@@ -154,7 +154,10 @@ const CONSENT_HELP: [(Consent, &str); 9] = [
     (Consent::SharedWrites, "Let several replicas write to the same volume or directory"),
     (Consent::FirewallBypass, "Take over a Compose app even if a firewall stops protecting it"),
     (Consent::SudoRule, "Give an SSH login lasting root access to the cluster, without a password"),
-    (Consent::Privileged, "Create machines as privileged containers, which are root on their host"),
+    (
+        Consent::Privileged,
+        "Create privileged containers as machines, or run a process as the agent's user",
+    ),
     (Consent::Overwrite, "Let a backup replace the apps and settings of a running cluster"),
     (Consent::NoSnapshot, "Update or remove an app even if its data cannot be snapshotted first"),
 ];

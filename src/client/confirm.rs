@@ -33,7 +33,8 @@ pub enum Consent {
     FirewallBypass,
     /// A login gets lasting access to the agent, which equals root on every member.
     SudoRule,
-    /// Machines are created as privileged containers, which are root on their host.
+    /// Machines are created as privileged containers, which are root on their host, or a process
+    /// service runs as the agent's user.
     Privileged,
     /// A backup replaces the apps and settings of a running cluster.
     Overwrite,

@@ -12,6 +12,7 @@ pub mod drain;
 pub mod evacuation;
 pub mod eviction;
 pub mod expiry;
+pub(crate) mod fencing;
 pub mod first_remote;
 pub mod inventory;
 pub mod join;

@@ -146,7 +146,7 @@ fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mu
     let written = spec.mounts.iter().filter(is_path).find(|mount| mount.is_local_data());
     if let (Some(mount), None) = (written, spec.user()) {
         let reason = format!(
-            "if the agent runs as root, the process runs as the user nobody, who may be unable to write to {}",
+            "if the agent runs as root, the process runs as a generated user, who may be unable to write to {}",
             mount.target
         );
         diagnostics.warn(location, reason, "Set `user` to the path's owner, or use a named volume");

@@ -193,11 +193,15 @@ impl Routes {
         self.all().first().cloned()
     }
 
-    /// Returns whether `client` may connect to the address `dialed`. This is always true for HTTP,
-    /// which checks each route separately.
+    /// Returns whether `client` may connect to the address `dialed`. HTTP checks each route
+    /// separately, so its clients are rejected here only if a firewall closes all routes to them.
     pub(crate) fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
         let RouteList { protocol, routes } = &*lock(&self.current);
-        protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
+        if protocol.has_routes() {
+            return routes.is_empty()
+                || routes.iter().any(|route| !route.key.access.is_closed_to(client, dialed));
+        }
+        routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
     /// Waits until `client` has been denied access to this TCP port for [`DRAIN_TIMEOUT`], after

@@ -683,6 +683,10 @@ impl State {
             build_id: raptor_sys::files::build_id().to_owned(),
             pid: std::process::id(),
             is_root: rustix::process::geteuid().is_root(),
+            peer_addresses: lock(&self.peer_servers)
+                .values()
+                .flat_map(|server| server.addresses())
+                .collect(),
             backends: backends.collect(),
             routes,
         }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::address_set::AddressSet;
 use crate::machine::{MachineAccess, MachineRecords};
 use crate::member::{Member, MemberAttributes};
 use crate::service::{PublishedPort, ServiceSpec};
@@ -132,12 +133,30 @@ pub struct RouteAccess {
     /// Whether IPv4 clients are rejected, as for `[::]:80:80`. The route must check this itself,
     /// because a socket with HTTP routes accepts IPv4 too.
     pub is_ipv6_only: bool,
+    /// The clients that rules in a `DOCKER-USER` chain reject.
+    #[serde(skip_serializing_if = "AddressSet::is_empty")]
+    pub closed_to: AddressSet,
+    /// Whether [`Self::closed_to`] spares the clients that connect to an address in [`Self::mesh`].
+    /// That is safe only if other hosts cannot reach those addresses.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_mesh_exempt: bool,
 }
 
 impl RouteAccess {
     /// Returns whether every client is accepted.
     pub fn is_unlimited(&self) -> bool {
-        self.scope == Scope::Public && !self.is_ipv6_only
+        self.scope == Scope::Public && !self.is_ipv6_only && self.closed_to.is_empty()
+    }
+
+    /// Returns whether a firewall's rules keep `client` from the local address `dialed`. As under
+    /// Docker, they do not apply to the host's own processes.
+    pub fn is_closed_to(&self, client: IpAddr, dialed: IpAddr) -> bool {
+        let client = client.to_canonical();
+        let dialed = dialed.to_canonical();
+        let is_exempt = client.is_loopback()
+            || client == dialed
+            || (self.is_mesh_exempt && self.mesh.contains(&dialed));
+        !is_exempt && self.closed_to.contains(client)
     }
 
     /// Returns whether `client` may use the route when it connects to the local address `dialed`.
@@ -156,7 +175,9 @@ impl RouteAccess {
         } else {
             Scope::Private
         };
-        needed <= self.scope && (client.is_ipv6() || !self.is_ipv6_only)
+        needed <= self.scope
+            && (client.is_ipv6() || !self.is_ipv6_only)
+            && !self.is_closed_to(client, dialed)
     }
 
     /// Returns whether a request that `proxy` forwards for `client` may use the route.
@@ -283,7 +304,7 @@ mod tests {
             ("2001:db8::9", "2001:db8::5", Scope::Public),
         ] {
             for scope in [Scope::Loopback, Scope::Mesh, Scope::Private, Scope::Public] {
-                let access = RouteAccess { scope, mesh: mesh.clone(), is_ipv6_only: false };
+                let access = RouteAccess { scope, mesh: mesh.clone(), ..RouteAccess::default() };
                 let admits = access.admits(client.parse().unwrap(), dialed.parse().unwrap());
                 assert_eq!(admits, scope >= needed, "{client} at {dialed}, {scope:?}");
             }

@@ -516,6 +516,9 @@ pub struct GatewayStatus {
     /// Whether the gateway still runs as root, because it could not drop its privileges.
     #[serde(default)]
     pub is_root: bool,
+    /// The addresses on the mesh at which the gateway serves the gateways of other members.
+    #[serde(default)]
+    pub peer_addresses: Vec<SocketAddr>,
     /// The counters of every backend that is in the table or still has open traffic.
     pub backends: Vec<BackendCounts>,
     /// The counters of every route in the table.

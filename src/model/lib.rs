@@ -45,6 +45,7 @@
 //! - [`Event`] is one entry of the **journal**, the cluster's audit log.
 
 pub mod action;
+pub mod address_set;
 pub mod app;
 pub mod certificate;
 pub mod cluster;

@@ -192,6 +192,10 @@ pub struct Member {
     /// not seen the member since the agent started.
     #[serde(default)]
     pub last_seen_at: Option<Timestamp>,
+    /// Whether the member is a host of its own whose agent is not root. Its process tasks then run as the agent's
+    /// user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rootless: bool,
 }
 
 /// Returns whether at least half of the members have failed. The observer may then be the one that is cut off.

@@ -63,7 +63,7 @@ pub struct ServiceSpec {
     /// The flags that raptor passes unchanged to `docker run`, such as `--shm-size=128m`, in a
     /// deterministic order.
     pub engine_options: Vec<String>,
-    /// Whether a process service without a [`Self::user`] runs as `nobody` if the agent is root.
+    /// Whether a process service without a [`Self::user`] gets a generated user if the agent is root.
     /// This is false in older revisions, which stay root and keep the old names of their
     /// [secret files](Self::secret_files).
     pub drops_root: bool,

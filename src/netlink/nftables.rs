@@ -138,6 +138,20 @@ impl Nftables {
         }
     }
 
+    /// Returns the generation of the ruleset, which changes whenever any process changes a table.
+    ///
+    /// # Errors
+    ///
+    /// Returns the kernel's error.
+    pub fn generation(&mut self) -> io::Result<u32> {
+        let get = request(uapi::NFT_MSG_GETGEN, 0, Family::Inet, &Attributes::new());
+        let responses = self.0.exchange(&[get])?;
+
+        let id = attributes_of(&responses, uapi::NFT_MSG_NEWGEN)
+            .find_map(|attributes| find(attributes, uapi::NFTA_GEN_ID)?.first_chunk());
+        id.map(|id| u32::from_be_bytes(*id)).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
     /// Lists the names of all tables of a family.
     ///
     /// # Errors

@@ -19,6 +19,7 @@
 
 pub mod alerts;
 pub mod certificates;
+pub mod docker_user;
 pub mod host_groups;
 pub mod machines;
 pub mod secret_recipients;

@@ -5,8 +5,10 @@
 //! task keeps running, and the agent starts a new supervisor.
 
 mod checks;
+mod default_user;
 mod directory;
 mod logs;
+pub mod metadata;
 mod plugin;
 mod program;
 mod supervisor;
@@ -44,6 +46,7 @@ use crate::{LOG_QUEUE, TaskErrorCause, TaskRuntime};
 pub use logs::stream_endless_log;
 
 pub(crate) use checks::declared_ports;
+pub use default_user::assign_default_user;
 pub use directory::TaskDirectory;
 pub(crate) use directory::missing_content_error;
 pub use plugin::enabled_plugins;
@@ -294,11 +297,11 @@ pub fn exec_in_task(directory: &Path, argv: &[String]) -> io::Error {
     let directory = TaskDirectory::new(directory);
     let run = || -> io::Result<Infallible> {
         let spec = directory.spec()?;
-        let user = User::of(&spec.service)?;
+        let user = User::of(&directory, &spec)?;
         // The supervisor of a one-off task may not have prepared the files yet.
         directory.replace_links_with_copies(&spec)?;
         if let Some(user) = &user {
-            user.grant_access(&directory, &spec)?;
+            user.prepare(&directory, &spec)?;
         }
 
         let mut argv = argv.to_vec();

@@ -10,10 +10,12 @@ use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerClient;
+use raptor_sys::os::has_cap_net_admin;
 use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::sync::mpsc;
 
 use crate::hooks::HookQueue;
+use crate::ingress::docker_user::DockerUserMonitor;
 use crate::ingress::service_names::ServiceNames;
 use crate::scheduler::coordinator::Coordinator;
 use crate::secrets::Vault;
@@ -129,8 +131,20 @@ impl AppController {
             access_logs: AccessLogs { gateway: home.gateway_directory(), owner: me.to_string() },
         });
 
+        let mut docker_user = None;
+        if self.context.host().has_firewall() && has_cap_net_admin() {
+            let rules = Arc::clone(&apps.port_rules);
+            docker_user =
+                Some(DockerUserMonitor::start(self.context.cluster().clone(), rules).await);
+        }
+
         let driver = self.context.controller_driver();
         tokio::join!(
+            async {
+                if let Some(monitor) = docker_user {
+                    driver.run(monitor).await;
+                }
+            },
             driver.run(TaskManager::new(parts, local, queue)),
             async {
                 // A takeover stops the containers of the machine's owner.

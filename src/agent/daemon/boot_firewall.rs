@@ -10,8 +10,8 @@ use raptor_mesh::{AddressProtection, ProtectionSettings};
 
 use crate::daemon::AgentFailure;
 use crate::ingress::metadata_filter;
-use crate::net::dns_redirect;
 use crate::net::interface::{InterfaceChoice, InterfaceSettings, ProtectedIpv4};
+use crate::net::{dns_redirect, worker_filter};
 use crate::node::storage;
 
 /// The kernel's lists of open sockets, as in `proc_pid_net(5)`.
@@ -66,9 +66,11 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
     let _ = dns_redirect::remove();
     metadata_filter::remove();
+    raptor_runtime::process::metadata::remove(&home.services_directory().join("tasks"));
 
     let (key, file) = initialise::load_key_and_machine_file(home)?;
     let own = key.node_id().address();
+    worker_filter::remove(own);
     let known = member_addresses(home, file.peers.iter().map(|peer| peer.id.address()));
     let protected: BTreeSet<_> = address_protection::protected_addresses()
         .map_err(AgentFailure::System)?

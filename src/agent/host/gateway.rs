@@ -9,7 +9,7 @@ use raptor_model::gateway::{
     GatewayNetwork, GatewayStatus, Listener, ListenerReport, Ownership, ResolvableServiceNames,
     WorkerAccess,
 };
-use raptor_model::{NodeId, TaskId};
+use raptor_model::{NodeId, TaskId, Timestamp};
 
 /// The routing table that a member gives to the gateway of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -21,6 +21,8 @@ pub struct GatewayTable {
     pub dead: BTreeSet<NodeId>,
     /// The evictions and the owners of data, from which the gateway finds superseded backends.
     pub ownership: Ownership,
+    /// When this member was admitted to the cluster.
+    pub added_at: Option<Timestamp>,
     /// What each worker may reach through the gateway.
     pub workers: BTreeMap<NodeId, WorkerAccess>,
     /// The facts about this member's network that the gateway needs.

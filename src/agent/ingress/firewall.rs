@@ -63,7 +63,12 @@ impl Firewall {
             let is_udp = listener.protocol == Protocol::Udp;
             let protocol = if is_udp { PortProtocol::Udp } else { PortProtocol::Tcp };
             if !accepted_ports(rules, protocol).any(|range| range.contains(&port)) {
-                blocked.push(BlockedPort { service: route.service.clone(), port, protocol });
+                blocked.push(BlockedPort {
+                    service: route.service.clone(),
+                    port,
+                    protocol,
+                    unclear_rule: None,
+                });
             }
         }
         blocked

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -31,6 +32,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::gateway::{Gateway, GatewayTable};
+use crate::ingress::fence_notice::FenceNotice;
 use crate::process::program::is_systemd_unit;
 use crate::process::supervisor;
 
@@ -94,6 +96,7 @@ pub(crate) struct GatewayLink {
     published: watch::Sender<Arc<PublishOutcome>>,
     problem: watch::Sender<Option<String>>,
     is_root: watch::Sender<bool>,
+    peer_ports: watch::Sender<BTreeSet<u16>>,
 }
 
 /// The kind of traffic that must finish before a task counts as drained.
@@ -125,6 +128,7 @@ impl GatewayLink {
             published: watch::Sender::default(),
             problem: watch::Sender::default(),
             is_root: watch::Sender::default(),
+            peer_ports: watch::Sender::default(),
         }
     }
 
@@ -155,6 +159,26 @@ impl GatewayLink {
     /// Returns whether the gateway runs as root. See [`raptor_api::MemberReport::is_gateway_root`].
     pub(crate) fn is_root(&self) -> bool {
         *self.is_root.borrow()
+    }
+
+    /// Returns the ports on the mesh at which the gateway serves the gateways of other members.
+    pub(crate) fn peer_ports(&self) -> BTreeSet<u16> {
+        self.peer_ports.borrow().clone()
+    }
+
+    /// Asks the gateway for [`Self::peer_ports`], which only the rules for workers need.
+    async fn update_peer_ports(&self, table: &GatewayTable) {
+        if table.workers.is_empty()
+            || table.listeners.is_empty()
+            || table.machine.mesh_addresses.is_empty()
+        {
+            self.peer_ports.send_replace(BTreeSet::new());
+        } else if let Ok(status) = self.gateway.status().await {
+            let is_own =
+                |address: &&SocketAddr| table.machine.mesh_addresses.contains(&address.ip());
+            let own = status.peer_addresses.iter().filter(is_own);
+            self.peer_ports.send_replace(own.map(SocketAddr::port).collect());
+        }
     }
 
     /// Pings the gateway while this member has listeners, and notifies `wake` when its state
@@ -222,6 +246,7 @@ impl GatewayLink {
         loop {
             let (number, table) = wanted.borrow_and_update().clone();
             let response = self.gateway.put(&table).await;
+            self.update_peer_ports(&table).await;
             let mut failure = None;
             if let Err(error) = &response {
                 tracing::warn!(error = %format_error_chain(error), "ports are not published");
@@ -303,8 +328,18 @@ impl Gateway for LocalGateway {
         }
 
         let GatewayTable {
-            listeners, dead, ownership, machine, config, containers, workers, ..
+            listeners,
+            dead,
+            mut ownership,
+            machine,
+            config,
+            containers,
+            workers,
+            ..
         } = table.clone();
+        if let Some(notice) = FenceNotice::load(&self.home, self.cluster, self.me) {
+            notice.add_to(&mut ownership, table.added_at);
+        }
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let owner = self.me.to_string();
         let part = RoutingTablePart {

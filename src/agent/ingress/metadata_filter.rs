@@ -3,22 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::Ipv4Addr;
 
 use raptor_netlink::nftables::{
     Chain, Expr, Family, Field, Hook, NF_IP_PRI_MANGLE, Nftables, Payload, Rule, TCP, Table,
     TableId,
 };
-
-/// The addresses of metadata services. The networks of apps have no IPv6.
-const ADDRESSES: [Ipv4Addr; 4] = [
-    Ipv4Addr::new(169, 254, 169, 254), // Most clouds
-    Ipv4Addr::new(169, 254, 42, 42),   // Scaleway
-    Ipv4Addr::new(100, 100, 100, 200), // Alibaba
-    Ipv4Addr::new(168, 63, 129, 16),   // Azure
-];
-
-const DNS_PORT: u16 = 53;
+use raptor_runtime::process::metadata::{DNS_PORT, IPV4_ADDRESSES};
 
 /// Blocks connections to the metadata service from exactly these bridges.
 pub(crate) fn block(bridges: &BTreeSet<String>) -> io::Result<()> {
@@ -56,7 +46,8 @@ fn table_id() -> TableId {
 
 fn table(bridges: &BTreeSet<String>, verdict: &Expr) -> Table {
     let mut to_other_address = Rule::new().then(Expr::Load(Payload::IPV4_DESTINATION.into()));
-    for address in ADDRESSES {
+    // The networks of apps have no IPv6.
+    for address in IPV4_ADDRESSES {
         to_other_address = to_other_address.then(Expr::NotEqual(address.octets().to_vec()));
     }
 

@@ -1,16 +1,16 @@
 //! Derives from the document what the gateway needs to know about the owners of data, so that one
 //! address never leads to two diverging copies of a volume. This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::{Ownership, VolumeOwner};
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec, NodeId, TaskId};
 use raptor_planner::services::volumes::data_keys;
 
-/// Records the owner of each volume of an app, and the former owners of each service in `spec`.
-pub(crate) fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppSpec) {
-    let app = &spec.name;
+/// Returns the owner of each volume of an app, as in [`Ownership::volumes`].
+pub(crate) fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
+    let mut owners = BTreeMap::new();
     for (key, member) in &record.ownership.volumes {
         let Some(generation) = record.volume_generation(key) else { continue };
         let owner = VolumeOwner {
@@ -19,8 +19,15 @@ pub(crate) fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppS
             generation: generation.id(),
             member: *member,
         };
-        ownership.volumes.insert(format!("{app}/{key}"), owner);
+        owners.insert(format!("{app}/{key}"), owner);
     }
+    owners
+}
+
+/// Records the owner of each volume of an app, and the former owners of each service in `spec`.
+pub(crate) fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppSpec) {
+    let app = &spec.name;
+    ownership.volumes.extend(volume_owners(app, record));
 
     for service in spec.services.keys() {
         let members = former_owners_of_service(record, spec, service);

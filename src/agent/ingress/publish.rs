@@ -447,6 +447,7 @@ impl RouteBuilder<'_> {
             scope,
             mesh: self.network.mesh.clone(),
             is_ipv6_only: port.is_ipv6_only(),
+            ..RouteAccess::default()
         };
 
         Some(Listener {

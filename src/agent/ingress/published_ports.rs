@@ -1,14 +1,16 @@
-//! Computes the ports on members' mesh addresses that containers may connect to, which are those
-//! that a gateway has published. This module performs no I/O.
+//! Computes the ports on members' mesh addresses that containers and workers may connect to, which
+//! are those that a gateway has published. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_mesh::tun::packet::{TCP, UDP};
 use raptor_model::exposure::Scope;
-use raptor_model::gateway::{Listener, ListenerReport, Protocol};
+use raptor_model::gateway::{Listener, ListenerReport, Protocol, Route};
 use raptor_model::service::PortProtocol;
 use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_planner::workers::{Grant, Grants};
 
+use crate::ingress::gateway::PublishOutcome;
 use crate::ingress::publish::{ListenerKey, default_port};
 
 /// An IP protocol number (TCP or UDP) and a port number.
@@ -22,6 +24,8 @@ pub struct PublishedPorts {
     /// The ports that only some members publish. On the other members, any process may use the same
     /// port number.
     limited: Vec<MemberSpecificPort>,
+    /// The ports of this member that each worker may connect to.
+    pub of_workers: BTreeMap<NodeId, BTreeSet<Port>>,
 }
 
 /// A port that only some members publish, because the port has `x-machines` or `mode: host`.
@@ -84,7 +88,11 @@ impl PublishedPorts {
             let address = report.address.filter(|address| address.ip().is_unspecified())?;
             Some((if listener.protocol == Protocol::Udp { UDP } else { TCP }, address.port()))
         });
-        Self { everywhere: everywhere.collect(), limited: limited.into_values().collect() }
+        Self {
+            everywhere: everywhere.collect(),
+            limited: limited.into_values().collect(),
+            of_workers: BTreeMap::new(),
+        }
     }
 
     /// Returns the ports that the given member publishes in addition to [`Self::everywhere`].
@@ -95,4 +103,45 @@ impl PublishedPorts {
         };
         self.limited.iter().filter(opens).map(|limited| limited.port)
     }
+}
+
+/// Returns the ports of this member that each worker may connect to: the `peer_ports`, at which the
+/// gateway checks the worker's grant itself, and the published ports of the services in that grant.
+///
+/// HTTP routes share their port. It is open only if none of the routes is off limits to the worker.
+pub(crate) fn ports_of_workers(
+    published: &PublishOutcome,
+    grants: &Grants,
+    peer_ports: &BTreeSet<u16>,
+) -> BTreeMap<NodeId, BTreeSet<Port>> {
+    let mut routes_by_port: BTreeMap<Port, Vec<&Route>> = BTreeMap::new();
+    for (listener, report) in published.outcomes() {
+        let Some(address) = report.address else { continue };
+        let is_on_mesh = address.ip().is_unspecified()
+            || listener.routes.iter().any(|route| route.access.mesh.contains(&address.ip()));
+        if listener.network.is_none() && is_on_mesh {
+            let protocol = if listener.protocol == Protocol::Udp { UDP } else { TCP };
+            routes_by_port.entry((protocol, address.port())).or_default().extend(&listener.routes);
+        }
+    }
+
+    let mut by_worker = BTreeMap::new();
+    for (worker, grant) in grants {
+        let mut ports: BTreeSet<Port> = peer_ports.iter().map(|port| (TCP, *port)).collect();
+        for (port, routes) in &routes_by_port {
+            if may_use_routes(grant, routes) {
+                ports.insert(*port);
+            }
+        }
+        by_worker.insert(*worker, ports);
+    }
+    by_worker
+}
+
+fn may_use_routes(grant: &Grant, routes: &[&Route]) -> bool {
+    let is_granted = |route: &&Route| {
+        grant.services.contains(&route.service) || grant.access.services.contains(&route.service)
+    };
+    routes.iter().any(is_granted)
+        && routes.iter().all(|route| is_granted(route) || route.access.is_unlimited())
 }

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::Fault;
 use crate::host::Socket;
+use crate::net::worker_filter::{WorkerFilter, Workers};
 
 /// Whether the agent creates the mesh's network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -86,6 +87,7 @@ struct RunningDevice {
     worker: TunWorker,
     device: Device,
     protection: AddressProtection,
+    worker_filter: WorkerFilter,
     /// The probes of the machine's firewall for IPv6 and IPv4, in that order. `None` if probing is
     /// disabled.
     inbound: Option<[FirewallCheck; 2]>,
@@ -145,6 +147,13 @@ impl Interface {
             Err(error) => tracing::warn!(%error, "cannot read the machine's routes"),
         }
         running.bridges = interfaces::docker_bridges();
+    }
+
+    /// Limits which ports the `workers` can reach. Call this before [`Self::set_member_routes`].
+    pub fn limit_workers(&mut self, workers: Workers) {
+        if let Ok(running) = &mut self.running {
+            running.worker_filter.update(workers);
+        }
     }
 
     /// Routes exactly the addresses of `members` into the interface, and sets its MTU to their
@@ -314,7 +323,8 @@ impl RunningDevice {
         if let Err(error) = self.protection.restore_rules_and_routes() {
             faults.push(Fault::PlaintextNotBlocked { cause: error.to_string() });
         }
-        if let Some(error) = self.protection.filter_error() {
+        self.worker_filter.repair();
+        if let Some(error) = self.protection.filter_error().or(self.worker_filter.error()) {
             faults.push(Fault::MeshAddressExposed {
                 address: self.plane.own_address(),
                 cause: error.to_string(),
@@ -332,6 +342,10 @@ impl RunningDevice {
             if !self.ensure_route_to(member) && self.device.addresses().contains(&own) {
                 let interface = self.device.name().to_owned();
                 faults.push(Fault::RoutingRuleConflict { interface, is_ipv4: own.is_ipv4() });
+            }
+            // The probe would be dropped like any other packet of a worker.
+            if self.worker_filter.is_worker(member) {
+                continue;
             }
             let inbound = self.inbound.as_mut().map(|both| &mut both[usize::from(own.is_ipv4())]);
             if inbound.is_some_and(|inbound| inbound.probe(&self.device.file(), own, member)) {
@@ -386,6 +400,7 @@ fn create_device(
         worker,
         device,
         protection,
+        worker_filter: WorkerFilter::new(own, name),
         inbound,
         members: BTreeMap::new(),
         checks: 0,

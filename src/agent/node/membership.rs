@@ -61,6 +61,9 @@ const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The key in a member's facts that holds its [`AgentInstance`].
 pub(super) const AGENT_INSTANCE_KEY: &str = "instance";
 
+/// The key in a member's facts that is set if [`Member::is_rootless`] is true.
+const ROOTLESS: &str = "rootless";
+
 impl Core {
     /// Updates mesh, gossip and streams with the members and their facts.
     pub(crate) fn refresh_members(&mut self) {
@@ -241,6 +244,12 @@ impl Core {
             started_at: self.started_at,
             rest: self.fleet_facts(),
         };
+        if self.parts.host.has_firewall()
+            && !self.shares_host()
+            && !rustix::process::geteuid().is_root()
+        {
+            facts.rest.insert(ROOTLESS.to_owned(), true.into());
+        }
         if last == Some(&facts) && !self.facts_outdated {
             return;
         }
@@ -339,6 +348,11 @@ impl Core {
                         .and_then(|host| Some(admissions.get(&host)?.name.clone())),
                     stand_in: self.committed.stand_ins.contains(node),
                     drained: self.committed.drained.contains(node),
+                    is_rootless: self
+                        .parts
+                        .gossip
+                        .facts(*node)
+                        .is_some_and(|facts| facts.rest.contains_key(ROOTLESS)),
                     ..member_overview::build_member_row(
                         *node, cluster, &admitted, &observed, &names,
                     )

@@ -13,6 +13,8 @@ use raptor_model::NodeId;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
 
+use crate::ingress::published_ports::PublishedPorts;
+use crate::net::worker_filter::{Orchestrator, WorkerPorts, Workers};
 use crate::node::{Core, CoreEvent};
 use crate::peers::client::SyncResult;
 
@@ -81,6 +83,9 @@ impl Core {
         let former = document.evicted.keys().map(NodeId::address);
 
         let published = self.parts.features.tasks.published_ports.borrow().clone();
+        let workers = self.worker_ports(&published);
+        self.parts.interface.limit_workers(workers);
+
         let mut limited = BTreeSet::new();
         for (node, member) in &document.members {
             let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
@@ -102,6 +107,27 @@ impl Core {
             self.protected_ipv4 = protected;
             self.write_peer_cache();
         }
+    }
+
+    /// Returns what each other worker may reach on this machine.
+    fn worker_ports(&self, published: &PublishedPorts) -> Workers {
+        let mut workers = Workers::new();
+        for (node, attributes) in self.staged.workers.iter().filter(|(node, _)| **node != self.me())
+        {
+            let mut allowed = WorkerPorts::default();
+            allowed.ports.extend(published.of_workers.get(node).into_iter().flatten());
+            // The nodes of an orchestrator are the members of one server type.
+            if attributes.server_type == self.parts.file.description.server_type {
+                allowed.orchestrators =
+                    Orchestrator::installed(&self.parts.home.health_directory());
+            }
+
+            if let Some(address) = self.staged.admissions.ipv4.members.get(node) {
+                workers.insert(IpAddr::V4(*address), allowed.clone());
+            }
+            workers.insert(node.address().into(), allowed);
+        }
+        workers
     }
 
     /// Adapts the interface to network changes that other software has made, such as disabling

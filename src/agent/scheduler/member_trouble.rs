@@ -99,14 +99,31 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
 /// Returns a warning if the firewall of `member` blocks published ports of `app`.
 pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
     let blocked = member.report.blocked_ports.iter();
-    let own = blocked.filter(|blocked| blocked.service.split('/').next() == Some(&app.name));
+    let mut own: Vec<_> =
+        blocked.filter(|blocked| blocked.service.split('/').next() == Some(&app.name)).collect();
+    // Each warning has one cause, so the ports of other causes appear once this one is fixed.
+    let unclear_rule = own.first()?.unclear_rule.clone();
+    own.retain(|blocked| blocked.unclear_rule == unclear_rule);
     let ports: BTreeSet<_> =
-        own.map(|blocked| format!("{}/{}", blocked.port, blocked.protocol)).collect();
+        own.iter().map(|blocked| format!("{}/{}", blocked.port, blocked.protocol)).collect();
     let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
 
-    let remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
+    let mut remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
                   again, or set `x-scope: mesh`";
-    let message = format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
+    let mut message =
+        format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
+    if let Some(rule) = unclear_rule {
+        // A worker can send any text, which must not look like raptor's advice.
+        let is_forbidden = |character: char| character.is_control() || "`;".contains(character);
+        let rule: String = rule.replace(is_forbidden, " ").chars().take(200).collect();
+        message = format!(
+            "{} keeps ports of {} closed ({list}), because raptor does not understand a rule in \
+             DOCKER-USER: {rule}",
+            member.name, app.name
+        );
+        remedy = "move the rule to the INPUT chain, or insert a rule before it that accepts the ports, such as \
+                  `iptables -I DOCKER-USER -p tcp -m conntrack --ctorigdstport PORT -j RETURN`";
+    }
     let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
     Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())
 }

@@ -15,6 +15,7 @@ use raptor_machines::config::AcceptConfig;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, SchedulingStamp, TaskPhase};
+use raptor_planner::docker_user::PortRules;
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::Runtimes;
 use raptor_sys::clock::{Clock, wall_clock};
@@ -43,6 +44,8 @@ pub struct TasksHandle {
     pub(crate) view: ViewReader,
     /// The protocol numbers and ports that containers may reach on members.
     pub published_ports: Arc<watch::Sender<PublishedPorts>>,
+    /// The `DOCKER-USER` rules of this member's host.
+    pub(crate) port_rules: Arc<watch::Sender<PortRules>>,
     /// The kinds of work that this machine accepts, according to its local configuration file.
     pub accept: AcceptConfig,
     /// The state of this member's volume replication and leases.
@@ -85,6 +88,7 @@ impl TasksHandle {
             view,
             accept,
             published_ports: Arc::default(),
+            port_rules: Arc::default(),
             copies: Arc::default(),
             gates: StartGates::default(),
             own: Arc::default(),

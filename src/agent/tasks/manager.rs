@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_api::{FetchOrder, TaskAction};
+use raptor_api::{BlockedPort, FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayNetwork, Ownership, ResolvableServiceNames};
@@ -23,6 +23,7 @@ use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
     SchedulingStamp, ServiceSpec, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
+use raptor_planner::docker_user::PortRules;
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
@@ -34,9 +35,11 @@ use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::document::DocumentMembers;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::hooks::HookQueue;
 use crate::host::gateway::GatewayTable;
+use crate::ingress::closed_ports::ClosedPorts;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
@@ -47,7 +50,7 @@ use crate::ingress::publish::{
     RouteBuilder, RoutedTask, add_basic_auth_digests, listeners, merge_listeners,
     release_task_ports,
 };
-use crate::ingress::published_ports::PublishedPorts;
+use crate::ingress::published_ports::{PublishedPorts, ports_of_workers};
 use crate::ingress::service_names::ServiceNames;
 use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
@@ -97,7 +100,7 @@ pub(crate) struct ManagerInput {
     grants: Arc<Grants>,
     gateway: GatewayConfig,
     dead_members: BTreeSet<NodeId>,
-    evicted_members: BTreeSet<NodeId>,
+    admissions: Arc<DocumentMembers>,
     network: MemberNetwork,
     machine: GatewayNetwork,
 }
@@ -133,6 +136,10 @@ pub(crate) struct TaskManager {
     /// When [`STARTUP_TIMEOUT`] expires. This is `None` until every runtime has a first listing.
     startup_deadline: Option<Instant>,
     firewall: Firewall,
+    port_rules: watch::Receiver<PortRules>,
+    closed_ports: ClosedPorts,
+    /// The ports that the latest routing table closes because of a rule that is not understood.
+    unclear_ports: Vec<BlockedPort>,
 }
 
 struct RuntimeState {
@@ -200,7 +207,7 @@ impl Controller for TaskManager {
             grants: Arc::clone(&view.document.grants),
             gateway: view.document.gateway.clone(),
             dead_members: view.dead_members.clone(),
-            evicted_members: view.document.admissions.evicted.keys().copied().collect(),
+            admissions: Arc::clone(&view.document.admissions),
             network: view.network.clone(),
             machine: view.machine.clone(),
         }
@@ -232,6 +239,7 @@ impl Controller for TaskManager {
         tokio::select! {
             () = self.context.wake.notified() => {}
             Ok(()) = self.copies.changed() => {}
+            Ok(()) = self.port_rules.changed() => {}
             Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
             () = self.fetches.remove_next_finished() => {}
             () = self.names.store_next_found_networks() => {}
@@ -254,11 +262,16 @@ impl TaskManager {
         orders: mpsc::Receiver<Orders>,
     ) -> Self {
         let ManagerParts { me, socket, apps, hooks, preparer, guard, names, takeovers } = parts;
+        let process_tasks = preparer.home.services_directory().join("tasks");
         let context = RunnerContext {
             me,
             preparer,
             guard,
-            metadata: MetadataGuard::new(Arc::clone(&local.runtimes.docker), apps.view.clone()),
+            metadata: MetadataGuard::new(
+                Arc::clone(&local.runtimes.docker),
+                apps.view.clone(),
+                process_tasks,
+            ),
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             view: apps.view.clone(),
@@ -276,6 +289,9 @@ impl TaskManager {
             me,
             socket,
             copies: apps.copies.subscribe(),
+            port_rules: apps.port_rules.subscribe(),
+            closed_ports: ClosedPorts::default(),
+            unclear_ports: Vec::new(),
             apps,
             hooks,
             firewall: Firewall::default(),
@@ -378,6 +394,9 @@ impl TaskManager {
         let previous = std::mem::replace(&mut self.input, input.clone());
         if previous.stamp != input.stamp || previous.apps != input.apps {
             self.read_apps();
+        }
+        if previous.admissions != input.admissions {
+            self.closed_ports.read_members(&input.admissions, self.me);
         }
     }
 
@@ -746,6 +765,10 @@ impl TaskManager {
             by_app.entry(id.app()).or_default().push(task.known.borrow().routing_state(now));
         }
 
+        self.closed_ports.own.clone_from(&self.port_rules.borrow());
+        self.unclear_ports.clear();
+        let has_mesh_interface = !self.input.machine.mesh_addresses.is_empty();
+
         let mut table = Vec::new();
         let network = &self.input.network;
         // If two apps want one port, every gateway must give it to the same one: the first in the
@@ -767,6 +790,13 @@ impl TaskManager {
             let protected = ProtectedPaths::of(revisions.map(Arc::as_ref));
             let mut listeners_of = |publisher: &RouteBuilder<'_>| {
                 let mut found = listeners(publisher, &protected);
+                let unclear = self.closed_ports.apply(
+                    &mut found,
+                    publisher.app,
+                    publisher.record,
+                    has_mesh_interface,
+                );
+                self.unclear_ports.extend(unclear);
                 found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
                 found
             };
@@ -795,6 +825,7 @@ impl TaskManager {
                 .collect(),
             dead: self.input.dead_members.clone(),
             ownership: self.ownership(),
+            added_at: self.input.admissions.members.get(&self.me).map(|member| member.added_at),
             machine: self.input.machine.clone(),
             config: self.input.gateway.clone(),
             containers: self.tasks.values().filter_map(ManagedTask::names).collect(),
@@ -804,7 +835,7 @@ impl TaskManager {
     /// Returns the facts with which the gateway keeps traffic away from outdated copies of data,
     /// and from evicted members.
     fn ownership(&self) -> Ownership {
-        let evicted = self.input.evicted_members.clone();
+        let evicted = self.input.admissions.evicted.keys().copied().collect();
         let mut facts = Ownership { evicted, ..Ownership::default() };
         for app in self.known.values() {
             if let Some(spec) = app.target_spec() {
@@ -833,7 +864,9 @@ impl TaskManager {
                 let specs = known.target_spec().into_iter().chain(known.replaced_spec());
                 specs.map(|spec| (&**spec, &*known.record))
             });
-            let ports = PublishedPorts::new(published.outcomes(), running);
+            let mut ports = PublishedPorts::new(published.outcomes(), running);
+            let peer_ports = self.context.gateway.peer_ports();
+            ports.of_workers = ports_of_workers(&published, &self.input.grants, &peer_ports);
             send_if_changed(&self.apps.published_ports, &ports);
         }
 
@@ -965,7 +998,11 @@ impl TaskManager {
                 has_docker: docker_problem.is_none(),
                 plugins: self.plugins.borrow().clone(),
                 docker_problem,
-                blocked_ports: self.firewall.blocked_ports(published.outcomes()),
+                blocked_ports: [
+                    self.unclear_ports.clone(),
+                    self.firewall.blocked_ports(published.outcomes()),
+                ]
+                .concat(),
                 process_problem: self.runtimes[&RuntimeKind::Process].watch.problem(),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.input.machine.may_change_network,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
-use raptor_runtime::process::TaskDirectory;
+use raptor_runtime::process::{TaskDirectory, assign_default_user};
 use raptor_store::secrets::as_text;
 use raptor_sys::files::{FileError, create_directory, write_atomic};
 use raptor_sys::memory_directory;
@@ -90,6 +90,7 @@ impl TaskPreparer {
             return Err(SecretsError::Incomplete { secret: name.clone() });
         }
         hidden_home::hide_with_repositories(self.home.root(), app, &mut service);
+        assign_default_user(app, task.id.service(), &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use raptor_agent::bans::logins;
 use raptor_agent::daemon::file_jobs::serve_file_work;
+use raptor_agent::ingress::fence_notice::FenceNotice;
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_pause_guard;
@@ -104,6 +105,9 @@ pub enum AgentCommand {
     /// Block traffic to the members' mesh addresses until the agent is running
     #[command(hide = true)]
     Protect(AgentProtectArguments),
+    /// Stop serving data that has moved to another member, reading JSON from standard input
+    #[command(hide = true)]
+    Fence,
     /// Connect standard input and output to the agent's socket
     #[command(hide = true)]
     Connect,
@@ -297,6 +301,12 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             }
             Ok(Outcome::ENDED)
         }
+        AgentCommand::Fence => {
+            let notice: FenceNotice = read_input()?;
+            let result = notice.deliver(&home).await;
+            result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
+            Ok(Outcome::ENDED)
+        }
         AgentCommand::Connect => {
             logins::record_client(&home);
             let path = globals.agent_socket();
@@ -413,6 +423,7 @@ fn describe_change(command: &AgentCommand) -> Option<&'static str> {
         }
         AgentCommand::Stop(_) => Some("stop the agent"),
         AgentCommand::Protect(_) => Some("block or unblock the members' addresses"),
+        AgentCommand::Fence => Some("close the ports of outdated tasks"),
         AgentCommand::Gateway(_) => Some("run the gateway"),
         AgentCommand::Expire { .. } => Some("destroy the expired machines"),
         AgentCommand::Status

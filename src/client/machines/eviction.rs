@@ -1,8 +1,9 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
-use raptor_api::SshInfo;
+use raptor_agent::ingress::fence_notice::FenceNotice;
 use raptor_api::request::{Evict, EvictSelf, GetSshInfo};
 use raptor_api::snapshots::PlanEvacuation;
+use raptor_api::{SshInfo, fields};
 use raptor_model::{EventKind, Member, Name};
 use raptor_planner::services::evacuation::OrphanedApp;
 
@@ -12,6 +13,7 @@ use crate::interrupt::interrupt_channel;
 use crate::journal::{self, AuditEvent};
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
+use crate::machines::fencing::UnreachableHost;
 use crate::session::Session;
 
 /// A prepared eviction of one member.
@@ -102,7 +104,8 @@ impl Eviction {
             let is_member = members.iter().any(|member| member.id == status.node);
             is_member && status.document_updates > 0 && !status.may_be_cut_off()
         });
-        let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
+        let connection = other.as_ref().unwrap_or(connection);
+        let Connection { client, status, .. } = connection;
         // Ctrl-C drops this future, which cancels a move as well.
         let orphans =
             evacuation.clone().perform(session, client, &interrupt_channel().1).await?.orphans;
@@ -119,8 +122,21 @@ impl Eviction {
             journal::record(session, client, event("started to evict")).await;
             client.call(&EvictSelf { force: request.force }).await?;
         } else {
+            let mut old_host = None;
+            if let Some(listed) = members.iter().find(|listed| listed.id == member.node) {
+                old_host = UnreachableHost::of(session, connection, listed).await;
+            }
             client.send_eviction(request).await?;
             journal::record(session, client, event("evicted")).await;
+
+            if let Some(old_host) = old_host {
+                let added_at =
+                    client.field(&fields::member(member.node).added_at()).await.ok().flatten();
+                let notice = added_at.map(|added_at| {
+                    FenceNotice::of_eviction(status.cluster_id, member.node, added_at)
+                });
+                old_host.fence(session, notice).await;
+            }
         }
         Ok(orphans)
     }

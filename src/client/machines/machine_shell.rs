@@ -203,6 +203,25 @@ pub fn find_target_index(targets: &[&Target], word: &str) -> Result<usize, Comma
 }
 
 impl Target {
+    /// Returns the machine of one `member` of the cluster behind `connection`.
+    pub(crate) async fn of_member(
+        session: &Session,
+        connection: &Connection,
+        member: &Member,
+    ) -> Self {
+        // Without the document, the target has no login, which its caller reports.
+        let document = connection.client.document().await.unwrap_or(Value::Null);
+        let mut targets = member_targets(session, connection, vec![member.clone()], &document);
+        let mut target = targets.pop().unwrap_or_default();
+        if let Some(endpoint) = &mut target.endpoint
+            && let Ok(contexts) = read_contexts(session)
+            && let Some(context) = contexts.contexts.get(&connection.status.cluster)
+        {
+            add_own_key(endpoint, &context.connections);
+        }
+        target
+    }
+
     /// Creates a target for a machine of which only the `endpoint` is known.
     pub fn from_endpoint(endpoint: Endpoint) -> Self {
         let name = endpoint.host().map_or_else(|| endpoint.to_string(), str::to_owned);

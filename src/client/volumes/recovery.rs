@@ -1,13 +1,19 @@
 //! Recovers the volumes of a dead member from their copies.
 
-use raptor_api::AppImage;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_agent::ingress::fence_notice::FenceNotice;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, VolumeRecoveryResult};
+use raptor_api::{ApiClient, AppImage};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::VolumeProtectionStatus;
-use raptor_model::{Member, Name, Status};
+use raptor_model::{AppRecord, Member, Name, Status};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
@@ -18,9 +24,14 @@ use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal;
+use crate::machines::fencing::UnreachableHost;
 use crate::session::Session;
 use crate::volumes::history::LISTED_NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
+
+/// How long the connected member may take to learn of a recovery on another member.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Describes what a recovery does, one sentence per line. `previous` is the name of the former
 /// owner, if it is still a member.
@@ -242,6 +253,7 @@ impl PlannedRecovery {
         let recovery = until_interrupted("the copy to be unpacked", recovering, interrupt).await?;
         let VolumeRecoveryResult { plan, restored } = &recovery;
         session.warn_all(&restored.warnings);
+        fence_previous_owner(session, connection, plan).await;
 
         let mut services = Vec::new();
         if plan.stranded.is_empty() {
@@ -254,6 +266,43 @@ impl PlannedRecovery {
         let lines = describe_result(&recovery);
         Ok(RecoveryReport { recovery, lines })
     }
+}
+
+/// Keeps the previous owner's host from serving the old data, in case it is still running.
+async fn fence_previous_owner(session: &Session, connection: &Connection, plan: &RecoveryPlan) {
+    if plan.owner == plan.previous_owner {
+        return;
+    }
+    let members = match connection.client.members().await {
+        Ok(members) => members,
+        Err(error) => {
+            return session
+                .alert(&format!("warning: the old host may still serve the old data: {error}"));
+        }
+    };
+    // The eviction of a former member has dealt with its host.
+    let Some(previous) = members.iter().find(|member| member.id == plan.previous_owner) else {
+        return;
+    };
+    let Some(old_host) = UnreachableHost::of(session, connection, previous).await else { return };
+
+    // The connected member may not have received the new owner's write yet.
+    let read = || read_recovered_app(&connection.client, plan);
+    let record = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, read).await;
+    let cluster = connection.status.cluster_id;
+    let notice =
+        record.map(|record| FenceNotice::of_recovery(cluster, previous.id, &plan.app, &record));
+    old_host.fence(session, notice).await;
+}
+
+/// Returns the app's record, or `None` if the member behind `client` does not know of the recovery.
+async fn read_recovered_app(client: &ApiClient, plan: &RecoveryPlan) -> Option<Arc<AppRecord>> {
+    let record = deployed_app_records(&client.app_sections().await.ok()?).remove(&plan.app)?;
+    let mut keys = plan.volumes.iter().flat_map(|volume| &volume.keys);
+    if keys.any(|key| record.ownership.volumes.get(key) == Some(&plan.previous_owner)) {
+        return None;
+    }
+    Some(record)
 }
 
 fn describe_result(VolumeRecoveryResult { plan, restored }: &VolumeRecoveryResult) -> Vec<String> {

@@ -141,7 +141,7 @@ fn process_keeps_its_user_and_hears_of_paths_that_nobody_may_not_write() {
     assert_eq!((service.user(), warnings.len()), (Some("ann:staff"), 1), "{warnings:?}");
     let (service, warnings) = web(process);
     assert!(
-        service.drops_root && warnings.concat().contains("runs as the user nobody"),
+        service.drops_root && warnings.concat().contains("runs as a generated user"),
         "{warnings:?}"
     );
 }

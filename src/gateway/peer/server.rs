@@ -104,6 +104,11 @@ impl PeerServer {
         }
     }
 
+    /// Returns the addresses on which the server listens.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        lock(&self.listening).addresses.clone()
+    }
+
     async fn serve_mesh(self: Arc<Self>, mut stream: TcpStream, peer: IpAddr) {
         tcp::set_nodelay_and_keepalive(&stream);
         let guard = self.connections.admit(Transport::Tcp, peer);
@@ -151,7 +156,7 @@ impl PeerServer {
         let (port, client) = match request {
             PeerRequest::Ping => return self.greet(&mut stream, PeerResponse::Ready).await,
             PeerRequest::Endpoints => {
-                let addresses = lock(&self.listening).addresses.clone();
+                let addresses = self.addresses();
                 let token = self.token_of(worker);
                 return self.greet(&mut stream, PeerResponse::Endpoints { addresses, token }).await;
             }

@@ -318,6 +318,7 @@ mod tests {
                 labels: [].into(),
                 restarting_for_ms: None,
                 last_seen_at: None,
+                is_rootless: false,
                 ipv4: None,
                 inside: None,
                 stand_in: false,

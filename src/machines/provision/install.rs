@@ -466,6 +466,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          {binary} --home {home} agent protect --end\n\
          clean_engine {label}\n\
          remove_secrets\n\
+         remove_task_accounts {home}\n\
          remove_pinned_mounts\n\
          case $(readlink {command}) in {library}/*) rm -f {command} ;; esac\n\
          [ -e {home}/contexts.json ] || rm -rf {known}\n\
@@ -482,7 +483,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          done\n\
          echo '@raptor end'\n",
         root = quote(layout.root()),
-        functions = include_str!("uninstall.sh"),
+        functions = concat!(include_str!("uninstall.sh"), include_str!("task_accounts.sh")),
         services = remove_services_script(layout),
         binary = quote(&layout.active_binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),

@@ -90,6 +90,9 @@ pub enum Field {
     /// Whether the packet's socket is transparent, as 0 or 1 (`socket transparent`).
     /// The rule does not match a packet for which there is no socket.
     SocketTransparent,
+    /// The id of the user that owns the packet's socket, in host byte order (`meta skuid`).
+    /// The rule does not match a packet for which there is no socket.
+    SocketUser,
 }
 
 impl From<Payload> for Field {
@@ -106,7 +109,7 @@ impl Field {
             Self::Family | Self::Protocol | Self::ConnectionDirection | Self::SocketTransparent => {
                 1
             }
-            Self::InputInterfaceIndex | Self::ConnectionState => 4,
+            Self::InputInterfaceIndex | Self::ConnectionState | Self::SocketUser => 4,
             Self::InputInterfaceName | Self::InputInterfaceKind | Self::OutputInterfaceName => {
                 IFNAMSIZ
             }
@@ -136,6 +139,7 @@ impl Field {
             Self::InputInterfaceName => meta(uapi::NFT_META_IIFNAME),
             Self::InputInterfaceKind => meta(uapi::NFT_META_IIFKIND),
             Self::OutputInterfaceName => meta(uapi::NFT_META_OIFNAME),
+            Self::SocketUser => meta(uapi::NFT_META_SKUID),
             Self::ConnectionState => conntrack(uapi::NFT_CT_STATE),
             Self::ConnectionDirection => conntrack(uapi::NFT_CT_DIRECTION),
             Self::SocketTransparent => {
@@ -170,6 +174,10 @@ pub enum Expr {
     Equal(Vec<u8>),
     /// Continues unless the register starts with this value.
     NotEqual(Vec<u8>),
+    /// Continues if the register starts with at least this value, in network byte order.
+    AtLeast(Vec<u8>),
+    /// Continues if the register starts with at most this value, in network byte order.
+    AtMost(Vec<u8>),
     /// Continues if the set with this name contains the register's value.
     Lookup(&'static str),
     /// Sets the packet's firewall mark to the register's value.
@@ -217,6 +225,8 @@ impl Expr {
             }
             Self::Equal(value) => compare(uapi::NFT_CMP_EQ, value),
             Self::NotEqual(value) => compare(uapi::NFT_CMP_NEQ, value),
+            Self::AtLeast(value) => compare(uapi::NFT_CMP_GTE, value),
+            Self::AtMost(value) => compare(uapi::NFT_CMP_LTE, value),
             Self::Lookup(set) => {
                 let data = Attributes::new()
                     .string(uapi::NFTA_LOOKUP_SET, set)

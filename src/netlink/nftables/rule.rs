@@ -1,6 +1,7 @@
 //! Builds a rule from conditions and actions.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use crate::attributes::Attributes;
 use crate::nftables::table::{octets, padded_name};
@@ -89,6 +90,18 @@ impl Rule {
     /// Matches TCP or UDP packets to `port`. Combine this with [`Self::protocol`].
     pub fn destination_port(self, port: u16) -> Self {
         self.equals(Payload::DESTINATION_PORT, &port.to_be_bytes())
+    }
+
+    /// Like [`Self::destination_port`], for a range of ports.
+    pub fn destination_port_in(self, ports: &RangeInclusive<u16>) -> Self {
+        self.then(Expr::Load(Payload::DESTINATION_PORT.into()))
+            .then(Expr::AtLeast(ports.start().to_be_bytes().to_vec()))
+            .then(Expr::AtMost(ports.end().to_be_bytes().to_vec()))
+    }
+
+    /// Matches packets that arrived on any interface but the one called `name`.
+    pub fn not_input_interface(self, name: &str) -> Self {
+        self.differs(Field::InputInterfaceName, &padded_name(name))
     }
 
     /// Matches packets that arrived on the interface called `name`.

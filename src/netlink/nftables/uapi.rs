@@ -25,6 +25,8 @@ pub(crate) const NFT_MSG_NEWSET: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 9;
 pub(crate) const NFT_MSG_NEWSETELEM: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 12;
 pub(crate) const NFT_MSG_GETSETELEM: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 13;
 pub(crate) const NFT_MSG_DELSETELEM: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 14;
+pub(crate) const NFT_MSG_NEWGEN: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 15;
+pub(crate) const NFT_MSG_GETGEN: u16 = (NFNL_SUBSYS_NFTABLES << 8) + 16;
 
 // Protocol families.
 pub(crate) const NFPROTO_UNSPEC: u8 = 0;
@@ -44,6 +46,7 @@ pub(crate) const NFTA_HOOK_PRIORITY: u16 = 2;
 pub(crate) const NFTA_RULE_TABLE: u16 = 1;
 pub(crate) const NFTA_RULE_CHAIN: u16 = 2;
 pub(crate) const NFTA_RULE_EXPRESSIONS: u16 = 4;
+pub(crate) const NFTA_GEN_ID: u16 = 1;
 pub(crate) const NFT_TABLE_F_DORMANT: u32 = 1;
 pub(crate) const NF_INET_PRE_ROUTING: u32 = 0;
 pub(crate) const NF_INET_LOCAL_IN: u32 = 1;
@@ -115,12 +118,15 @@ pub(crate) const NFTA_SOCKET_DREG: u16 = 2;
 // The values of those attributes.
 pub(crate) const NFT_CMP_EQ: u32 = 0;
 pub(crate) const NFT_CMP_NEQ: u32 = 1;
+pub(crate) const NFT_CMP_LTE: u32 = 3;
+pub(crate) const NFT_CMP_GTE: u32 = 5;
 pub(crate) const NFT_CT_STATE: u32 = 0;
 pub(crate) const NFT_CT_DIRECTION: u32 = 1;
 pub(crate) const NFT_META_MARK: u32 = 3;
 pub(crate) const NFT_META_IIF: u32 = 4;
 pub(crate) const NFT_META_IIFNAME: u32 = 6;
 pub(crate) const NFT_META_OIFNAME: u32 = 7;
+pub(crate) const NFT_META_SKUID: u32 = 10;
 pub(crate) const NFT_META_NFPROTO: u32 = 15;
 pub(crate) const NFT_META_L4PROTO: u32 = 16;
 pub(crate) const NFT_META_IIFKIND: u32 = 26;

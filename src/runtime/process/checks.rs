@@ -118,7 +118,7 @@ impl Checks {
     async fn succeeds(&self, argv: &[String]) -> bool {
         // Look the user up again: `self.user` is `None` if the account is gone, and the check must
         // not then run as root.
-        let Ok(user) = User::of(&self.spec.service) else { return false };
+        let Ok(user) = User::of(&self.directory, &self.spec) else { return false };
         let command = program::build_task_command(
             &self.directory,
             &self.spec,

@@ -110,6 +110,12 @@ pub(super) struct StopRequest {
     pub(super) grace_ms: u64,
 }
 
+/// A task that has not exited for good, and that has been handed to another user than the agent's.
+pub(super) struct LiveTask {
+    pub(super) spec: TaskSpec,
+    pub(super) user_id: u32,
+}
+
 /// The lock that marks this process as a task's supervisor. The kernel releases it when the process
 /// exits.
 #[derive(Debug)]
@@ -168,6 +174,31 @@ impl TaskDirectory {
             }
         }
         Ok(found)
+    }
+
+    /// Lists the live tasks in the directory `tasks`. A task that is being removed is skipped.
+    pub(super) fn live(tasks: &Path) -> Vec<LiveTask> {
+        let mut live = Vec::new();
+        for directory in Self::all(tasks).into_iter().flat_map(BTreeMap::into_values) {
+            if let Some(user_id) = directory.user_id()
+                && !directory.state().is_final()
+                && let Ok(spec) = directory.spec()
+            {
+                live.push(LiveTask { spec, user_id });
+            }
+        }
+        live
+    }
+
+    /// Returns the directory that contains the directories of all tasks.
+    pub(super) fn parent(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
+    /// Returns the id of the user to whom the working directory has been handed, if any.
+    pub(super) fn user_id(&self) -> Option<u32> {
+        let owner = self.working_directory().metadata().ok()?.uid();
+        if owner == geteuid().as_raw() { None } else { Some(owner) }
     }
 
     /// Deletes the directories of tasks that were being created or removed when an agent crashed.

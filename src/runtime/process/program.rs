@@ -147,11 +147,11 @@ impl MainProcess {
         spec: &TaskSpec,
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
-        let user = User::of(&spec.service)?;
+        let user = User::of(directory, spec)?;
         directory.check_volumes(spec)?;
         directory.replace_links_with_copies(spec)?;
         if let Some(user) = &user {
-            user.grant_access(directory, spec)?;
+            user.prepare(directory, spec)?;
         }
 
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);

@@ -176,7 +176,7 @@ impl Supervisor {
     /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task
     /// already reports them.
     fn user(&self) -> Option<User> {
-        User::of(&self.spec.service).ok().flatten()
+        User::of(&self.directory, &self.spec).ok().flatten()
     }
 
     fn must_stop(&self) -> bool {

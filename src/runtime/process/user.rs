@@ -10,16 +10,19 @@ use raptor_model::TaskSpec;
 use raptor_model::service::{Mount, ServiceSpec};
 use raptor_model::shell::quote_for_hint;
 use raptor_sys::files::outermost_home;
-use raptor_sys::os::{O_PATH, fchown, grant_traverse_acl, set_thread_user};
+use raptor_sys::os::{
+    O_PATH, fchown, grant_group_traverse_acl, grant_traverse_acl, set_thread_user,
+};
 use raptor_sys::untrusted_files::proc_fd_path;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
+use crate::process::default_user::{self, is_default_id};
 use crate::process::directory::TaskDirectory;
-use crate::process::plugin;
+use crate::process::{metadata, plugin};
 use crate::volume_name;
 
-/// The passwd(5) entry of the default user, for hosts that do not define `nobody`.
+/// The passwd(5) entry of `nobody`, for hosts that do not define that user.
 const NOBODY: &str = "nobody:x:65534:65534:::";
 
 /// A Unix account to which a root agent switches to run a task.
@@ -30,15 +33,37 @@ pub(super) struct User {
     uid: u32,
     gid: u32,
     groups: Vec<u32>,
+    /// Whether raptor has chosen this user, because the service has no `user`.
+    is_default: bool,
 }
 
 impl User {
-    /// Returns the user that the service's tasks must switch to, or `None` if they run as the
-    /// agent's own user.
-    pub(super) fn of(service: &ServiceSpec) -> io::Result<Option<Self>> {
+    /// Returns the user that the task must switch to, or `None` if it runs as the agent's own user.
+    pub(super) fn of(directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<Option<Self>> {
+        if let Some(written) = spec.service.user() {
+            return Self::named(written);
+        }
+        if !spec.service.drops_root || !geteuid().is_root() {
+            return Ok(None);
+        }
+
+        let id = default_user::choose_id(directory, spec);
+        if id == default_user::NOBODY {
+            return Ok(Self::named("nobody")?.map(|user| Self { is_default: true, ..user }));
+        }
+        Ok(Some(Self {
+            name: default_user::account_name(id),
+            home: PathBuf::new(),
+            uid: id,
+            gid: id,
+            groups: vec![default_user::shared_group()],
+            is_default: true,
+        }))
+    }
+
+    /// Returns the user that a service's `user` names, or `None` if that is the agent's own user.
+    fn named(written: &str) -> io::Result<Option<Self>> {
         let is_root = geteuid().is_root();
-        let default = (service.drops_root && is_root).then_some("nobody");
-        let Some(written) = service.user().or(default) else { return Ok(None) };
         let [passwd, group] =
             ["/etc/passwd", "/etc/group"].map(|path| fs::read_to_string(path).unwrap_or_default());
         let user = Self::find(written, &format!("{passwd}\n{NOBODY}"), &group);
@@ -90,17 +115,25 @@ impl User {
             uid,
             gid,
             groups,
+            is_default: false,
         })
+    }
+
+    /// Does everything that must precede the start of a process of the task.
+    pub(super) fn prepare(&self, directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<()> {
+        if self.is_default {
+            default_user::register_account(directory.member_home(), self.uid);
+        }
+        self.grant_access(directory, spec)?;
+        // The agent tries again, and reports a failure.
+        let _ = metadata::update(directory.parent());
+        Ok(())
     }
 
     /// Makes this user the owner of the task's files, and lets the user traverse raptor's home
     /// directory to reach them. This is done only once, because afterwards the user could redirect
     /// root with symlinks.
-    pub(super) fn grant_access(
-        &self,
-        directory: &TaskDirectory,
-        spec: &TaskSpec,
-    ) -> io::Result<()> {
+    fn grant_access(&self, directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<()> {
         // Secrets are the exception, because they are written anew after each reboot.
         if self.uid != 0
             && let Some(secrets) = &spec.secrets
@@ -133,7 +166,7 @@ impl User {
         }
         for mount in &spec.service.mounts {
             if let Some(key) = mount.volume() {
-                self.take_ownership(&volumes.join(volume_name(spec, key)))?;
+                self.take_volume(directory, &volumes, &volume_name(spec, key))?;
                 paths_to_reach.push(volumes.clone());
             }
         }
@@ -141,9 +174,11 @@ impl User {
         let outermost = outermost_home(home);
         revoke_access_of_others(outermost)?;
         revoke_access_of_others(home)?;
-        for ancestor in paths_to_reach.iter().flat_map(|path| path.ancestors()) {
-            if ancestor.starts_with(outermost) {
-                self.allow_traversal(ancestor)?;
+        for path in &paths_to_reach {
+            for ancestor in path.ancestors().filter(|ancestor| ancestor.starts_with(outermost)) {
+                let is_common =
+                    ancestor != path || *path == volumes || *path == plugin::directory(home);
+                self.allow_traversal(ancestor, is_common)?;
             }
         }
 
@@ -166,7 +201,30 @@ impl User {
         for name in ["stdout", "stderr"] {
             lchown(directory.path().join(name), Some(self.uid), Some(self.gid))?;
         }
-        self.take_ownership(&directory.working_directory())
+        self.take_ownership(&directory.working_directory(), 0)
+    }
+
+    /// Makes this user the owner of the volume `name`, if it is new. A default user also takes it
+    /// from an earlier default user, unless a task still uses it.
+    fn take_volume(&self, directory: &TaskDirectory, volumes: &Path, name: &str) -> io::Result<()> {
+        let volume = volumes.join(name);
+        let owner = volume.symlink_metadata()?.uid();
+        if !self.is_default || owner == self.uid || !is_default_id(owner) {
+            return self.take_ownership(&volume, 0);
+        }
+
+        let tasks = TaskDirectory::live(directory.parent());
+        match tasks.iter().find(|task| {
+            task.user_id == owner && default_user::volume_names(&task.spec).contains(name)
+        }) {
+            None => self.take_ownership(&volume, owner),
+            Some(task) => Err(io::Error::other(format!(
+                "its volumes are in use by services with different users; run `raptor service stop {}/{}` \
+                 first, and start it again afterwards",
+                task.spec.id.app(),
+                task.spec.id.service()
+            ))),
+        }
     }
 
     /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service
@@ -206,14 +264,22 @@ impl User {
     }
 
     /// Adds an ACL entry that lets this user traverse a directory, unless everybody already may.
-    fn allow_traversal(&self, directory: &Path) -> io::Result<()> {
+    ///
+    /// An ACL holds only a few hundred entries. A directory that `is_common` to all services
+    /// therefore gets one entry for all generated users.
+    fn allow_traversal(&self, directory: &Path, is_common: bool) -> io::Result<()> {
         let file = File::open(directory)?;
         if file.metadata()?.mode() & 0o001 != 0 {
             return Ok(());
         }
         file.lock()?;
-        grant_traverse_acl(&file, Uid::from_raw(self.uid))
-            .map_err(|error| self.error(directory, &format!("{error}; mount it with ACLs, or")))
+        let group = default_user::shared_group();
+        let granted = if is_common && self.groups.contains(&group) {
+            grant_group_traverse_acl(&file, Gid::from_raw(group))
+        } else {
+            grant_traverse_acl(&file, Uid::from_raw(self.uid))
+        };
+        granted.map_err(|error| self.error(directory, &format!("{error}; mount it with ACLs, or")))
     }
 
     fn error(&self, directory: &Path, reason: &str) -> io::Error {
@@ -224,21 +290,21 @@ impl User {
         ))
     }
 
-    /// Recursively transfers the root-owned files at `path` to this user. A directory is
+    /// Recursively transfers the files of `owner` at `path` to this user. A directory is
     /// transferred after its contents, so that the user cannot modify it in the meantime, and an
     /// interrupted run can be resumed.
-    fn take_ownership(&self, path: &Path) -> io::Result<()> {
+    fn take_ownership(&self, path: &Path, owner: u32) -> io::Result<()> {
         // A running task may be allowed to write to a directory of root, and replace its entries
         // with links.
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         let found = handle.metadata()?;
-        if found.uid() != 0 {
+        if found.uid() != owner {
             return Ok(());
         }
         if found.is_dir() {
             for entry in fs::read_dir(proc_fd_path(&handle))? {
-                self.take_ownership(&entry?.path())?;
+                self.take_ownership(&entry?.path(), owner)?;
             }
         }
         Ok(fchown(&handle, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?)
@@ -323,7 +389,8 @@ mod tests {
 
     #[test]
     fn revision_from_before_the_default_user_runs_as_the_agent() {
-        assert_eq!(User::of(&ServiceSpec::default()).unwrap(), None);
+        let spec = crate::fixtures::spec("shop.web.1.1", &["true"]);
+        assert_eq!(User::of(&TaskDirectory::new("/no/task"), &spec).unwrap(), None);
     }
 
     #[test]

@@ -215,6 +215,21 @@ pub fn set_thread_user(user: Uid, group: Gid, groups: &[Gid]) -> Result<()> {
 ///
 /// Fails if the file system does not support ACLs, or if this process does not own the directory.
 pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
+    const NAMED_USER: u16 = 2;
+    add_traverse_entry(directory, NAMED_USER, user.as_raw())
+}
+
+/// Like [`grant_traverse_acl`], for the members of `group`.
+///
+/// # Errors
+///
+/// Fails if the file system does not support ACLs, or if this process does not own the directory.
+pub fn grant_group_traverse_acl(directory: &File, group: Gid) -> io::Result<()> {
+    const NAMED_GROUP: u16 = 8;
+    add_traverse_entry(directory, NAMED_GROUP, group.as_raw())
+}
+
+fn add_traverse_entry(directory: &File, new_tag: u16, new_id: u32) -> io::Result<()> {
     const ATTRIBUTE: &str = "system.posix_acl_access";
     const FORMAT_VERSION: u32 = 2;
     const NO_ID: u32 = u32::MAX;
@@ -222,7 +237,6 @@ pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
 
     // The tags of `include/uapi/linux/posix_acl.h`. The kernel requires the entries in this order.
     const OWNER: u16 = 1;
-    const NAMED_USER: u16 = 2;
     const GROUP: u16 = 4;
     const MASK: u16 = 0x10;
     const OTHERS: u16 = 0x20;
@@ -247,7 +261,7 @@ pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
         entries.insert((tag, id), permissions);
     }
 
-    for key in [(NAMED_USER, user.as_raw()), (MASK, NO_ID)] {
+    for key in [(new_tag, new_id), (MASK, NO_ID)] {
         *entries.entry(key).or_default() |= EXECUTE;
     }
 

@@ -146,6 +146,15 @@ pub fn grant_traverse_acl(_directory: &File, _user: Uid) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 
+/// Stands in for adding a group to the ACL of a directory.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
+pub fn grant_group_traverse_acl(_directory: &File, _group: Gid) -> io::Result<()> {
+    Err(Errno::NOSYS.into())
+}
+
 /// Stands in for dropping all capabilities but those for files.
 ///
 /// # Errors

@@ -1,7 +1,8 @@
 //! Checks how a member's firewall and container engine affect a deploy.
 //!
 //! Docker forwards a published port, so its packets pass the chain `FORWARD`. The gateway listens
-//! on the port, so its packets pass `INPUT`. A takeover therefore changes which rules apply.
+//! on the port, so its packets pass `INPUT`. A takeover therefore changes which rules apply. The
+//! exception is the chain `DOCKER-USER`, which the gateway follows (see [`crate::docker_user`]).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -43,9 +44,9 @@ impl HostFirewall {
             let words: Vec<&str> =
                 line.split([' ', '\t', ';']).filter(|word| !word.is_empty()).collect();
             match words.as_slice() {
-                ["-A", "DOCKER-USER", "-j", "RETURN"] | ["-A", _, .., "ACCEPT"] => {}
+                ["-A", _, .., "ACCEPT"] => {}
                 ["-A", "FORWARD", .., target] if ignores_published_ports(target) => {}
-                ["-A", "DOCKER-USER" | "FORWARD", ..] => firewall.filters_forwarding = true,
+                ["-A", "FORWARD", ..] => firewall.filters_forwarding = true,
                 ["-P", "INPUT", "DROP"] | ["-A", "INPUT", ..] => firewall.filters_input = true,
                 ["table", _, name, ..] => {
                     let prefixes = ["raptor-", "raptor_", "docker", "netavark"];
@@ -96,7 +97,7 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
     if inventory.firewall.filters_forwarding {
         risks.push("open");
         plan.warnings.push(format!(
-            "the rules in DOCKER-USER or a forward chain on {name} will no longer protect {ports}. \
+            "the rules in a forward chain on {name} will no longer protect {ports}. \
              Repeat them in INPUT on every member first, or limit the ports with `x-scope` and `x-machines`"
         ));
     }
@@ -116,8 +117,9 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
     }
 
     if inventory.firewall.filters_forwarding || inventory.firewall.is_unknown {
-        plan.firewall_bypass =
-            Some(format!("publish {ports} without the protection of DOCKER-USER on {name}"));
+        plan.firewall_bypass = Some(format!(
+            "publish {ports} without the protection of the forwarding rules on {name}"
+        ));
     }
     if !risks.is_empty()
         && let Some(question) = &mut plan.question

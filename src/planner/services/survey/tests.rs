@@ -633,10 +633,10 @@ fn takeover_asks_before_other_firewall_rules_apply() {
 
     for (rules, risk) in [
         ("-P INPUT ACCEPT\n-P FORWARD DROP\n-A DOCKER-USER -j RETURN", ""),
-        ("-A DOCKER-USER ! -s 10.0.0.1/32 -p tcp --dport 8500 -j DROP", opens),
+        ("-A DOCKER-USER ! -s 10.0.0.1/32 -p tcp --dport 8500 -j DROP", ""),
         ("-A FORWARD -j DOCKER-USER\n-A FORWARD -i docker0 -j ACCEPT", ""),
         ("-A DOCKER-USER -i raptor0 -j ACCEPT", ""),
-        ("-A DOCKER-USER ! -i raptor0 -j DROP", opens),
+        ("-A DOCKER-USER ! -i raptor0 -j DROP", ""),
         ("-A FORWARD -i eth0 -j DROP", opens),
         (forward.as_str(), opens),
         ("-P INPUT DROP", closes),

@@ -187,7 +187,13 @@ fn check_users_of_processes(site: &Site, host: &Container) {
         host.sh(&format!("raptor service exec users/{service} -- sh -c '{script}'"))
     };
     let script = "cat db/log key; grep CapPrm /proc/self/status; id -G";
-    assert_eq!(run("web", script), "root\nnobody\nk\nCapPrm:\t0000000000000000\n65534\n");
+    let account = host.sh("grep ^raptor-task- /etc/passwd");
+    let [name, _, id, ..] = account.split(':').collect::<Vec<_>>()[..] else { panic!("{account}") };
+    let seen = run("web", script);
+    assert!(
+        seen.starts_with(&format!("root\n{name}\nk\nCapPrm:\t0000000000000000\n{id} ")),
+        "{seen}"
+    );
     assert_eq!(run("tool", "touch data/made && id -Gn"), "ann video\n");
     let key = host.sh("echo /var/lib/raptor/services/memory/secrets.users.web.*/*");
     let closed = format!(
@@ -201,7 +207,7 @@ fn check_users_of_processes(site: &Site, host: &Container) {
     check_usage_is_readable(host);
 
     // A new supervisor adopts the process of the old supervisor.
-    let find_process = "pgrep -u nobody perl";
+    let find_process = &format!("pgrep -u {id} perl");
     let before = host.sh(find_process);
     let supervisor = "pgrep -f 'task supervis[e].*users.web'";
     let old = host.sh(supervisor);
@@ -217,7 +223,7 @@ fn check_users_of_processes(site: &Site, host: &Container) {
         USERS.replace("USER", "user: ann").as_bytes(),
     );
     let refused = host.sh("! raptor deploy --yes /users/compose.yaml 2>&1");
-    assert!(refused.contains("ann cannot enter a volume of the user 65534"), "{refused}");
+    assert!(refused.contains(&format!("ann cannot enter a volume of the user {id}")), "{refused}");
     host.sh("raptor service rm users --volumes --yes");
     assert_eq!(host.sh(&format!("{find_process} || true")), "");
     wait_until(CONVERGENCE_LIMIT, "all files of the app are gone", || {

@@ -1,0 +1,115 @@
+//! Closes this member's published ports to the clients that `DOCKER-USER` rules reject. This module
+//! does no I/O.
+//!
+//! Under Compose, a port is open only on the host of its container. raptor opens it on every
+//! member. A member therefore applies its own rules, and those of each member that runs the service
+//! or has run it.
+
+use std::collections::BTreeMap;
+
+use raptor_api::BlockedPort;
+use raptor_model::address_set::AddressSet;
+use raptor_model::exposure::Scope;
+use raptor_model::gateway::Listener;
+use raptor_model::service::PublishedPort;
+use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_planner::docker_user::PortRules;
+
+use crate::cluster::document::DocumentMembers;
+use crate::ingress::docker_user::RecordedRules;
+use crate::ingress::publish::ListenerKey;
+
+/// The `DOCKER-USER` rules that may concern this member's ports.
+#[derive(Debug, Default)]
+pub(crate) struct ClosedPorts {
+    pub(crate) own: PortRules,
+    /// The rules of the other members, including evicted members.
+    others: BTreeMap<NodeId, RecordedRules>,
+}
+
+impl ClosedPorts {
+    pub(crate) fn read_members(&mut self, admissions: &DocumentMembers, me: NodeId) {
+        self.others.clear();
+        for (node, member) in admissions.members.iter().chain(&admissions.evicted) {
+            let recorded = RecordedRules::of(member);
+            if *node != me && !recorded.rules.is_empty() {
+                self.others.insert(*node, recorded);
+            }
+        }
+    }
+
+    /// Restricts the `listeners` for the published ports of `app`. Returns the ports that a rule
+    /// closes although it is not understood.
+    pub(crate) fn apply(
+        &self,
+        listeners: &mut [Listener],
+        app: &AppSpec,
+        record: &AppRecord,
+        has_mesh_interface: bool,
+    ) -> Vec<BlockedPort> {
+        let mut blocked = Vec::new();
+        if self.own.is_empty() && self.others.is_empty() {
+            return blocked;
+        }
+
+        let mut by_name: BTreeMap<String, &mut Listener> =
+            listeners.iter_mut().map(|listener| (listener.name.clone(), listener)).collect();
+        for (service, spec) in &app.services {
+            let full_name = format!("{}/{service}", app.name);
+            let inherited = self.inherited_rules(&full_name, record, service);
+
+            for port in &spec.ports {
+                let name = ListenerKey::Published { app: &app.name, service, port }.to_string();
+                let Some(listener) = by_name.get_mut(&name) else { continue };
+                let Some(route) = listener.routes.first_mut() else { continue };
+                if route.access.scope == Scope::Loopback {
+                    continue;
+                }
+
+                let inherited = if is_meant_for_all_members(port) { &[] } else { &inherited[..] };
+                let mut rejected = AddressSet::default();
+                for rules in inherited.iter().copied().chain([&self.own]) {
+                    let verdict = rules.judge(port);
+                    rejected = rejected.union(&verdict.rejected);
+                    if verdict.unclear_rule.is_some() && route.access.scope > Scope::Mesh {
+                        blocked.push(BlockedPort {
+                            service: full_name.clone(),
+                            port: listener.port.unwrap_or(port.target),
+                            protocol: port.protocol,
+                            unclear_rule: verdict.unclear_rule,
+                        });
+                    }
+                }
+                route.access.is_mesh_exempt = has_mesh_interface && !rejected.is_empty();
+                route.access.closed_to = rejected;
+            }
+        }
+        blocked
+    }
+
+    /// Returns the rules of the other members that run a service or have run it.
+    fn inherited_rules(
+        &self,
+        full_name: &str,
+        record: &AppRecord,
+        service: &str,
+    ) -> Vec<&PortRules> {
+        let hosts = record.observed.nodes.get(service);
+        let mut inherited = Vec::new();
+        for (node, recorded) in &self.others {
+            if recorded.services.contains(full_name)
+                || hosts.is_some_and(|hosts| hosts.contains(node))
+            {
+                inherited.push(&recorded.rules);
+            }
+        }
+        inherited
+    }
+}
+
+/// Returns whether the Compose file asks for a port that is reachable through every member. Each
+/// member then applies only its own rules.
+fn is_meant_for_all_members(port: &PublishedPort) -> bool {
+    let is_route = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port);
+    is_route || port.limits.scope == Some(Scope::Public)
+}
