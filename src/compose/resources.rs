@@ -7,6 +7,7 @@ use raptor_model::service::{
     Mount, MountSource, NetworkSpec, Replicas, Runtime, SecretMount, VolumeSpec,
 };
 use raptor_model::snapshot::{INTERVAL_MIN, SnapshotPolicy, is_plain_name, is_valid_name};
+use raptor_model::text_decoding::decode;
 use raptor_model::time::millis;
 use raptor_model::{AppSpec, Name, ServiceSpec};
 use zeroize::Zeroizing;
@@ -454,7 +455,18 @@ pub(super) fn resolve_route_secret(reader: &mut Reader<'_>, node: &Node) -> Opti
     if let (true, name) = external(reader, grant.declared) {
         return Some(secret_name(&name.unwrap_or(grant.key)));
     }
-    let value = String::from_utf8_lossy(&secret_value(reader, &grant)?.content).into_owned();
+    let file = secret_value(reader, &grant)?;
+    let value = match decode(&file.content) {
+        Ok(text) => text.into_owned(),
+        Err(error) => {
+            reader.diagnostics.reject(
+                grant.location,
+                format!("the secret {}: {error}", grant.key),
+                "",
+            );
+            return None;
+        }
+    };
     let name = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
     add_new_secret(reader, grant.location, &name, Zeroizing::new(value));
     Some(name)

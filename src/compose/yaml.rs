@@ -209,11 +209,21 @@ fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
             line: line(error.marker().line()),
             column: error.marker().col(),
             reason: format!("not valid YAML: {}", error.info()),
-            advice: "Check the indentation (spaces, not tabs), quotes and colons on and around this line",
+            advice: syntax_advice(text, error.marker().line()),
         })?;
         builder.add(event, span)?;
     }
     Ok(builder.documents)
+}
+
+/// Returns advice for a syntax error in line `number`. The cause is often in the line before.
+fn syntax_advice(text: &str, number: usize) -> &'static str {
+    let mut nearby = text.lines().take(number).skip(number.saturating_sub(2));
+    if nearby.any(|line| line.contains('\u{a0}')) {
+        "This line or the one before has a no-break space (U+00A0), as text from a web page often does: replace it with a space"
+    } else {
+        "Check the indentation (spaces, not tabs), quotes and colons on and around this line"
+    }
 }
 
 fn line(line: usize) -> u32 {

@@ -90,6 +90,8 @@ impl BasicAuth {
     pub fn parse_logins(text: &str) -> Result<Vec<&str>, LoginsError> {
         const HASH_PREFIXES: [&str; 8] =
             ["$2a$", "$2b$", "$2y$", "$apr1$", "$5$", "$6$", "$argon2", "{SHA}"];
+        // A byte order mark would become a part of the first user's name.
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
         let logins: Vec<&str> = lines.collect();
         for login in &logins {
@@ -178,7 +180,7 @@ mod tests {
     #[test]
     fn logins_are_users_with_their_passwords() {
         assert_eq!(
-            BasicAuth::parse_logins("# staff\nann:a:b\r\n\nbob:c\n"),
+            BasicAuth::parse_logins("\u{feff}# staff\nann:a:b\r\n\nbob:c\n"),
             Ok(vec!["ann:a:b", "bob:c"])
         );
         for text in ["", "ann", "ann:", "ann:$2y$05$abc", "ann:a\nbob"] {

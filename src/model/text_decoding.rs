@@ -28,14 +28,18 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     }
 }
 
-/// Decodes `bytes` like [`decode`], and converts Windows line endings to line feeds.
+/// Decodes `bytes` like [`decode`], and converts all line endings to line feeds. As in YAML, a
+/// carriage return alone ends a line too.
 ///
 /// # Errors
 ///
 /// Fails as [`decode`] does.
 pub fn decode_with_unix_newlines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     let text = decode(bytes)?;
-    if text.contains("\r\n") { Ok(Cow::Owned(text.replace("\r\n", "\n"))) } else { Ok(text) }
+    if !text.contains('\r') {
+        return Ok(text);
+    }
+    Ok(Cow::Owned(text.replace("\r\n", "\n").replace('\r', "\n")))
 }
 
 /// Returns whether the file name `name` equals `expected`, apart from the letter case of its
@@ -193,6 +197,7 @@ mod tests {
         for saved in [
             expected.as_bytes().to_vec(),
             windows.as_bytes().to_vec(),
+            expected.replace('\n', "\r").into_bytes(),
             format!("\u{feff}{windows}").into_bytes(),
             utf16(&windows, true, u16::to_le_bytes),
             utf16(&windows, true, u16::to_be_bytes),
