@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use raptor_model::NodeId;
 use raptor_model::root_cause::innermost_message;
 use serde::{Deserialize, Serialize};
 
@@ -151,10 +150,11 @@ pub enum ClientError {
         why: String,
     },
     /// An agent's request to another member did not arrive, or got no response.
-    #[error("{}", cause.describe(&format!("machine {node}")))]
+    #[error("{}", cause.describe(member))]
     MemberUnreachable {
-        /// The member to which the request was sent.
-        node: NodeId,
+        /// The name of the member to which the request was sent, or its short id if the name is
+        /// unknown.
+        member: String,
         /// Why that member could not be reached.
         cause: UnreachableCause,
     },
@@ -227,7 +227,7 @@ pub enum UnreachableCause {
 }
 
 impl UnreachableCause {
-    /// Returns a message that refers to the member as `subject`, such as "it" or "machine ID".
+    /// Returns a message that refers to the member as `subject`, such as "it" or its name.
     pub fn describe(&self, subject: &str) -> String {
         match self {
             Self::NotAMember => format!("{subject} is not a member"),

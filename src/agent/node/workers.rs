@@ -53,6 +53,7 @@ impl Core {
             recorded.workers.insert(id, Arc::new(Worker { member, grant, is_local }));
         }
         for (id, member) in document.members.iter().chain(&document.evicted) {
+            recorded.names.insert(*id, member.name.clone());
             if member.role == Role::Full && !member.stolen {
                 recorded.trusted_authors.insert(*id);
             }

@@ -88,7 +88,8 @@ impl PeerClient {
         request: &PeerRequest,
     ) -> Result<Box<dyn Duplex>, ClientError> {
         let opened = timeout(EXCHANGE_TIMEOUT, self.open_on(node, request)).await;
-        let (send, receive, connection) = opened.map_err(|_| no_response_error(node))??;
+        let (send, receive, connection) =
+            opened.map_err(|_| no_response_error(self.table.name_of(node)))??;
         Ok(Box::new(GuardedStream::new(join(receive, send), KeepAlive::new(&connection))))
     }
 
@@ -109,8 +110,11 @@ impl PeerClient {
             opened = connection.open_bi().await;
         }
 
-        let (mut send, receive) = opened.map_err(|error| connection_failed(node, &error))?;
-        write_frame(&mut send, &header).await.map_err(|error| connection_failed(node, &error))?;
+        let (mut send, receive) =
+            opened.map_err(|error| connection_failed(self.table.name_of(node), &error))?;
+        write_frame(&mut send, &header)
+            .await
+            .map_err(|error| connection_failed(self.table.name_of(node), &error))?;
         Ok((send, receive, connection))
     }
 
@@ -121,9 +125,9 @@ impl PeerClient {
                 StreamError::Refused(_) => UnreachableCause::Rejected,
                 StreamError::WrongKey(_) => UnreachableCause::WrongKey,
                 StreamError::Timeout { limit, .. } => UnreachableCause::Timeout { limit },
-                other => return connection_failed(node, &other),
+                other => return connection_failed(self.table.name_of(node), &other),
             };
-            ClientError::MemberUnreachable { node, cause }
+            ClientError::MemberUnreachable { member: self.table.name_of(node), cause }
         })
     }
 
@@ -247,7 +251,7 @@ impl MeshTransport {
                 return Ok(None);
             }
             let cause = UnreachableCause::NotAMember;
-            return Err(ClientError::MemberUnreachable { node: self.node, cause });
+            return Err(ClientError::MemberUnreachable { member: table.name_of(self.node), cause });
         };
         Ok(Some(ResponseFilter::new(worker, request)?))
     }
@@ -260,7 +264,7 @@ impl Transport for MeshTransport {
         let is_stream = has_streamed_response(&request);
 
         let stream = self.client.open_duplex(self.node, &PeerRequest::Api).await?;
-        let response = send_over(stream, self.node, request).await?;
+        let response = send_over(stream, &self.client.table.name_of(self.node), request).await?;
         match filter {
             Some(filter) => filter.apply(response, is_stream).await,
             None => Ok(response),
@@ -277,13 +281,13 @@ fn has_streamed_response(request: &RawRequest) -> bool {
         || request.is::<GetBlob>()
 }
 
-/// Sends one HTTP request to `node` over `stream`, and limits the size of the response.
+/// Sends one HTTP request to `member` over `stream`, and limits the size of the response.
 async fn send_over(
     stream: Box<dyn Duplex>,
-    node: NodeId,
+    member: &str,
     request: RawRequest,
 ) -> Result<RawResponse, ClientError> {
-    let failed = |error: hyper::Error| connection_failed(node, &error);
+    let failed = |error: hyper::Error| connection_failed(member.to_owned(), &error);
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     spawn(connection.with_upgrades());
 
@@ -301,15 +305,15 @@ async fn send_over(
 }
 
 /// Returns the error for a member that has not responded within [`EXCHANGE_TIMEOUT`].
-pub(crate) fn no_response_error(node: NodeId) -> ClientError {
+pub(crate) fn no_response_error(member: String) -> ClientError {
     let cause = UnreachableCause::Timeout { limit: EXCHANGE_TIMEOUT };
-    ClientError::MemberUnreachable { node, cause }
+    ClientError::MemberUnreachable { member, cause }
 }
 
-fn connection_failed(node: NodeId, error: &dyn std::error::Error) -> ClientError {
+fn connection_failed(member: String, error: &dyn std::error::Error) -> ClientError {
     // The error may quote the reason with which a worker has closed the connection.
     let why = mark_worker_text(&innermost_message(error));
-    ClientError::MemberUnreachable { node, cause: UnreachableCause::ConnectionFailed { why } }
+    ClientError::MemberUnreachable { member, cause: UnreachableCause::ConnectionFailed { why } }
 }
 
 /// Runs one step of an exchange with another member, with the timeout `limit`.
@@ -378,7 +382,6 @@ mod tests {
     use http_body_util::BodyExt as _;
     use raptor_api::request::ListApps;
     use raptor_api::{LogsRequest, Request};
-    use raptor_model::identity::testing::key;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;
@@ -396,7 +399,7 @@ mod tests {
             far
         });
         let request = RawRequest::new(request).unwrap();
-        let response = send_over(Box::new(near), key(1).node_id(), request).await.unwrap();
+        let response = send_over(Box::new(near), "b", request).await.unwrap();
         response.into_body().collect().await.is_ok()
     }
 

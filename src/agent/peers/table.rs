@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use raptor_mesh::TrustPolicy;
-use raptor_model::{NodeId, Role};
+use raptor_model::{Name, NodeId, Role};
 use raptor_planner::workers::Worker;
 use raptor_sys::sync::lock;
 
@@ -22,6 +22,8 @@ pub(crate) struct MemberTrust {
     pub(crate) workers: BTreeMap<NodeId, Arc<Worker>>,
     /// The present and former full members, except those that were stolen.
     pub(crate) trusted_authors: BTreeSet<NodeId>,
+    /// The names of the present and former members, for error messages.
+    pub(crate) names: BTreeMap<NodeId, Name>,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +52,14 @@ impl PeerTable {
     /// Returns whether `node` is or was a full member, and has not been reported stolen.
     pub(crate) fn is_trusted_author(&self, node: NodeId) -> bool {
         lock(&self.recorded).trusted_authors.contains(&node)
+    }
+
+    /// Returns the name of the member `node`, or its short id if the document lacks it.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        match lock(&self.recorded).names.get(&node) {
+            Some(name) => name.to_string(),
+            None => format!("machine {}", node.short()),
+        }
     }
 
     pub fn addresses(&self) -> Vec<Ipv6Addr> {

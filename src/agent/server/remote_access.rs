@@ -50,7 +50,8 @@ async fn mesh(agent: AgentContext, request: GetMesh) -> Result<MeshView, AgentEr
         if member.id != agent.me() {
             let client = agent.api().client(member.id);
             let response = timeout(EXCHANGE_TIMEOUT, client.call(&GetOwnMesh)).await;
-            let response = response.unwrap_or_else(|_| Err(no_response_error(member.id)));
+            let response =
+                response.unwrap_or_else(|_| Err(no_response_error(member.name.to_string())));
             return response.map_err(|error| not_reached(&member, error));
         }
     }
@@ -96,7 +97,7 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
     } else {
         let client = agent.api().client(member.id);
         let opened = timeout(EXCHANGE_TIMEOUT, client.upgrade(&OpenOwnPort { port })).await;
-        opened.unwrap_or_else(|_| Err(no_response_error(member.id)))
+        opened.unwrap_or_else(|_| Err(no_response_error(member.name.to_string())))
     };
 
     let name = &member.name;
