@@ -3,6 +3,7 @@
 //! A check is only `ok` if a rule here says so. Missing evidence makes it `not_checked`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{
-    LinkMode, NatKind, Problem, ProblemKind, RELEASE_VERSION, Reason, Subject, SubjectKind,
-    Timestamp,
+    LinkMode, NatKind, Problem, ProblemKind, RELEASE_VERSION, Reason, SshDestination, Subject,
+    SubjectKind, Timestamp,
 };
 use raptor_planner::services::survey::HostFirewall;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
@@ -178,6 +179,20 @@ pub struct ClusterEvidence {
     pub now: Timestamp,
 }
 
+impl ClusterEvidence {
+    /// Returns whether a rule has replaced the dead member on `machine`, so that nothing there needs
+    /// a repair. A machine that the user asks about is examined anyway.
+    fn is_replaced(&self, machine: &MachineEvidence) -> bool {
+        if machine.agent.is_some() || self.only.as_deref() == Some(machine.name()) {
+            return false;
+        }
+        let mut problems = self.status.iter().flat_map(|status| &status.details);
+        problems.any(|problem| {
+            problem.reason == Reason::MemberReplaced && problem.is_about_member(machine.name())
+        })
+    }
+}
+
 /// The evidence that `raptor doctor` has collected about one machine.
 #[derive(Debug, Default)]
 pub struct MachineEvidence {
@@ -273,6 +288,29 @@ impl MachineEvidence {
         reported.filter(is_new).map(marked).collect()
     }
 
+    /// Returns the SSH destination at the member's current address, if its login names an IP
+    /// address that the member no longer has.
+    fn new_destination(&self) -> Option<SshDestination> {
+        if !self.target.is_alive() {
+            return None;
+        }
+        let member = self.target.member.as_ref()?;
+        let Endpoint::Ssh(login) = self.target.endpoint.as_ref()? else { return None };
+        let recorded: IpAddr = login.destination.host.parse().ok()?;
+
+        let addresses: Vec<IpAddr> =
+            member.endpoints.iter().map(|endpoint| endpoint.ip().to_canonical()).collect();
+        // A login through loopback uses a forwarded port, which does not depend on the address.
+        if recorded.is_loopback() || addresses.contains(&recorded) {
+            return None;
+        }
+
+        let is_alike =
+            |address: &&IpAddr| address.is_ipv4() == recorded.is_ipv4() && !address.is_loopback();
+        let current = addresses.iter().find(is_alike)?;
+        Some(SshDestination { host: current.to_string(), ..login.destination.clone() })
+    }
+
     /// Returns whether this is a `local` member, which is a process without a machine of its own.
     fn is_process(&self) -> bool {
         self.target.member.as_ref().is_some_and(|member| member.compute_type == "local")
@@ -331,7 +369,7 @@ pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
     };
 
     let mut checker = Checker { cluster, findings: Vec::new() };
-    for machine in &cluster.machines {
+    for machine in cluster.machines.iter().filter(|machine| !cluster.is_replaced(machine)) {
         checker.check_ssh(machine);
         checker.check_agent(machine);
         checker.check_disk(machine);
@@ -470,8 +508,15 @@ impl<'a> Checker<'a> {
         let record = format!("{} doctor {name} --record-host-keys", self.cluster.raptor);
         let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
         let message = format!("this computer cannot log in to {name}: {}", cause.message);
+        let raptor = &self.cluster.raptor;
         let finding = self.add(result, Check::Ssh, Some(machine), message);
-        if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
+        if let Some(destination) = machine.new_destination() {
+            let address = &destination.host;
+            finding.message =
+                format!("{}; its agent reports the address {address}", finding.message);
+            let command = format!("{raptor} slave {}", quote_for_hint(&destination.to_string()));
+            finding.command(command, "records that address, if the machine has moved");
+        } else if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
             finding.command(start, "starts its sshd");
         } else if is_alive && cause.sshd_fault == Some(SshdFault::HostKeyChanged) {
             finding.command(record, "asks its agent for the current host keys");

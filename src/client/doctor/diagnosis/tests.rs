@@ -369,3 +369,25 @@ fn podman_without_its_socket_or_a_client_is_not_ok() {
         );
     }
 }
+
+#[test]
+fn replaced_member_is_only_a_warning_as_in_status() {
+    let findings = findings_after(|cluster| {
+        cluster.machines[1].agent = None;
+        cluster.machines[1].target.member.as_mut().unwrap().status = raptor_model::Status::Failed;
+        set_section(cluster, "process", "");
+        let replaced = Problem::new(Reason::MemberReplaced, [Subject::member("two")], "", "");
+        cluster.status.as_mut().unwrap().set_problems(vec![replaced.into_warning()]);
+    });
+    assert_eq!(findings, ["Warning Status : "]);
+}
+
+#[test]
+fn failed_login_at_an_old_address_names_the_new_address() {
+    let findings = findings_after(|cluster| {
+        let machine = &mut cluster.machines[1];
+        machine.target.endpoint = Some("ann@10.0.0.77:23".parse().unwrap());
+        machine.login = Some(Err("no route to the host".to_owned().into()));
+    });
+    assert_eq!(findings, ["Warning Ssh two: raptor slave ann@10.0.0.1:23"]);
+}
