@@ -34,6 +34,7 @@ use serde_json::{Value, json};
 use crate::configuration::{self, trust};
 use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
+use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::session::Session;
 
 pub(crate) const REMOVE_KEY_HINT: &str =
@@ -264,6 +265,32 @@ pub(crate) async fn reject_as_workers(
         }
     }
     Ok(())
+}
+
+/// Checks that this host can release the connected member, which is removed last when the whole
+/// cluster is destroyed. If that member runs on a spare host, no other member is left to log in
+/// there, so this host needs the pool's key.
+pub(crate) fn check_last_member_releasable(
+    session: &Session,
+    known: &ClusterSnapshot,
+) -> Result<(), CommandError> {
+    let Some(connection) = &known.connection else { return Ok(()) };
+    let is_on_spare_host = known.state.machines.values().any(|machine| {
+        machine.node == Some(connection.status.node) && machine.compute_type == POOL_COMPUTE_TYPE
+    });
+    if !is_on_spare_host || known.secrets(session)?(POOL_SSH_KEY_SECRET).is_ok() {
+        return Ok(());
+    }
+
+    let name = &connection.status.name;
+    let message = format!(
+        "{name} runs on a spare host, and this computer lacks the pool's SSH key to release it; \
+         nothing was removed"
+    );
+    Err(CommandError::user(message).with_hint(format!(
+        "log in to {name} and run `sudo raptor destroy --all` there, or use the computer that has \
+         the recovery key"
+    )))
 }
 
 /// Removes the pool's SSH key from the spare hosts of a destroyed cluster, which has no member left

@@ -44,7 +44,7 @@ use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_host_keys};
 use crate::machines::cordon::Cordon;
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
-use crate::machines::pool::remove_all_keys;
+use crate::machines::pool::{check_last_member_releasable, remove_all_keys};
 use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, OutcomeVerbs, RunReport, expiry};
 use crate::session::Session;
 use crate::volumes::add_data_loss_to_prompt;
@@ -105,6 +105,10 @@ impl Removal {
             .map_err(|error| to_user_error(&error).with_hint(hint))?;
         remove::check_full_member_stays(&plan, &known.state)
             .map_err(|error| to_user_error(&error))?;
+
+        if !force && known.is_ended_by(&plan) {
+            check_last_member_releasable(session, &known)?;
+        }
 
         let mut rules = known.config.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));

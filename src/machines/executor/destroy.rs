@@ -241,10 +241,16 @@ impl DestroyJob {
     }
 
     /// Returns the warning for a machine that `--force` forgets after `error`. It tells the user
-    /// what may remain, and how to remove it.
-    fn remains(&self, error: &anyhow::Error) -> String {
+    /// what may remain, and how to remove it. If the command `ends_cluster`, no member is left to
+    /// clean up later.
+    fn remains(&self, error: &anyhow::Error, ends_cluster: bool) -> String {
         let cause = executor::error_text(error);
         match &self.destroy {
+            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE && ends_cluster => {
+                format!(
+                    "forgotten, but raptor is still installed there ({cause}); run `sudo raptor clean` there to remove it"
+                )
+            }
             Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE => format!(
                 "forgotten, but raptor is still installed there ({cause}); a member removes it when the host returns"
             ),
@@ -407,7 +413,7 @@ impl MachineExecutor {
         let result = match result {
             Err(error) if executor::is_interrupted(&error) => Err(error),
             Err(error) if self.settings().force => {
-                notes.push(job.remains(&error));
+                notes.push(job.remains(&error, options.ends_cluster));
                 // The document disappears with the last member.
                 let client = if options.is_last { None } else { client.as_ref() };
                 self.abandon(&job, client).await

@@ -57,6 +57,8 @@ remove_empty_directories() {
   stores=$(readlink "$home/snapshots")
   case $stores in */raptor-snapshots) rmdir "$stores" && rm "$home/snapshots" ;; esac
   rmdir "$home"/* "$home"
+  # The control sockets of the agent's SSH logins were here.
+  rmdir "$root/run/raptor-0"
 }
 
 # Reports whatever is still in the home, so that nothing stays unnoticed.

@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::e2e::hosts::healing::{idle_service, wait_for_members, wait_for_tasks};
 use crate::e2e::hosts::{Site, WORK_LIMIT, text, traces};
 use crate::support::container::{Container, Sudo};
+use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
 /// Prints the first packet that arrives at the Wake-on-LAN port.
@@ -93,6 +94,29 @@ fn spare_host_is_taken_over_returned_and_left_as_it_was() {
     spare.sh("rm -r /var/lib/raptor");
     site.raptor("pool rm").arg(&address).success();
     assert_eq!(files(), before);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn destroy_all_without_the_key_of_the_pool_removes_nothing() {
+    let site = Site::new();
+    let member = [site.numbered_host(1)];
+    let spare = [site.numbered_host(2)];
+    site.add_members(&member);
+    site.pool_add(&spare).success();
+    site.raptor("spawn --compute-type pool").success();
+
+    let other_computer = Sandbox::new();
+    let connect = format!("{} -i {}", site.destination(&spare[0]), site.key.secret.display());
+    let raptor = || other_computer.raptor(["--connect", &connect]).limit(WORK_LIMIT);
+    let destroy = || raptor().args(["destroy", "--all", "--yes"]).run().status(1);
+    let untrusted = destroy().stderr;
+    let digests = untrusted.split("config trust ").nth(1).unwrap().split('`').next().unwrap();
+    raptor().args(["config", "trust"]).args(digests.split(' ')).success();
+    destroy().stderr_contains("nothing was removed");
+    site.sandbox.wait_for_alive(2);
+
+    spare[0].sh("raptor destroy --all --yes");
 }
 
 #[test]
