@@ -58,6 +58,7 @@ pub(super) fn standby_changes(
     }
 
     let mut changes = Vec::from_iter(snapshot_members_change(app, record, seen, reports));
+    changes.extend(replicating_members_change(app, record, seen, reports));
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target_revision()) {
         return changes;
@@ -117,6 +118,34 @@ pub(super) fn standby_changes(
             .diff_changes(&record.ownership.outgoing_grantors, &outgoing),
     );
     changes
+}
+
+/// Returns the change that updates [`raptor_model::DataOwnership::replicating_members`], or `None`
+/// if that list is up to date.
+fn replicating_members_change(
+    app: &str,
+    record: &AppRecord,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Option<FieldChange> {
+    let mut members = record.ownership.replicating_members.clone();
+    for (holder, known) in reports {
+        for repository in &known.report.copies.repositories {
+            let owner = repository.id.owner;
+            let is_copy = repository.id.app == app
+                && !repository.snapshots.is_empty()
+                && record.ownership.standbys.get(&owner).is_some_and(|all| all.contains(holder));
+            if is_copy && !seen.host_groups.are_on_same_host(*holder, owner) {
+                members.extend([owner, *holder]);
+            }
+        }
+    }
+    members.retain(|node| seen.members.contains_key(node));
+
+    if members == record.ownership.replicating_members {
+        return None;
+    }
+    Some(OwnershipFields(app).replicating_members().set(&members))
 }
 
 /// Returns the standby and the witness that grant the failover lease of `owner`. If `owner` has not

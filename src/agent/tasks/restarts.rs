@@ -5,9 +5,23 @@ use std::time::Duration;
 
 use raptor_model::{Moment, Severity};
 
-/// The number of restarts within [`BURST_TIME`] that count as a crash loop.
-const BURST_MIN: usize = 3;
 const BURST_TIME: Duration = Duration::from_secs(10 * 60);
+
+/// A number of crashes within some time that counts as a crash loop.
+struct LoopPattern {
+    crashes: usize,
+    within: Duration,
+    /// Restarts that follow each other more closely than this are one crash.
+    gap: Duration,
+}
+
+static LOOP_PATTERNS: [LoopPattern; 3] = [
+    LoopPattern { crashes: 3, within: BURST_TIME, gap: Duration::ZERO },
+    // The task looks stable between its crashes, and waiting for a third would delay the alert.
+    LoopPattern { crashes: 2, within: Duration::from_mins(3), gap: STABLE_TIME_MIN },
+    // A slow loop, as from a memory leak.
+    LoopPattern { crashes: 3, within: Duration::from_hours(24), gap: Duration::from_mins(4) },
+];
 
 /// A task that has run for less than this since a burst may still be crashing. This is shorter than
 /// the minute after which a problem is sent, so a task that crashes a few times until its database
@@ -39,30 +53,42 @@ impl Restarts {
         self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
     }
 
-    /// Returns whether the task has restarted often, and has not yet run for long enough to count
-    /// as stable.
-    fn is_crash_loop(&self, now: Moment) -> bool {
-        let burst: Vec<Moment> = self.within(now, BURST_TIME).collect();
-        let Some(latest) = burst.last_chunk::<BURST_MIN>() else { return false };
+    /// Returns whether the restarts match `pattern`, and the task has not yet run for long enough to
+    /// count as stable.
+    fn is_looping(&self, now: Moment, pattern: &LoopPattern) -> bool {
+        let Some(&latest) = self.0.back() else { return false };
+
+        let recent: Vec<Moment> = self.within(latest, pattern.within).collect();
+        let intervals = recent.windows(2).rev().map(|pair| pair[1].since(pair[0]));
+        let runs: Vec<Duration> = intervals
+            .filter(|interval| *interval >= pattern.gap)
+            .take(pattern.crashes - 1)
+            .collect();
+        let Some(&longest_run) = runs.iter().max() else { return false };
 
         // A task that crashes every three minutes proves nothing by running for two minutes.
-        let intervals = latest.windows(2).map(|pair| pair[1].since(pair[0]));
-        let stable_time =
-            intervals.map(|interval| interval * 2).fold(STABLE_TIME_MIN, Duration::max);
-        now.since(latest[BURST_MIN - 1]) < stable_time
+        let stable_time = (longest_run * 2).clamp(STABLE_TIME_MIN, pattern.within);
+        runs.len() + 1 == pattern.crashes && now.since(latest) < stable_time
+    }
+
+    /// Returns the pattern of the crash loop that the task is in, if any.
+    fn crash_loop(&self, now: Moment) -> Option<&'static LoopPattern> {
+        LOOP_PATTERNS.iter().find(|pattern| self.is_looping(now, pattern))
     }
 
     /// Returns a message such as `restarted 4 times in 3 minutes`, or `None` if there was no recent
     /// restart.
     pub(crate) fn summary(&self, now: Moment) -> Option<(Severity, String)> {
-        let (severity, time) = if self.is_crash_loop(now) {
-            (Severity::Problem, BURST_TIME)
-        } else {
-            (Severity::Warning, WARNING_TIME)
+        let (severity, time) = match self.crash_loop(now) {
+            Some(pattern) => (Severity::Problem, pattern.within.max(BURST_TIME)),
+            None => (Severity::Warning, WARNING_TIME),
         };
         let seconds = now.since(self.within(now, time).next()?).as_secs();
-        let minutes = seconds.div_ceil(60);
-        let span = if minutes <= 1 { "a minute".to_owned() } else { format!("{minutes} minutes") };
+        let span = match seconds.div_ceil(60) {
+            0 | 1 => "a minute".to_owned(),
+            minutes @ 2..120 => format!("{minutes} minutes"),
+            minutes => format!("{} hours", minutes.div_ceil(60)),
+        };
         let text = match self.within(now, time).count() {
             1 if seconds < 60 => "restarted just now".to_owned(),
             1 => format!("restarted {span} ago"),
@@ -107,8 +133,33 @@ mod tests {
             }
 
             let stable_at = 4 * interval + stable_after;
-            assert!(restarts.is_crash_loop(at(stable_at - 1)), "{interval}");
-            assert!(!restarts.is_crash_loop(at(stable_at)), "{interval}");
+            assert!(restarts.crash_loop(at(stable_at - 1)).is_some(), "{interval}");
+            assert!(restarts.crash_loop(at(stable_at)).is_none(), "{interval}");
         }
+    }
+
+    #[test]
+    fn slow_crash_loop_is_a_problem_without_a_break() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        for (interval, noticed_at_crash) in [(45, 2), (200, 3), (305, 3), (8 * 3600, 3)] {
+            let mut restarts = Restarts::default();
+            for crash in 1..10 {
+                restarts.add(at(crash * interval), 1);
+
+                let summary = restarts.summary(at((crash + 1) * interval - 1));
+                let is_problem = matches!(summary, Some((Severity::Problem, _)));
+                assert_eq!(is_problem, crash >= noticed_at_crash, "{interval} s, crash {crash}");
+            }
+        }
+    }
+
+    #[test]
+    fn burst_at_a_start_and_one_later_crash_are_no_slow_loop() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        let mut restarts = Restarts::default();
+        for second in [1, 3, 7, 15, 7200] {
+            restarts.add(at(second), 1);
+        }
+        assert!(restarts.crash_loop(at(7200)).is_none());
     }
 }

@@ -108,7 +108,7 @@ fn titles(messages: &[Notification]) -> Vec<&str> {
 #[test]
 fn short_problem_is_recorded_but_not_sent_and_a_warning_is_neither() {
     let mut sender = Sender::new();
-    let warning = member_problem(Reason::DiskNearlyFull, "c").into_warning();
+    let warning = member_problem(Reason::MemberFlapping, "c").into_warning();
 
     assert_eq!(sender.observe(&[member_problem(Reason::MemberSuspect, "b")], 10), []);
     assert_eq!(sender.observe(&[member_problem(Reason::MemberFailed, "b")], 30), []);
@@ -136,6 +136,7 @@ fn problem_that_another_problem_hides_is_not_resolved() {
     let apps_unknown = Problem::new(Reason::AppsUnknown, [], "unknown", "wait");
     for (first, second) in [
         (member_problem(Reason::DiskFull, "b"), member_problem(Reason::MemberFailed, "b")),
+        (member_problem(Reason::DiskNearlyFull, "b"), member_problem(Reason::DiskFull, "b")),
         (service_problem(Reason::TooFewReady), service_problem(Reason::ServiceDown)),
         (service_problem(Reason::ServiceDown), apps_unknown),
     ] {

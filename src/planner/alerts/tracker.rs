@@ -43,7 +43,10 @@ impl ObservedProblems {
     pub(super) fn keys_of(&self, problem: &Problem) -> Vec<ProblemKey> {
         let mut keys = problem.keys();
         if problem.reason.is_outage()
-            || matches!(problem.reason, Reason::DiskFull | Reason::EngineUnreachable)
+            || matches!(
+                problem.reason,
+                Reason::DiskFull | Reason::DiskNearlyFull | Reason::EngineUnreachable
+            )
         {
             return keys;
         }
@@ -288,6 +291,7 @@ fn is_hidden(
 
     match key.reason.kind() {
         _ if key.reason.is_outage() => false,
+        _ if key.reason == Reason::DiskNearlyFull && has_for_subject(Reason::DiskFull) => true,
         ProblemKind::Job if has_failed_a_deploy() => true,
         ProblemKind::Fleet if key.reason != Reason::FleetStepFails => has(Reason::MachinesUnknown),
         ProblemKind::Job => has(Reason::AppsUnknown) || has_for_subject(Reason::JobOutcomeUnknown),

@@ -58,7 +58,7 @@ pub(super) fn problem_start_text(start: &ProblemStart, problem: &Problem) -> Str
 
 /// Describes an episode that has ended, as in "shop/db was down for 12m 5s".
 pub(super) fn ended_episode_summary(episode: &Episode, end: &EpisodeEnd) -> String {
-    let ProblemStart { key, at, isolated_observer, .. } = &episode.start;
+    let ProblemStart { key, cause, at, isolated_observer, .. } = &episode.start;
     let name = key.subject.as_ref().map_or("", |subject| &subject.name);
 
     let whole_seconds = Duration::from_secs(end.at.since(*at).as_secs());
@@ -66,6 +66,9 @@ pub(super) fn ended_episode_summary(episode: &Episode, end: &EpisodeEnd) -> Stri
     let duration = format!("{bound}{}", humantime::format_duration(whole_seconds));
 
     let summary = match key.reason {
+        Reason::ServiceDown if cause.is_outage() => {
+            format!("{name} was unreachable for {duration}")
+        }
         Reason::ServiceDown => format!("{name} was down for {duration}"),
         Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
         reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),

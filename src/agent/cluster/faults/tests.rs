@@ -79,6 +79,7 @@ fn members_with_the_same_fault_share_a_problem() {
     let problem = Fault::DiskNearlyFull(Disk::Docker).to_problem(&members, Role::Full);
     assert_eq!(problem.message, "the disk of a, b is nearly full (Docker's data)");
     assert_eq!(problem.reason, Reason::DiskNearlyFull);
+    assert!(!problem.is_warning(), "only problems are sent as alerts");
     assert_eq!(problem.subjects, ["a", "b"].map(Subject::member).into());
 }
 

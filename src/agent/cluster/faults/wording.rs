@@ -151,9 +151,7 @@ impl Fault {
             }
             Self::DiskNearlyFull(disk) => {
                 let text = format!("the disk of {names} is nearly full ({disk})");
-                Wording::from_whole_message(Reason::DiskNearlyFull, text)
-                    .remedy(FREE_SPACE)
-                    .warning_if(true)
+                Wording::from_whole_message(Reason::DiskNearlyFull, text).remedy(FREE_SPACE)
             }
             Self::RecordUnreadable { record, cause } => {
                 let text = format!(

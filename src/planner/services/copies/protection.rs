@@ -30,7 +30,7 @@ pub fn protecting_standbys(
 
 /// Fills in [`VolumeProtectionStatus::protected_by`] and [`VolumeProtectionStatus::protected_at`].
 /// Returns a warning for each group of volumes that has too few standbys on other hosts, or no copy
-/// there since its owner changed.
+/// there since its owner changed. The loss of the last such standby is a problem.
 pub fn assess_protection(
     app: &str,
     record: &AppRecord,
@@ -100,7 +100,8 @@ pub fn assess_protection(
             && record.ownership.standbys.contains_key(&group.owner)
             && standbys.len() < group.required_standbys()
         {
-            warnings.push(too_few_standbys(&group, standbys.len()));
+            let had_standby = record.ownership.replicating_members.contains(&group.owner);
+            warnings.push(too_few_standbys(&group, standbys.len(), had_standby));
         }
     }
     warnings
@@ -115,7 +116,7 @@ fn witness_beside_owner(group: &VolumeGroup) -> Problem {
     Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).into_warning()
 }
 
-fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
+fn too_few_standbys(group: &VolumeGroup, count: usize, had_standby: bool) -> Problem {
     let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
     let message = if count == 0 {
         format!("{volumes}: there is no standby on another host")
@@ -126,7 +127,9 @@ fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
         )
     };
     let remedy = "add a full member on another host or bring one back, or lower `copies`";
-    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy).into_warning()
+    let has_lost_protection = had_standby && count == 0;
+    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy)
+        .into_warning_if(!has_lost_protection)
 }
 
 fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {

@@ -434,8 +434,14 @@ fn copy_on_the_host_of_the_owner_is_no_protection() {
         },
         ..shop()
     };
+    let mut bereft = alone.clone();
+    bereft.ownership.replicating_members.insert(node(1));
+    let problems = assess_protection("shop", &bereft, &members, &host_groups, &mut statuses);
+    assert!(!problems[0].is_warning(), "the volume had a standby");
+
     for record in [shop(), alone] {
         let warnings = assess_protection("shop", &record, &members, &host_groups, &mut statuses);
+        assert!(warnings[0].is_warning());
         assert!(warnings[0].to_string().contains("no standby on another host"));
         assert!(statuses[0].protected_at.is_none() && statuses[0].protected_by.is_empty());
     }
