@@ -34,6 +34,7 @@ use crate::engine_profile::{EngineProfile, UnsupportedEngine};
 use crate::error::SystemError;
 use crate::files::SocketPath;
 use crate::process::{last_bytes, last_lines};
+use crate::terminal_lines::{OutputTerminal, read_lines};
 use crate::wait::announce_if_slow;
 
 /// The container label whose value is the home directory of the agent that started the container.
@@ -265,31 +266,34 @@ impl DockerClient {
     }
 
     /// Runs a command, and calls `on_line` for each line of its standard output as soon as the line
-    /// arrives.
+    /// arrives. If possible, that output is a pseudo-terminal, because `docker pull` otherwise prints
+    /// nothing while it downloads a layer.
     ///
     /// # Errors
     ///
-    /// Fails if the command cannot be started, times out, prints invalid UTF-8 or exits with an
-    /// error.
+    /// Fails if the command cannot be started, times out or exits with an error.
     pub async fn run_with_lines(
         &self,
         call: DockerCommand<'_>,
-        mut on_line: impl FnMut(&str),
+        on_line: impl FnMut(&str),
     ) -> Result<(), DockerError> {
         let command = self.command_text(&call);
         let after = call.timeout;
         let work = async {
-            let mut child = self.start(&call, Stdio::piped())?;
-            let output = child.stdout.take();
+            let (stdout, terminal) = match OutputTerminal::open() {
+                Ok(OutputTerminal { reader, stdout }) => (stdout, Some(reader)),
+                Err(_) => (Stdio::piped(), None),
+            };
+            let mut child = self.start_with_output(&call, stdout, Stdio::piped())?;
+            let pipe = child.stdout.take();
             let errors = child.stderr.take();
 
             let forward_lines = async {
-                let Some(output) = output else { return Ok(()) };
-                let mut lines = BufReader::new(output).lines();
-                while let Some(line) = lines.next_line().await? {
-                    on_line(&line);
+                match (terminal, pipe) {
+                    (Some(terminal), _) => read_lines(terminal, on_line).await,
+                    (None, Some(pipe)) => read_lines(pipe, on_line).await,
+                    (None, None) => Ok(()),
                 }
-                Ok(())
             };
             let read = async { tokio::try_join!(forward_lines, last_bytes(errors)) };
             let (read, status) = tokio::join!(read, child.wait());
@@ -491,8 +495,17 @@ impl DockerClient {
     }
 
     fn start(&self, call: &DockerCommand<'_>, stderr: Stdio) -> Result<Child, DockerError> {
+        self.start_with_output(call, Stdio::piped(), stderr)
+    }
+
+    fn start_with_output(
+        &self,
+        call: &DockerCommand<'_>,
+        stdout: Stdio,
+        stderr: Stdio,
+    ) -> Result<Child, DockerError> {
         self.command(call)
-            .stdout(Stdio::piped())
+            .stdout(stdout)
             .stderr(stderr)
             // In its own process group, the client does not get the terminal's Ctrl-C, which raptor
             // handles itself.

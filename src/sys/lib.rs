@@ -30,6 +30,7 @@ pub mod sockets;
 pub mod sync;
 pub mod systemd;
 pub mod task;
+mod terminal_lines;
 #[doc(hidden)]
 pub mod testing;
 pub mod text_file;

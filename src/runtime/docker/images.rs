@@ -18,8 +18,10 @@ use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::time::Instant;
 
 use crate::docker::archive::{self, ImageFiles, digest_hex};
+use crate::docker::progress::{OpaqueTransfer, PullProgress};
 
 /// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow
 /// connection.
@@ -232,7 +234,9 @@ impl DockerImages {
         if members.is_empty() {
             return Err(unavailable(format!("{pull_error}; no other reachable member has it")));
         }
-        let copied = source.copy(&request, members, stage).await;
+        let transfer = OpaqueTransfer::new(stage);
+        let begin_step = |step: &str| transfer.begin_step(step);
+        let copied = transfer.run(source.copy(&request, members, &begin_step)).await;
         copied.map_err(|error| match error {
             ImageCopyError::NoSpace(cause) => {
                 DockerError::from(SystemError::NoSpace { message: cause.to_string() })
@@ -302,25 +306,20 @@ impl DockerImages {
         stage: ProgressCallback<'_>,
     ) -> Result<(), DockerError> {
         let name = ImageReference::parse(request.image).short();
-        stage(&format!("pulling {name}"));
+        let transfer = OpaqueTransfer::new(stage);
+        transfer.begin_step(&format!("pulling {name}"));
         let platform = request.platform.map(|platform| format!("--platform={platform}"));
         let image = with_registry(request.image);
         let mut arguments = vec!["pull"];
         arguments.extend(platform.as_deref());
         arguments.push(&image);
-        let mut known = 0;
-        let mut done = 0;
+        let mut progress = PullProgress::new(name.to_string(), Instant::now());
         let on_line = |line: &str| {
             // Any output shows that the registry has responded with the image's manifest.
             responded.notify_one();
-            // `5d20c808ce19: Pull complete`
-            let (_, event) = line.split_once(": ").unwrap_or_default();
-            match event.trim() {
-                "Pulling fs layer" => known += 1,
-                "Pull complete" => done += 1,
-                _ => return,
+            if let Some(description) = progress.read_line(line, Instant::now()) {
+                stage(&description);
             }
-            stage(&format!("pulling {name}: {done} of {known} layers"));
         };
         // A separate `DOCKER_CONFIG` has no Docker contexts, so the engine must be given
         // explicitly.
@@ -331,7 +330,15 @@ impl DockerImages {
         });
         let variables = logins.as_ref().map_or(&[][..], |variables| &variables[..]);
         let call = DockerCommand::new(&arguments).environment(variables).timeout(PULL_TIMEOUT);
-        self.shared.client.run_with_lines(call, on_line).await
+        let pull = self.shared.client.run_with_lines(call, on_line);
+
+        // Podman prints nothing until the pull is complete.
+        let profile = self.engine().await?.fetch_profile().await;
+        if profile.is_ok_and(|profile| profile.is_podman) {
+            transfer.run(pull).await
+        } else {
+            pull.await
+        }
     }
 
     /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux
