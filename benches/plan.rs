@@ -182,6 +182,8 @@ fn running(mut app: AppView, members: &MemberViews) -> AppView {
             problem: String::new(),
             program: ProgramState::Running,
             age: Duration::ZERO,
+            has_failed_hook: false,
+            last_output: None,
         });
     }
     app

@@ -105,6 +105,7 @@ impl OwnershipFields<'_> {
         grantors: BTreeMap<NodeId, Grantors>,
         outgoing_grantors: BTreeMap<NodeId, Grantors>,
         snapshot_holders: BTreeSet<NodeId>,
+        replicating_members: BTreeSet<NodeId>,
         global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
         unnamed_volumes: BTreeMap<String, UnnamedVolume>,
         host_paths: BTreeMap<String, HostPathRecord>,

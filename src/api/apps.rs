@@ -12,7 +12,7 @@ use raptor_model::{
     Revision, SchedulingStamp, ServiceSpec, Severity, Subject, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
-use raptor_planner::services::plan::{FetchState, ProgramState};
+use raptor_planner::services::plan::{FetchState, Pace, ProgramState};
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_planner::services::{DrainState, TaskState};
@@ -42,6 +42,9 @@ pub struct AppStatus {
     /// [`raptor_planner::services::ServicePlan::is_settled`].
     #[serde(default)]
     pub is_settled: bool,
+    /// Whether the app is changing, and whether that change is within its deadline.
+    #[serde(default)]
+    pub pace: Pace,
     /// Why the app is not ready, if an error is known.
     pub error: Option<String>,
     /// The service that caused the desired attempt to fail.
@@ -129,6 +132,8 @@ pub struct AppReport {
     pub is_complete: bool,
     /// True if no work is in progress. See [`raptor_planner::services::ServicePlan::is_settled`].
     pub is_settled: bool,
+    /// Whether the app is changing, and whether that change is within its deadline.
+    pub pace: Pace,
     /// The status of each of the app's services.
     pub services: Vec<ServiceReport>,
     /// The last log lines of the task that caused the last attempt to fail.
@@ -313,6 +318,9 @@ pub struct JobReport {
     /// True if the job could not start at its last scheduled time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missed: bool,
+    /// True if the current run takes so long that two later runs have been skipped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hanging: bool,
     /// True if `raptor service stop` has paused the job's schedule.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
@@ -401,6 +409,9 @@ pub struct TaskReport {
     /// The coordinator sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_in_start_period: bool,
+    /// True if a `post_start` command has failed, so that the task will never be ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed_hook: bool,
 }
 
 /// A port that some or all members could not publish, with the reason.
@@ -595,6 +606,9 @@ pub struct MemberTask {
     pub traffic: DrainState,
     /// How many times the task's process has been restarted since the task last stayed ready.
     pub failures: u32,
+    /// A hash of the last line in the log of a job or an unready task, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_output: Option<u64>,
     /// Whether the task is known to listen on a port.
     #[serde(default)]
     pub is_listening: bool,
@@ -626,10 +640,10 @@ pub struct FetchReport {
     pub order: FetchOrder,
     /// How far the download has got.
     pub state: FetchState,
-    /// Whether the task would get volumes that the Compose file does not name. This is false until
-    /// the fetch is done.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_unnamed_volumes: bool,
+    /// The paths at which the task would get volumes that the Compose file does not name. This is
+    /// empty until the fetch is done.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unnamed_volume_paths: BTreeSet<String>,
 }
 
 /// An order from the coordinator to a member about one task.

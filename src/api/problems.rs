@@ -9,6 +9,7 @@ use std::fmt::Display;
 use raptor_model::gateway::ListenerError;
 use raptor_model::{Name, Problem, Reason, Severity, Subject, SubjectKind};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
+use raptor_planner::services::plan::Pace;
 
 use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::problems::jobs::{has_failed_the_deploy, job_problem};
@@ -359,11 +360,17 @@ fn readiness_problem(
     let serving = service.serving_count();
     let is_deploying = app.state == AppState::Deploying;
     let starting = tasks.iter().filter(|task| task.is_in_start_period).count();
-    let is_harmless = serving > 0 && (is_deploying || serving + starting >= replicas as usize);
+    // Old tasks keep serving while a restart hangs, but somebody must learn that it hangs.
+    let is_stalled = app.pace == Pace::Stalled && starting == 0;
+    let is_harmless =
+        serving > 0 && !is_stalled && (is_deploying || serving + starting >= replicas as usize);
 
     let name = &subject.name;
     let why = if note.is_empty() { "its tasks are not ready yet" } else { note };
-    let (reason, message) = if serving == 0 {
+    let (reason, message) = if serving == 0 && !service.unreachable_nodes.is_empty() {
+        // Tasks outlive their agent, so the service may still run and accept writes.
+        (Reason::ServiceDown, format!("the state of {name} is unknown: {why}"))
+    } else if serving == 0 {
         (Reason::ServiceDown, format!("{name} is down: {why}"))
     } else {
         (Reason::TooFewReady, format!("{name} has {ready} of {replicas} tasks ready: {why}"))

@@ -168,6 +168,10 @@ pub struct DataOwnership {
     /// The members that have snapshots of the app which only a user may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,
+    /// The members that have been an owner or a standby of a copy between two hosts. If such a
+    /// member owns volumes without a standby, the app has lost a protection that it had.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub replicating_members: BTreeSet<NodeId>,
     /// The members that have data of global services, by the same keys as [`Self::volumes`]. A
     /// global service has data on each member where it has run.
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,

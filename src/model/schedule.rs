@@ -68,6 +68,15 @@ impl Schedule {
         Some(Timestamp::from_millis(minute_of(now)))
     }
 
+    /// Returns the first time after `time` at which a run is due, or `None` if there is none.
+    pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
+        let (cron, zone) = self.parse().ok()?;
+        let millis = i64::try_from(time.as_millis() / MINUTE_MS * MINUTE_MS).ok()?;
+        let start = jiff::Timestamp::from_millisecond(millis).ok()?.to_zoned_datetime(zone);
+        let next = cron.find_next_occurrence(&start, false).ok()?;
+        Some(Timestamp::from_millis(u64::try_from(next.timestamp().as_millisecond()).ok()?))
+    }
+
     fn parse(&self) -> Result<(Cron, TimeZone), ScheduleError> {
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();

@@ -89,6 +89,8 @@ impl KnownApp {
             problem: problem.clone(),
             program: task.program,
             age: task.age + member.age,
+            has_failed_hook: task.report.has_failed_hook,
+            last_output: task.last_output,
         }
     }
 
@@ -122,6 +124,7 @@ impl KnownApp {
                 && tasks_of(name, members)
                     .all(|(.., task)| task.report.state != TaskStateSummary::Unknown),
             is_settled: plan.is_settled,
+            pace: plan.pace,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
             volumes: Vec::new(),
@@ -334,7 +337,7 @@ fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
                 node: *node,
                 fingerprint: fetch.order.fingerprint.clone(),
                 state: fetch.state.clone(),
-                has_unnamed_volumes: fetch.has_unnamed_volumes,
+                unnamed_volume_paths: fetch.unnamed_volume_paths.clone(),
             });
         }
     }

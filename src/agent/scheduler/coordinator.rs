@@ -223,6 +223,7 @@ impl Coordinator {
             return Ok(BUSY_INTERVAL);
         }
         term.waiting_since = None;
+        term.progress.observe(now, &views);
 
         let Round { plans, orders, is_changing } = plan_round(&RoundInput {
             views: &views,
@@ -248,6 +249,7 @@ impl Coordinator {
             if !plan.steps.is_empty() || term.failures.contains_key(name) {
                 term.busy_at.insert(name.clone(), now);
             }
+            term.progress.note_pace(now, view, plan.pace);
             self.decide(term, view, plan, &reports, &mut decisions);
         }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_api::JobReport;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_model::{
-    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision,
+    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision, Schedule,
     ServiceSpec, Timestamp,
 };
 use raptor_planner::services::plan::JobRuns;
@@ -186,14 +186,27 @@ pub(super) fn last_run_report(
         || last_runs_of(record, service)
             .any(|run| run.trigger == at && run.state == JobState::Failed);
 
+    let is_hanging = match (state, &spec.schedule, at) {
+        (Some(JobState::Running), Some(schedule), Some(at)) => skips_two_runs(schedule, at, now),
+        _ => false,
+    };
+
     JobReport {
         state,
         at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
         is_missed: spec.schedule.is_some() && has_replicas && trigger.is_some_and(is_overdue),
+        is_hanging,
         is_paused: spec.schedule.is_some() && record.is_stopped(service),
         is_retry: has_failure && state.is_some_and(JobState::is_active),
         is_from_other_revision: trigger
             .is_some_and(|trigger| at == Some(trigger.at) && trigger.revision != plan.revision),
     }
+}
+
+/// Returns whether a run that was requested `at`, and still runs `now`, has kept two later runs from
+/// starting.
+pub(super) fn skips_two_runs(schedule: &Schedule, at: Timestamp, now: Timestamp) -> bool {
+    let second = schedule.next_after(at).and_then(|first| schedule.next_after(first));
+    second.is_some_and(|due| now.since(due) >= SCHEDULE_WINDOW)
 }

@@ -105,6 +105,9 @@ impl ClusterMember {
             is_flapping: self.is_flapping,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
+            docker_problem: report
+                .and_then(|report| report.docker_problem.as_ref())
+                .map(ToString::to_string),
             plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
             is_disk_full: self.is_disk_full,
             architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),

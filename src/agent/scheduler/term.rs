@@ -16,7 +16,7 @@ use raptor_model::{
 use raptor_planner::services::plan::round::{
     AppConditions, RescheduleLimitInput, ServiceSlot, StepDispatch, TaskStart,
 };
-use raptor_planner::services::plan::{MemberViews, members_with_load};
+use raptor_planner::services::plan::{MemberViews, ProgressClocks, members_with_load};
 use raptor_planner::services::{AppView, Step};
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::mpsc;
@@ -96,6 +96,7 @@ pub(crate) struct Term {
     pub(crate) prefetches: BTreeMap<String, SpareImagePlacement>,
     /// When the plan for each app last had steps, keyed by app name.
     pub(crate) busy_at: BTreeMap<String, Moment>,
+    pub(crate) progress: ProgressClocks,
     pub(crate) recoveries: RecoveryRateLimiter,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
     /// The tasks that the last round told members to start. Rounds repeat an order until the task
@@ -220,6 +221,7 @@ impl Term {
             failure_logs: BTreeMap::new(),
             prefetches: BTreeMap::new(),
             busy_at: BTreeMap::new(),
+            progress: ProgressClocks::default(),
             recoveries: RecoveryRateLimiter::default(),
             pending_jobs: BTreeMap::new(),
             ordered_starts: BTreeMap::new(),
@@ -474,6 +476,8 @@ impl Term {
         // The queue may have held the log for which a failure waits. The next plan finds the
         // failure again.
         self.failures.clear();
+        // A deploy must not be blamed for the time in which nobody planned its steps.
+        self.progress = ProgressClocks::default();
 
         for (node, member) in &mut self.members {
             // The queue may also have held the end of a late order.
@@ -598,6 +602,7 @@ impl Term {
                 leases: leases.collect(),
                 may_resume: !awaits_sync_after_boot(&app.record, me, now.elapsed(), seen),
                 has_unrecorded_failure: self.failures.contains_key(name),
+                idle_time: self.progress.idle_time(now, name),
             };
             by_app.insert(name.as_str(), conditions);
         }

@@ -32,6 +32,7 @@ use raptor_model::{
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_planner::services::plan::MovePlan;
+use raptor_planner::services::plan::Pace;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -468,6 +469,7 @@ fn status(
         by: record.intent.deploys.get(&record.intent.desired).map(|deploy| deploy.by.clone()),
         state,
         is_settled: report.is_settled,
+        pace: if is_current && state != AppState::Unreachable { report.pace } else { Pace::AtRest },
         error,
         failed_service: failure.map(|failure| failure.service.clone()),
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
@@ -535,6 +537,7 @@ fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppSta
         by: None,
         state: AppState::Removing,
         is_settled: false,
+        pace: Pace::AtRest,
         error: None,
         failed_service: None,
         log: Vec::new(),

@@ -91,7 +91,7 @@ impl Fetch {
         Some(FetchReport {
             order: self.order.clone(),
             state,
-            has_unnamed_volumes: task.has_unnamed_volumes,
+            unnamed_volume_paths: task.unnamed_volume_paths.clone(),
         })
     }
 }

@@ -26,6 +26,7 @@ use raptor_sys::os::total_memory;
 
 use crate::ingress::publish::RoutedTask;
 use crate::tasks::restarts::Restarts;
+use crate::tasks::runner::PostStart;
 
 /// How long a task must stay ready to count as recovered from its restarts.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -91,9 +92,11 @@ pub(crate) struct KnownTask {
     /// Whether the task may run only under a volume lease. This is known only if this agent has
     /// started the task.
     pub(crate) needs_lease: bool,
-    /// Whether the task would have unnamed volumes; see [`FetchReport::has_unnamed_volumes`]. Only
-    /// a fetch sets this.
-    pub(crate) has_unnamed_volumes: bool,
+    /// See [`FetchReport::unnamed_volume_paths`]. Only a fetch sets this.
+    pub(crate) unnamed_volume_paths: BTreeSet<String>,
+    pub(crate) post_start: PostStart,
+    /// See [`MemberTask::last_output`].
+    pub(crate) last_output: Option<u64>,
     /// A description of the current step of the task's start, such as pulling the image.
     pub(crate) stage: String,
     pub(crate) start_error: Option<String>,
@@ -149,7 +152,9 @@ impl KnownTask {
             is_starting: true,
             unconfirmed_program: ProgramState::NotBegun,
             needs_lease: false,
-            has_unnamed_volumes: false,
+            unnamed_volume_paths: BTreeSet::new(),
+            post_start: PostStart::Done,
+            last_output: None,
             stage: String::new(),
             start_error: None,
             notices: Vec::new(),
@@ -287,7 +292,9 @@ impl KnownTask {
     /// recovered meanwhile.
     pub(crate) fn record_status(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
         let observed_at = Moment::at(now.elapsed().saturating_sub(delay));
-        let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
+        let is_ready = status.phase == TaskPhase::Running
+            && status.health == Health::Healthy
+            && self.post_start == PostStart::Done;
         let restarts = self.status.as_ref().map(|status| status.restarts);
         let has_begun =
             self.phase() == Some(&TaskPhase::Starting) && status.phase != TaskPhase::Starting;
@@ -295,6 +302,10 @@ impl KnownTask {
         // A changed restart count means that the task has exited and restarted between two
         // listings.
         if is_ready != self.is_ready || restarts != Some(status.restarts) || has_begun {
+            self.since = now;
+        }
+        // The time to become ready begins after the `post_start` commands.
+        if self.post_start == PostStart::Running {
             self.since = now;
         }
         self.is_ready = is_ready;
@@ -451,8 +462,14 @@ impl KnownTask {
             Some(TaskPhase::Restarting { exit }) => exit.code.is_none() && exit.reason.is_some(),
             _ => self.start_error.is_some(),
         };
-        let has_failed = cannot_start || (is_unhealthy && !self.was_ready);
+        let has_failed =
+            cannot_start || self.has_failed_hook() || (is_unhealthy && !self.was_ready);
         TaskState::Unready { lasted, was_ready: self.was_ready, has_failed }
+    }
+
+    fn has_failed_hook(&self) -> bool {
+        matches!(self.post_start, PostStart::Failed { .. })
+            && self.phase() == Some(&TaskPhase::Running)
     }
 
     /// Returns whether the task's restart policy lets it stay stopped after `exit`.
@@ -506,6 +523,7 @@ impl KnownTask {
                 is_unstoppable: self.failed_stops >= FAILING_STOPS,
                 is_out_of_memory: self.is_out_of_memory(now),
                 is_in_start_period: false,
+                has_failed_hook: self.has_failed_hook(),
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,
@@ -515,6 +533,7 @@ impl KnownTask {
             age: now.since(self.created),
             traffic: self.traffic,
             failures: self.restarts_since_stable(),
+            last_output: self.last_output,
             unnamed_volumes: status
                 .map(|status| status.unnamed_volumes.clone())
                 .unwrap_or_default(),
@@ -527,6 +546,11 @@ impl KnownTask {
             return error.clone();
         }
         let Some(status) = &self.status else { return self.stage.clone() };
+        if status.phase == TaskPhase::Running
+            && let Some(problem) = self.post_start.problem()
+        {
+            return problem.to_owned();
+        }
         match &status.phase {
             TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } => describe_exit(exit),
             TaskPhase::Running if self.is_ready => String::new(),

@@ -5,12 +5,13 @@
 //! of the task can run any more. The planner relies on this when it gives a volume to a successor.
 
 mod error;
+mod hooks;
 mod mounts;
 mod one_off;
+mod output;
 
 use std::future::pending;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,6 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::view::ViewReader;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
-use crate::process::program::{self, ProgramOutput};
 use crate::tasks::data_guard::{DataGuard, mounted_volumes};
 use crate::tasks::gate::{StartGates, lease_path};
 use crate::tasks::known_task::KnownTask;
@@ -45,6 +45,8 @@ use crate::tasks::runtime_watch::{RuntimeWatch, format_runtime_error};
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::{TaskPreparer, apply_secret_permissions};
 use crate::tasks::{boot_marker, nested_mounts};
+
+pub(crate) use hooks::PostStart;
 
 /// How long a task that could not be started reports its error, before it disappears to allow
 /// another attempt.
@@ -73,16 +75,6 @@ pub(crate) const STOP_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// replacement can start. They are often idle, as in a database's pool, and would only prolong the
 /// outage.
 const STOP_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long the `post_start` and `pre_stop` commands wait for the task to be running. If it is not,
-/// they are skipped.
-const POST_START_WAIT: Duration = Duration::from_secs(10);
-const PRE_STOP_WAIT: Duration = Duration::from_secs(1);
-
-/// The timeout of one `post_start` or `pre_stop` command, and the most bytes of its output that are
-/// logged.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-const COMMAND_OUTPUT_MAX: usize = 4096;
 
 /// The dependencies that all task runners of a member share.
 pub(crate) struct RunnerContext {
@@ -181,13 +173,14 @@ impl TaskRunner {
         drop(self.unless_stopped(sleep(report_time)).await);
     }
 
-    /// Downloads what the task needs, and records whether the task would have unnamed volumes.
+    /// Downloads what the task needs, and records where the task would have unnamed volumes.
     async fn fetch_and_inspect(&self, app: Arc<AppSpec>) -> Result<(), StepAbort> {
         let FetchedTask { mut spec, .. } = self.fetch(app).await?;
 
         let image_volumes = self.unless_stopped(self.watch.runtime.image_volumes(&spec)).await??;
         name_unnamed_volumes(&mut spec, &self.record(), &image_volumes);
-        self.update(|task| task.has_unnamed_volumes = !spec.unnamed_volumes.is_empty());
+        let paths = spec.unnamed_volumes.into_values().map(|volume| volume.target).collect();
+        self.update(|task| task.unnamed_volume_paths = paths);
         Ok(())
     }
 
@@ -342,6 +335,10 @@ impl TaskRunner {
     }
 
     async fn run_prepared(&self, spec: &TaskSpec) {
+        if !spec.service.post_start.is_empty() {
+            self.update(|task| task.post_start = PostStart::Running);
+        }
+
         let ended = match self.start(spec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
             Err(StepAbort::Failed(error)) => self.report_failure(format_error_chain(&error)).await,
@@ -481,7 +478,7 @@ impl TaskRunner {
             // the task is unready.
             self.watch.fresh_task_status(&self.id).await;
             self.update(|task| task.is_starting = false);
-            self.run_commands("post_start", post_start, POST_START_WAIT).await;
+            self.run_post_start(post_start).await;
         };
         let handle_orders = async {
             tokio::join!(begin, self.drain(), self.resume(), self.release_mounts_when_finished());
@@ -489,6 +486,7 @@ impl TaskRunner {
         tokio::select! {
             () = self.watch.wait_until_removed(&self.id) => {}
             () = handle_orders => {}
+            () = self.watch_output() => {}
         }
     }
 
@@ -527,7 +525,7 @@ impl TaskRunner {
     async fn remove(&self) {
         let service = self.task.borrow().service().cloned().unwrap_or_default();
         self.context.preparer.note_stopping(&self.id, true);
-        self.run_commands("pre_stop", &service.pre_stop, PRE_STOP_WAIT).await;
+        self.run_pre_stop(&service.pre_stop).await;
         let grace = service.stop_grace_ms.map_or(DEFAULT_STOP_GRACE, Duration::from_millis);
         loop {
             match self.try_remove(grace).await {
@@ -550,38 +548,6 @@ impl TaskRunner {
             self.context.previous_logs.save(runtime, &self.id).await;
         }
         runtime.remove(&self.id).await
-    }
-
-    /// Runs `commands` in the task one after the other, provided that the task is running within
-    /// `wait`. A failed command is only logged. `moment` is `post_start` or `pre_stop`.
-    async fn run_commands(
-        &self,
-        moment: &'static str,
-        commands: &[LifecycleCommand],
-        wait: Duration,
-    ) {
-        let runs = |task: &KnownTask| (task.phase() == Some(&TaskPhase::Running)).then_some(());
-        if commands.is_empty() || timeout(wait, self.wait_for(runs)).await.is_err() {
-            return;
-        }
-        let id = &self.id;
-        for command in commands {
-            let argv = self.watch.runtime.lifecycle_command(id, command);
-            match program::run_and_capture(
-                &argv,
-                Stdio::null(),
-                COMMAND_TIMEOUT,
-                COMMAND_OUTPUT_MAX,
-            )
-            .await
-            {
-                Ok(ProgramOutput { status: 0, .. }) => {}
-                Ok(ProgramOutput { status, text }) => {
-                    tracing::warn!(task = %id, moment, status, output = text.trim(), "a command failed");
-                }
-                Err(error) => tracing::warn!(task = %id, moment, %error, "a command cannot run"),
-            }
-        }
     }
 
     /// Runs `work`, but cancels it and returns [`StepAbort::Stopped`] as soon as the task is

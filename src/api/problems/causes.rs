@@ -156,7 +156,7 @@ fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Prob
     consequences.sort_by_key(|problem| (problem.severity, impact(problem), is_indirect(problem)));
 
     if cause.kind != ProblemKind::Service
-        && let Some(headline) = headline(&consequences)
+        && let Some(headline) = headline(&cause, &consequences)
     {
         cause.message = format!("{headline}: {}", cause.message);
     }
@@ -167,10 +167,13 @@ fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Prob
 }
 
 /// Describes the worst consequence if it concerns a service, as in "shop/db is down".
-fn headline(consequences: &[Problem]) -> Option<String> {
+fn headline(cause: &Problem, consequences: &[Problem]) -> Option<String> {
     let worst = consequences.first().filter(|worst| !worst.is_warning())?;
     let service = worst.subject_names(SubjectKind::Service).next()?;
+    let may_still_run =
+        cause.reason.is_outage() && share_subject(cause, worst, SubjectKind::Member);
     match worst.reason {
+        Reason::ServiceDown if may_still_run => Some(format!("the state of {service} is unknown")),
         Reason::ServiceDown => Some(format!("{service} is down")),
         Reason::TooFewReady => Some(format!("{service} has too few tasks")),
         _ => None,

@@ -85,6 +85,11 @@ pub(super) fn job_problem(
         return None;
     }
 
+    if job.is_hanging {
+        let what = "several scheduled runs were skipped, because an earlier run has not finished";
+        return Some(problem(Reason::JobSkipped, what, end_run_advice(name)));
+    }
+
     if job.state == Some(JobState::Running) {
         let what = "a scheduled run was skipped, because the previous run has not finished";
         return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).into_warning());

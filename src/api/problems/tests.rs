@@ -213,7 +213,9 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
     );
 
     let [outage] = &problems_in_an_outage(vec![volume], &[])[..] else { panic!() };
-    assert_eq!(outage.message, "shop/db is down: b and c are unreachable");
+    assert_eq!(outage.message, "the state of shop/db is unknown: b and c are unreachable");
+    assert!(outage.consequences[0].message.starts_with("the state of shop/db is unknown: "));
+    assert!(outage.consequences[1].message.starts_with("shop/api is down: "));
     assert_eq!(
         kinds(&outage.consequences),
         ["Problem Service", "Problem Service", "Problem Fleet", "Problem Volume"]
@@ -338,4 +340,22 @@ fn overdue_machine_is_a_problem_without_any_rule() {
     let problems = fleet_problems(&plan);
     assert_eq!(kinds(&problems), ["Problem Fleet"]);
     assert_eq!(problems[0].command.as_deref(), Some("destroy docker-1"));
+}
+
+#[test]
+fn job_is_a_problem_once_it_hangs_past_its_second_skipped_run() {
+    let mut job = json!({"state": "running", "schedule": "0 * * * *", "is_missed": true});
+    assert_eq!(kinds(&of_apps(&[app("ready", &json!({"job": job}))])), ["Warning Job"]);
+
+    job["is_hanging"] = json!(true);
+    assert_eq!(kinds(&of_apps(&[app("ready", &json!({"job": job}))])), ["Problem Job"]);
+}
+
+#[test]
+fn stalled_restart_is_a_problem_although_the_old_task_serves() {
+    let restarting = app("degraded", &json!({"ready": 0, "note": "pulling db"}));
+    assert_eq!(kinds(&of_apps(std::slice::from_ref(&restarting))), ["Warning Service"]);
+
+    let stalled = AppStatus { pace: Pace::Stalled, ..restarting };
+    assert_eq!(kinds(&of_apps(&[stalled])), ["Problem Service"]);
 }

@@ -31,7 +31,9 @@ use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name
 use crate::apps::deploy::follow_attempt;
 use crate::apps::readiness::{Readiness, WatchedTasks};
 use crate::apps::unreachable::UnconfirmedMembers;
-use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
+use crate::apps::waiting::{
+    CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app, wait_while_advancing,
+};
 use crate::apps::{check_tasks_known, exposure, jobs};
 use crate::confirm::{Consent, Risk, confirm_risks};
 use crate::error::{CommandError, ErrorKind};
@@ -141,7 +143,7 @@ impl ServiceWrite {
     /// # Errors
     ///
     /// Fails if the write fails, if the user interrupts, if the service is removed, if its job
-    /// fails or its new tasks crash, or if the change has no effect within five minutes.
+    /// fails or its new tasks crash, or if the change stops making progress.
     pub async fn perform(
         &self,
         session: &Session,
@@ -202,10 +204,9 @@ impl ServiceWrite {
     ) -> Result<ServiceChanged, CommandError> {
         let name = format!("{}/{}", self.app, self.service);
         let mut last: Option<ServiceReport> = None;
-        let mut deadline = Instant::now() + CHANGE_TIMEOUT;
+        let mut first_ready_at = None;
         let waited = loop {
-            let timeout = deadline.saturating_duration_since(Instant::now());
-            let waiting = wait_for_app(client, &self.app, interrupt, timeout, |app| {
+            let waiting = wait_while_advancing(client, &self.app, interrupt, |app| {
                 let report = app.and_then(|app| {
                     app.services.iter().find(|report| report.service == self.service)
                 });
@@ -223,24 +224,17 @@ impl ServiceWrite {
                 last = Some(report.clone());
                 (self.readiness(report) != Readiness::Pending).then(|| Ok(report.clone()))
             });
-            let mut waited = waiting.await?;
-            if let WaitOutcome::Done(Ok(report)) = &waited {
-                match self.watch_for_change(client, report, interrupt).await? {
-                    WaitOutcome::TimedOut => {}
-                    WaitOutcome::Interrupted => waited = WaitOutcome::Interrupted,
-                    WaitOutcome::Done(()) if Instant::now() < deadline => continue,
-                    WaitOutcome::Done(()) => waited = WaitOutcome::TimedOut,
-                }
-            }
+            let waited = waiting.await?;
+            let WaitOutcome::Done(Ok(report)) = &waited else { break waited };
 
-            // A job may run for hours.
-            let job = last.as_ref().and_then(|service| service.job.as_ref());
-            let is_running = job
-                .is_some_and(|job| job.at == self.trigger && job.state == Some(JobState::Running));
-            if !(is_running && matches!(waited, WaitOutcome::TimedOut)) {
-                break waited;
+            // A service that keeps changing between ready and unready must not hold the command.
+            let ready_at = *first_ready_at.get_or_insert_with(Instant::now);
+            match self.watch_for_change(client, report, interrupt).await? {
+                WaitOutcome::TimedOut => break waited,
+                WaitOutcome::Interrupted => break WaitOutcome::Interrupted,
+                WaitOutcome::Done(()) if ready_at.elapsed() < CHANGE_TIMEOUT => {}
+                WaitOutcome::Done(()) => break WaitOutcome::TimedOut,
             }
-            deadline = Instant::now() + CHANGE_TIMEOUT;
         };
 
         match waited {
@@ -276,7 +270,13 @@ impl ServiceWrite {
             }
             WaitOutcome::Interrupted => Err(interrupted_error()),
             WaitOutcome::TimedOut => {
+                let is_running = |service: &ServiceReport| {
+                    service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Running))
+                };
                 let message = match last {
+                    Some(service) if self.trigger.is_some() && is_running(&service) => {
+                        format!("{name}: {}", jobs::NO_PROGRESS)
+                    }
                     Some(service) if service.desired_replicas() == Some(0) => {
                         format!("{name} has not stopped")
                     }

@@ -44,7 +44,7 @@ use crate::apps::project_directory::{FileChanges, MountedFiles};
 use crate::apps::second_copies::wait_for_second_copies;
 use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
 use crate::apps::unreachable::UnconfirmedMembers;
-use crate::apps::waiting::{WaitOutcome, wait_for_app};
+use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_for_app, wait_while_advancing};
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, to_user_error};
 use crate::interrupt::Interrupt;
@@ -661,7 +661,8 @@ pub(crate) async fn follow_attempt(
 ) -> Result<(DeployOutcome, ObservedEffects), CommandError> {
     let mut shown = BTreeMap::new();
     let mut effects = ObservedEffects::default();
-    let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
+    let mut obstacles = "the agent has not reported its state".to_owned();
+    let waiting = wait_while_advancing(client, app, interrupt, |status| {
         let problems = status.iter().flat_map(|status| &status.problems);
         for problem in problems.filter(|problem| !problem.is_warning()) {
             progress.warn(&problem.to_string());
@@ -672,12 +673,23 @@ pub(crate) async fn follow_attempt(
         }
         if let Some(status) = status {
             effects.observe(Instant::now(), status, attempt.revision());
+            obstacles = describe_obstacles(status);
         }
         DeployOutcome::of(status, attempt)
     });
-    if let WaitOutcome::Done(outcome) = waiting.await? {
-        return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
+    match waiting.await? {
+        WaitOutcome::Done(outcome) => {
+            return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
+        }
+        WaitOutcome::TimedOut => {
+            let error = CommandError::user(format!("{app} makes no progress: {obstacles}"));
+            return Err(
+                error.with_hint("raptor keeps trying; run `raptor status` to see what to do")
+            );
+        }
+        WaitOutcome::Interrupted => {}
     }
+
     let undo = if has_earlier { "rollback" } else { "rm" };
     Err(CommandError::interrupted().with_hint(format!(
         "the deploy continues in the background; run `raptor services` to follow it, or `raptor service \

@@ -1,15 +1,18 @@
 //! Waits for the job runs that a command has requested.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use raptor_api::deploy::{DeployOutcome, DeployResult};
 use raptor_api::{ApiClient, ServiceReport};
 use raptor_model::{AppRecord, JobState, Timestamp};
 
-use crate::apps::waiting::{WaitOutcome, interrupted_error, wait_for_app};
+use crate::apps::waiting::{WaitOutcome, interrupted_error, wait_while_advancing};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
+
+/// The reason why a command stops waiting for a job.
+pub(crate) const NO_PROGRESS: &str =
+    "the run makes no progress, and continues until it exits or `raptor service stop` ends it";
 
 /// The job runs that a deploy requests.
 pub(crate) struct RequestedJobs {
@@ -62,7 +65,7 @@ pub(crate) async fn wait_for_jobs(
     if jobs.names.is_empty() {
         return Ok(deployed);
     }
-    let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
+    let waiting = wait_while_advancing(client, app, interrupt, |status| {
         let services = status.into_iter().flat_map(|status| &status.services);
         let requested = services
             .filter(|service| jobs.names.contains(&service.service) && service.wants_tasks());
@@ -75,7 +78,12 @@ pub(crate) async fn wait_for_jobs(
     });
     match waiting.await? {
         WaitOutcome::Done(outcome) => Ok(outcome),
-        WaitOutcome::Interrupted | WaitOutcome::TimedOut => Err(interrupted_error()),
+        WaitOutcome::Interrupted => Err(interrupted_error()),
+        WaitOutcome::TimedOut => {
+            let names: Vec<&str> = jobs.names.iter().map(String::as_str).collect();
+            let error = Some(format!("{}: {NO_PROGRESS}", names.join(", ")));
+            Ok(DeployOutcome { result: DeployResult::JobFailed, error, ..deployed })
+        }
     }
 }
 

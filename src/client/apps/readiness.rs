@@ -34,7 +34,7 @@ pub(crate) enum Readiness {
     Done,
     /// The watched tasks are ready now. Contains the restart count of each.
     Ready(BTreeMap<TaskId, u32>),
-    /// A watched task has exited for good, or keeps crashing.
+    /// A watched task has exited for good, keeps crashing, or has a failed `post_start` command.
     Failed { reason: String },
 }
 
@@ -68,7 +68,8 @@ impl WatchedTasks {
                     reason: format!("{} keeps crashing ({cause})", task.id),
                 };
             }
-            if task.state == TaskStateSummary::Ended && task.started_at.is_some() && !is_done {
+            let has_exited = task.state == TaskStateSummary::Ended && task.started_at.is_some();
+            if (has_exited || task.has_failed_hook) && !is_done {
                 return Readiness::Failed { reason: format!("{}: {}", task.id, task.problem) };
             }
             restart_counts.insert(task.id.clone(), task.restarts);

@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use raptor_api::{ApiClient, AppStatus, ClientError};
+use raptor_planner::services::plan::Pace;
 use raptor_sys::wait::announce_if_slow;
+use tokio::sync::watch;
 
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// How long a command waits for a change of a service. A deploy uses the timeouts in its Compose
-/// file instead.
+/// How long a command waits for a change whose progress the coordinator does not report.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long a command still waits once its app has stalled. The coordinator may be about to roll a
+/// deploy back, or may not have seen the command's change yet.
+const STALL_GRACE: Duration = Duration::from_secs(30);
 
 /// How long the agent may be unreachable during a wait, for example while it is upgraded.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
@@ -54,6 +59,51 @@ pub(crate) async fn wait_for_app<T>(
     waited.map_err(|error| error.with_hint(CHANGE_CONTINUES))
 }
 
+/// Waits like [`wait_for_app`], for as long as the change of `app` makes progress.
+pub(crate) async fn wait_while_advancing<T>(
+    client: &ApiClient,
+    app: &str,
+    interrupt: &Interrupt,
+    mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
+) -> Result<WaitOutcome<T>, CommandError> {
+    let (sender, paces) = watch::channel(Pace::AtRest);
+    let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
+        let pace = status.map_or(Pace::AtRest, |status| status.pace);
+        if *sender.borrow() != pace {
+            sender.send_replace(pace);
+        }
+        check(status)
+    });
+    tokio::select! {
+        waited = waiting => waited,
+        () = lack_of_progress(paces) => Ok(WaitOutcome::TimedOut),
+    }
+}
+
+/// Returns once an app has not been advancing for too long.
+async fn lack_of_progress(mut paces: watch::Receiver<Pace>) {
+    loop {
+        let limit = match *paces.borrow_and_update() {
+            Pace::Advancing => Duration::MAX,
+            Pace::AtRest => CHANGE_TIMEOUT,
+            Pace::Stalled => STALL_GRACE,
+        };
+        let Ok(Ok(())) = tokio::time::timeout(limit, paces.changed()).await else { return };
+    }
+}
+
+/// Describes what keeps an app from becoming ready, for a command that has stopped waiting.
+pub(crate) fn describe_obstacles(status: &AppStatus) -> String {
+    let mut obstacles = Vec::from_iter(status.error.clone());
+    for service in status.services.iter().filter(|service| !service.note.is_empty()) {
+        obstacles.push(format!("{}: {}", service.service, service.note));
+    }
+
+    let problems = status.problems.iter().filter(|problem| !problem.is_warning());
+    obstacles.extend(problems.map(|problem| problem.message.clone()));
+    if obstacles.is_empty() { "its tasks are not ready".to_owned() } else { obstacles.join("; ") }
+}
+
 async fn interruptible<T>(
     waiting: impl Future<Output = Result<T, ClientError>>,
     interrupt: &Interrupt,
@@ -71,4 +121,24 @@ async fn interruptible<T>(
 /// Returns the error for Ctrl-C after a change has been written.
 pub(crate) fn interrupted_error() -> CommandError {
     CommandError::interrupted().with_hint(CHANGE_CONTINUES)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn command_waits_without_a_limit_only_while_its_app_advances() {
+        let day = Duration::from_hours(24);
+        for (pace, expected) in
+            [(Pace::Advancing, day), (Pace::AtRest, CHANGE_TIMEOUT), (Pace::Stalled, STALL_GRACE)]
+        {
+            let (_sender, paces) = watch::channel(pace);
+            let start = Instant::now();
+            let _ = timeout(day, lack_of_progress(paces)).await;
+            assert_eq!(start.elapsed(), expected, "{pace:?}");
+        }
+    }
 }

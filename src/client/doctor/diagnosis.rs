@@ -1137,7 +1137,12 @@ impl<'a> Checker<'a> {
             every if every.is_zero() || backup.targets.is_empty() => MAX_MANUAL_BACKUP_AGE,
             every => every * 2 + BACKUP_GRACE_PERIOD,
         };
-        let volumes = replicated_volume_names(document);
+        let one_off = &document[BACKUPS_SECTION][crate::doctor::MANUAL_BACKUP_KEY]["volumes"];
+        let mut volumes = replicated_volume_names(document);
+        volumes.retain(|name| {
+            let saved_at = serde_json::from_value::<Timestamp>(one_off[name].clone());
+            !saved_at.is_ok_and(|at| now.since(at) <= MAX_MANUAL_BACKUP_AGE)
+        });
         let (result, message) = match times.max().map(|at: Timestamp| now.since(at)) {
             None => (Verdict::Warning, "no backup of the cluster is recorded".to_owned()),
             Some(age) if age <= limit => (Verdict::Ok, String::new()),

@@ -362,7 +362,7 @@ pub(crate) fn read_credentials(
     let content = identity_file::read_raw(path)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?
         .ok_or_else(|| CommandError::user(format!("there is no file {}", path.display())))?;
-    let text = std::str::from_utf8(&content)
-        .map_err(|_| CommandError::user(format!("{} is not a text file", path.display())))?;
-    Ok(Some(Credentials::new(text)))
+    let text = raptor_model::text_decoding::decode_with_unix_newlines(&content)
+        .map_err(|error| CommandError::user(format!("{}: {error}", path.display())))?;
+    Ok(Some(Credentials::new(&text)))
 }

@@ -17,7 +17,9 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::services::copies::needs_lease;
-use crate::services::plan::{Condition, HostResource, JobKind, ServiceDependency, ServiceTarget};
+use crate::services::plan::{
+    Condition, HostResource, JobKind, ServiceDependency, ServiceTarget, VolumesFrom,
+};
 
 /// Docker's default interval between two health checks.
 const DEFAULT_CHECK_INTERVAL_MS: u64 = 30_000;
@@ -209,6 +211,7 @@ pub fn service_targets(
             ready_timeout: ready_timeout(&service.healthcheck),
             monitor: monitor_time(service),
             delay: Duration::from_millis(service.update.delay_ms).max(settling_time(service)),
+            stop_grace: Duration::from_millis(service.stop_grace_ms.unwrap_or(0)),
             on_failure: failure_action(service, dependents),
             has_data: service.has_local_data() || !unnamed.is_empty(),
             has_healthcheck: service.has_healthcheck(),
@@ -217,6 +220,7 @@ pub fn service_targets(
             moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
+            volumes_from: volumes_from(service),
             defect: own_excess.map(ToString::to_string).or_else(|| unshared_volume(app, service)),
         };
         targets.insert(name.clone(), target);
@@ -240,16 +244,17 @@ fn unaccepted_excess(app: &AppRecord, spec: &AppSpec) -> Option<ReplicaLimitErro
 /// Describes a volume that `service` expects through `volumes_from`, but does not get: a `VOLUME`
 /// of the other service's image. Such a volume is known once that service has started.
 fn unshared_volume(app: &AppRecord, service: &ServiceSpec) -> Option<String> {
-    let volume = app.ownership.unnamed_volumes.values().find(|volume| {
-        service.volumes_from.contains(&volume.service)
-            && service.mounts.iter().all(|mount| mount.target != volume.target)
-    })?;
-    Some(format!(
-        "`volumes_from` cannot share the VOLUME {target} of the image of {other}: mount a named \
-         volume at {target} in {other}, or replace `volumes_from` with `volumes`",
-        target = volume.target,
-        other = volume.service,
-    ))
+    let expected = volumes_from(service)?;
+    let mut recorded = app.ownership.unnamed_volumes.values();
+    recorded.find_map(|volume| expected.explain_lack(&volume.service, &volume.target))
+}
+
+fn volumes_from(service: &ServiceSpec) -> Option<VolumesFrom> {
+    if service.volumes_from.is_empty() {
+        return None;
+    }
+    let mounted_paths = service.mounts.iter().map(|mount| mount.target.clone()).collect();
+    Some(VolumesFrom { services: service.volumes_from.clone(), mounted_paths })
 }
 
 /// Returns true if an old task of the service must stop before its successor starts.

@@ -17,11 +17,13 @@ mod relocations;
 mod rollout;
 pub mod round;
 mod spares;
+mod stall;
 mod stand_ins;
 mod standbys;
 mod task_index;
 mod task_start;
 mod view;
+mod volumes_from;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +43,14 @@ pub use one_off::{OneOffError, place_one_off};
 pub(crate) use placement::is_architecture_compatible;
 pub use placement::{MemberView, MemberViews, PlacementError, fallback_member};
 pub use relocations::MoveOutcome;
+pub use stall::{Pace, ProgressClocks};
 pub(crate) use standbys::ZONE_LABEL;
 pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
     AppView, Condition, DrainState, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind,
     JobRuns, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
+pub use volumes_from::VolumesFrom;
 
 /// The status message of a service whose update has failed with `failure_action: pause`.
 const PAUSED: &str =
@@ -54,8 +58,8 @@ const PAUSED: &str =
 
 /// The status message of a service whose new task is not ready in time, but must not be stopped.
 /// See [`failure::is_protected_from_stop`].
-const SLOW_TASK_MESSAGE: &str = "it is running and has data, so raptor keeps waiting for it; add a \
-                      `healthcheck` to set a time limit";
+const SLOW_TASK_MESSAGE: &str = "it is running and has data, so raptor waits while it writes to its \
+    log; add a `healthcheck` to set a time limit";
 
 /// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans
 /// again.
@@ -186,6 +190,12 @@ pub struct ServicePlan {
     pub uneven: BTreeSet<String>,
     /// The services that cannot make progress now. A service may appear with several reasons.
     pub waiting: Vec<BlockedService>,
+    /// The services that have not reached their desired state yet.
+    #[serde(skip)]
+    pub incomplete: BTreeSet<String>,
+    /// Whether the app is changing, and within its deadline. Only [`round::plan_round`] sets this.
+    #[serde(skip)]
+    pub pace: Pace,
     /// The number of tasks that each service must have.
     pub replicas: BTreeMap<String, u32>,
     /// Whether all tasks of the revision are ready, and no other task takes requests.
@@ -238,7 +248,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
 
     let mut placer = Placer::new(view, members);
     let mut gate = FetchGate::new(view, members);
-    let may_start = gate.may_start_tasks(&placer);
+    let may_start = gate.may_start_tasks(&placer) && gate.can_share_volumes(&placer);
     for service in services {
         plan_service(&tasks, members, service, may_start, &mut placer, &mut gate, &mut plan);
     }
@@ -294,6 +304,7 @@ fn plan_service<'a>(
     }
     if let Some(reason) = jobs::wait_reason(tasks, name, target) {
         wait(plan, reason);
+        plan.incomplete.insert(name.clone());
         plan.is_complete = false;
         plan.is_settled = false;
         return;
@@ -329,6 +340,9 @@ fn plan_service<'a>(
 
     // A service that the deploy does not change must not delay the deploy.
     let waits = missing_need.is_some() && target.job.is_none() && !view.needs_new_tasks(name);
+    if !is_complete {
+        plan.incomplete.insert(name.clone());
+    }
     plan.is_complete &= is_complete;
     plan.is_settled &= is_complete || is_stuck || waits || gate.is_stuck(name);
 }

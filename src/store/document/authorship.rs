@@ -18,7 +18,7 @@ use crate::document::{Document, Hlc, MEMBERS_SECTION};
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
-    "apps * standbys|grantors|outgoing_grantors|snapshot_holders|commanded_at",
+    "apps * standbys|grantors|outgoing_grantors|snapshot_holders|replicating_members|commanded_at",
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4|has_engine",

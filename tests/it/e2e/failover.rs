@@ -120,7 +120,7 @@ volumes: {store: {}}
         .raptor(["status"])
         .run()
         .status(1)
-        .stdout_contains("problem: shop/store is down: ")
+        .stdout_contains("problem: the state of shop/store is unknown: ")
         .stdout_contains(&format!("if {owner} will not return, run `raptor volume "));
     shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` to see how");
     stays(Duration::from_secs(2), "it starts nowhere else", || {

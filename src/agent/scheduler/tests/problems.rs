@@ -7,6 +7,7 @@ use raptor_model::service::Replicas;
 use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
 use serde_json::json;
 
+use crate::scheduler::jobs::skips_two_runs;
 use crate::scheduler::testing::{Call, Cluster, exited, pass};
 use crate::scheduler::tests::{NONE, db, running, web};
 
@@ -203,6 +204,14 @@ async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
     pass(5).await;
     assert!(cluster.record("shop").intent.job_triggers["job"].follows_miss);
     assert!(report(&cluster).services[0].job.as_ref().unwrap().is_missed);
+}
+
+#[test]
+fn run_hangs_once_the_minute_of_its_second_skipped_run_is_over() {
+    let at = |minute: u64| raptor_model::Timestamp::from_millis(minute * 60_000);
+    let schedule = raptor_model::Schedule { cron: "0 * * * *".to_owned(), timezone: None };
+    assert!(!skips_two_runs(&schedule, at(60), at(180)));
+    assert!(skips_two_runs(&schedule, at(60), at(181)));
 }
 
 #[tokio::test(start_paused = true)]

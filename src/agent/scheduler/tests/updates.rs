@@ -143,3 +143,27 @@ async fn open_request_delays_the_stop_until_it_finishes_but_not_for_ever() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn update_that_hangs_is_rolled_back_without_anybody_watching() {
+    for (service, hanging, cause) in [
+        (web as fn(&str) -> ServiceSpec, Call::Fetch, "pulling"),
+        (db, Call::Fetch, "m0 is preparing the new task of main: pulling"),
+        (web, Call::Create, "pulling"),
+    ] {
+        let cluster = running(service("one")).await;
+        cluster.members[0].docker.hang(&[hanging]);
+        cluster.deploy("shop", service("two"));
+        pass(290).await;
+        assert!(cluster.record("shop").observed.failed.is_empty());
+
+        pass(20).await;
+        let reasons: Vec<String> =
+            cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
+        assert_eq!(reasons, [format!("main: no progress for 5 minutes: {cause}")]);
+
+        cluster.members[0].docker.hang(&[]);
+        pass(5).await;
+        assert_eq!(cluster.members[0].states(), OLD_TASK);
+    }
+}

@@ -85,6 +85,8 @@ fn perform(view: &mut AppView, step: &Step) {
                 problem: String::new(),
                 program: ProgramState::Running,
                 age: READY_TIME,
+                has_failed_hook: false,
+                last_output: None,
             });
         }
         Step::Resume { task, node } => {

@@ -10,7 +10,7 @@ use crate::services::plan::stand_ins::obstacle_to_leaving;
 use crate::services::plan::view::{
     AppView, JobKind, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
-use crate::services::plan::{Step, jobs};
+use crate::services::plan::{Step, jobs, volumes_from};
 
 /// An update fails if a new task restarts this many times before it is ready.
 const RESTARTS_MAX: u32 = 3;
@@ -29,16 +29,17 @@ const START_TIME: Duration = Duration::from_secs(5);
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
 
 /// Returns a [`Step::Fail`] if a service of the current attempt has a
-/// [defect](ServiceTarget::defect). The failure waits for any task that may be migrating data.
+/// [defect](ServiceTarget::defect), or would lack a volume. The failure waits for any task that may
+/// be migrating data.
 pub(super) fn find_defect(view: &AppView) -> Option<Step> {
-    let services = view.revisions.get(view.target_revision())?;
-    let (name, reason) =
-        services.iter().find_map(|(name, target)| Some((name, target.defect.as_ref()?)))?;
     if !view.is_deploying() || view.tasks.iter().any(|task| is_protected_from_stop(view, task)) {
         return None;
     }
 
-    let failure = AttemptFailure { service: name.clone(), reason: reason.clone() };
+    let defect = view.services().find_map(|(name, target)| {
+        Some(AttemptFailure { service: name.clone(), reason: target.defect.clone()? })
+    });
+    let failure = defect.or_else(|| volumes_from::find_lack(view))?;
     Some(Step::Fail { attempt: view.desired.clone(), task: None, failure })
 }
 
@@ -110,7 +111,7 @@ pub(super) fn find(
 /// a database.
 ///
 /// This applies to a new task that runs, has data, and fails only a check that the Compose file did
-/// not ask for.
+/// not ask for. The deadline of [`super::stall`] ends the protection.
 pub(super) fn is_protected_from_stop(view: &AppView, task: &TaskView) -> bool {
     let Some(target) = view.service(&task.service) else { return false };
     target.has_data
@@ -119,6 +120,7 @@ pub(super) fn is_protected_from_stop(view: &AppView, task: &TaskView) -> bool {
         && task.fingerprint == target.fingerprint
         && view.needs_new_tasks(&task.service)
         && task.program == ProgramState::Running
+        && !task.has_failed_hook
         && matches!(task.state, TaskState::Unready { .. })
 }
 
@@ -141,7 +143,9 @@ fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Op
         _ => return None,
     };
 
-    if target.needs.iter().any(|need| may_be_caused_by_dependency(view, need, task)) {
+    if task.has_failed_hook {
+        Some(detail.to_owned())
+    } else if target.needs.iter().any(|need| may_be_caused_by_dependency(view, need, task)) {
         None
     } else if task.restarts >= restarts_max(view, target, task) {
         Some(match task.restarts {

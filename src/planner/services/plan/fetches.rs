@@ -13,7 +13,7 @@ use raptor_model::service::FailureAction;
 
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, JobKind, ServiceTarget, TaskView};
-use crate::services::plan::{BlockedService, ServicePlan, Step, is_met};
+use crate::services::plan::{BlockedService, ServicePlan, Step, is_met, volumes_from};
 
 /// A task that has not been started yet.
 #[derive(Debug, Clone, Copy)]
@@ -89,6 +89,23 @@ impl<'a> FetchGate<'a> {
             is_fetched &= self.require_service(service, service, node, placer);
         }
         is_fetched
+    }
+
+    /// Returns whether `volumes_from` is known to share all volumes in the target revision. No task
+    /// of a new revision starts before that; see [`volumes_from`].
+    pub(super) fn can_share_volumes(&mut self, placer: &Placer<'a>) -> bool {
+        let view = self.view;
+        if view.last_good.as_ref() == Some(view.target_revision()) {
+            return true;
+        }
+
+        let mut is_fetched = true;
+        for service in volumes_from::unchecked_services(view) {
+            // A service without a member does not start, so nothing can lack its volumes yet.
+            let Some(node) = placer.predict(service, 1) else { continue };
+            is_fetched &= self.require_service(service, service, node, placer);
+        }
+        is_fetched && volumes_from::find_lack(view).is_none()
     }
 
     /// Returns true if a failed fetch blocks `service`, and the deploy goes on without that

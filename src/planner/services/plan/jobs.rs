@@ -201,7 +201,7 @@ pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePl
 /// Explains why the server `name` must wait for a running job. Returns `None` if it need not wait.
 ///
 /// The server waits if it was itself a job until now, or if its update would stop a task on which
-/// the job depends.
+/// the job depends. After a rollback, it also waits for a job that still prepares its data.
 pub(super) fn wait_reason(
     tasks: &TaskIndex<'_>,
     name: &str,
@@ -218,10 +218,27 @@ pub(super) fn wait_reason(
         let mut targets = tasks.view.revisions.values().filter_map(|services| services.get(job));
         targets.any(|job| job.needs.iter().any(|need| need.service == name))
     };
-    let mut running = tasks.active_jobs.iter();
-    let job =
-        running.find(|job| job.service == name || (would_stop && needs_service(&job.service)))?;
+    let is_down = !tasks.of_service(name).iter().any(|task| task.is_alive());
+    let must_wait = |job: &&&TaskView| {
+        job.service == name
+            || (would_stop && needs_service(&job.service))
+            || (is_down && !tasks.view.is_deploying() && prepares_data(tasks.view, job, name))
+    };
+    let job = tasks.active_jobs.iter().find(must_wait)?;
     Some(format!("waits until the job {} has finished", job.service))
+}
+
+/// Returns whether the task `job` writes data of `service`, which must not run at the same time.
+fn prepares_data(view: &AppView, job: &TaskView, service: &str) -> bool {
+    let awaits_job = |need: &ServiceDependency| {
+        need.service == job.service && need.condition == Condition::Completed
+    };
+    let mut targets = view.revisions.values().filter_map(|services| services.get(service));
+    targets.any(|target| {
+        target.is_stop_first
+            && target.needs.iter().any(awaits_job)
+            && job.holds.iter().any(|held| target.holds.iter().any(|own| own.overlaps(held)))
+    })
 }
 
 /// Returns whether a service may stop waiting for the job that `need` names.

@@ -107,8 +107,8 @@ enum DestinationError {
     DiskFull,
     #[error("does not accept tasks")]
     RejectsTasks,
-    #[error("has no reachable Docker engine")]
-    NoDocker,
+    #[error("{0}")]
+    NoDocker(String),
     #[error("does not have the required runtime plug-in")]
     NoPlugin,
     #[error("has an architecture that the image does not support")]
@@ -345,12 +345,17 @@ impl<'a> MovePlanner<'a> {
         service: &str,
         target: &ServiceTarget,
     ) -> Option<DestinationError> {
+        if member.is_alive
+            && let Some(lack) = member.lack_of_docker(target)
+        {
+            return Some(DestinationError::NoDocker(lack));
+        }
+
         let checks = [
             (!member.is_alive, DestinationError::Unreachable),
             (member.is_drained, DestinationError::Drained),
             (member.is_disk_full, DestinationError::DiskFull),
             (member.rejects_tasks, DestinationError::RejectsTasks),
-            (target.needs_docker && !member.has_docker, DestinationError::NoDocker),
             (!member.has_plugin_for(target), DestinationError::NoPlugin),
             (!member.supports_image_architecture(target), DestinationError::WrongArchitecture),
             (!member.meets_placement_rules(node, target), DestinationError::NotSelected),

@@ -43,6 +43,8 @@ pub struct MemberView {
     pub is_drained: bool,
     /// Whether the member has a Docker engine that responds.
     pub has_docker: bool,
+    /// Why the member's Docker engine cannot be used, if the member has said so.
+    pub docker_problem: Option<String>,
     /// The member's runtime plug-ins. This is empty until the member has reported.
     pub plugins: BTreeSet<Name>,
     /// Whether the member's disk is full. It keeps its tasks, and gets only those that no other
@@ -71,6 +73,18 @@ impl MemberView {
             && self.supports_image_architecture(target)
             && !target.members_lacking_paths.contains(&node)
             && self.meets_placement_rules(node, target)
+    }
+
+    /// Returns why the member cannot run the containers of a service, as a phrase that follows the
+    /// member's name. Returns `None` if it can, or if the service has no containers.
+    pub(super) fn lack_of_docker(&self, target: &ServiceTarget) -> Option<String> {
+        if self.has_docker || !target.needs_docker {
+            return None;
+        }
+        Some(match &self.docker_problem {
+            Some(cause) => format!("has no usable Docker engine: {cause}"),
+            None => "has no reachable Docker engine".to_owned(),
+        })
     }
 
     pub(super) fn has_plugin_for(&self, target: &ServiceTarget) -> bool {
@@ -738,6 +752,7 @@ pub(super) mod testing {
             is_flapping: false,
             is_drained: false,
             has_docker: true,
+            docker_problem: None,
             plugins: [].into(),
             is_disk_full: false,
             role: Role::Full,

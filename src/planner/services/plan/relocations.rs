@@ -55,6 +55,8 @@ enum Obstacle {
     NotReady { name: Name, problem: String },
     #[error("{name} cannot prepare its task: {reason}")]
     FetchFailed { name: Name, reason: String },
+    #[error("{name} {lack}")]
+    NoDocker { name: Name, lack: String },
     #[error("{0} is drained, or the service's placement, ports or memory do not fit there")]
     DoesNotFit(Name),
 }
@@ -92,6 +94,9 @@ fn has_arrived(
     for slot in (1..=target.replicas).filter(|slot| there.iter().all(|task| task.slot != *slot)) {
         if let Some(FetchState::Failed { reason }) = view.fetch_state(service, slot, destination) {
             return Err(Obstacle::FetchFailed { name, reason: reason.clone() });
+        }
+        if let Some(lack) = member.lack_of_docker(target) {
+            return Err(Obstacle::NoDocker { name, lack });
         }
         if placer.place(service, slot, target, &[]) != Ok(destination) {
             return Err(Obstacle::DoesNotFit(name));
@@ -145,5 +150,22 @@ mod tests {
                 "{index}"
             );
         }
+    }
+
+    #[test]
+    fn move_to_an_unsupported_engine_is_given_up_with_the_reason() {
+        let web = ServiceTarget { needs_docker: true, ..target(1, "1") };
+        let mut view = update(web.clone(), web, vec![ready(1, "1")]);
+        view.moves.insert("web".to_owned(), node(2));
+        let mut members = members(2);
+        let destination = members.get_mut(&node(2)).unwrap();
+        destination.has_docker = false;
+        destination.docker_problem = Some("userns-remap is not supported".to_owned());
+
+        let reason = "m2 has no usable Docker engine: userns-remap is not supported".to_owned();
+        assert_eq!(
+            finished_move_outcomes(&view, &members)["web"],
+            MoveOutcome::Abandoned { reason }
+        );
     }
 }

@@ -1,12 +1,14 @@
 //! Plans one round of the coordinator, which performs the result without changing it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raptor_model::lease::LeaseReport;
 use raptor_model::{AppRecord, NodeId};
 
 use crate::services::copies::keep_tasks_until_release;
 use crate::services::plan::brake::throttle_rescheduling;
+use crate::services::plan::stall::enforce_deadline;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
 
 pub use crate::services::plan::brake::RescheduleLimitInput;
@@ -38,6 +40,8 @@ pub struct AppConditions<'a> {
     pub may_resume: bool,
     /// Whether the attempt has failed without the document saying so yet.
     pub has_unrecorded_failure: bool,
+    /// How long the app's changes have made no progress. See [`super::ProgressClocks`].
+    pub idle_time: Duration,
 }
 
 /// The result of one planning round for all apps.
@@ -85,6 +89,7 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
             !input.starts_in_flight.iter().any(|other| other.competes_with(&start))
         });
         if let Some(conditions) = input.conditions.get(app.as_str()) {
+            enforce_deadline(view, conditions.idle_time, plan);
             conditions.restrict(plan);
         }
         orders.extend(
@@ -208,8 +213,6 @@ fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use raptor_model::Role;
 
     use super::*;
@@ -237,6 +240,7 @@ mod tests {
             leases: BTreeMap::new(),
             may_resume: true,
             has_unrecorded_failure,
+            idle_time: Duration::ZERO,
         };
         plan_round(&RoundInput {
             views: &[(view.name.clone(), view.clone())].into(),

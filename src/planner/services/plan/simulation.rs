@@ -223,6 +223,8 @@ impl World {
             problem: String::new(),
             program: ProgramState::Running,
             age: Duration::ZERO,
+            has_failed_hook: false,
+            last_output: None,
         };
         let ready_in = if is_broken { None } else { Some(self.rng.random_range(1..8)) };
         self.tasks.push(Task { view, ready_in, ends_in: None });

@@ -71,7 +71,7 @@ pub(super) fn obstacle_to_leaving(
 /// volumes. The document records those volumes only when a task has started elsewhere.
 pub(super) fn mark_image_volumes_as_data(view: &mut Cow<'_, AppView>, members: &MemberViews) {
     let mut found = Vec::new();
-    for fetch in view.fetches.iter().filter(|fetch| fetch.has_unnamed_volumes) {
+    for fetch in view.fetches.iter().filter(|fetch| !fetch.unnamed_volume_paths.is_empty()) {
         let is_current = view
             .service(&fetch.service)
             .is_some_and(|target| target.fingerprint == fetch.fingerprint);

@@ -37,6 +37,8 @@ pub(super) fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
         problem: String::new(),
         program: ProgramState::Running,
         age: Duration::ZERO,
+        has_failed_hook: false,
+        last_output: None,
     }
 }
 

@@ -8,6 +8,8 @@ use raptor_model::service::{FailureAction, Placement, paths_overlap};
 use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::services::plan::VolumesFrom;
+
 /// A task that has restarted this many times without staying ready counts as failing, and is tried
 /// on another member.
 const FAILING_RESTARTS: u32 = 5;
@@ -160,7 +162,7 @@ impl AppView {
             node,
             fingerprint,
             state: FetchState::Done,
-            has_unnamed_volumes: false,
+            unnamed_volume_paths: BTreeSet::new(),
         });
     }
 
@@ -267,6 +269,8 @@ pub struct ServiceTarget {
     pub monitor: Duration,
     /// The time for which each new task must stay ready before the next task is replaced.
     pub delay: Duration,
+    /// The time that the Compose file gives a task to exit, or zero if it sets none.
+    pub stop_grace: Duration,
     /// The reaction to a new task that does not become ready.
     pub on_failure: FailureAction,
     /// Whether the tasks write data that must not be lost.
@@ -284,6 +288,8 @@ pub struct ServiceTarget {
     pub job: Option<JobKind>,
     /// Whether the service would count as a job if its tasks exited with status 0.
     pub may_be_job: bool,
+    /// The volumes that the service expects from other services, if it has `volumes_from`.
+    pub volumes_from: Option<VolumesFrom>,
     /// The reason why the service cannot run as specified, whatever the members do. A deploy of such
     /// a service fails at once.
     pub defect: Option<String>,
@@ -412,9 +418,9 @@ pub struct FetchView {
     pub fingerprint: Fingerprint,
     /// The progress of the download.
     pub state: FetchState,
-    /// Whether the task would get volumes that the Compose file does not name. This is false until
-    /// the fetch is done.
-    pub has_unnamed_volumes: bool,
+    /// The paths at which the task would get volumes that the Compose file does not name. This is
+    /// empty until the fetch is done.
+    pub unnamed_volume_paths: BTreeSet<String>,
 }
 
 /// The progress of a member's download of an image and files.
@@ -463,6 +469,10 @@ pub struct TaskView {
     pub program: ProgramState,
     /// The time since the task was ordered, or since its member's agent started.
     pub age: Duration,
+    /// Whether a `post_start` command has failed, so that the task will never be ready.
+    pub has_failed_hook: bool,
+    /// A hash of the last line in the log of a job or an unready task, if it is known.
+    pub last_output: Option<u64>,
 }
 
 /// The state of a task's main process, which shows whether the task may already have had side

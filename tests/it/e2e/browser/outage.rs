@@ -15,8 +15,10 @@ fn outage_looks_broken_and_its_volume_is_recovered_with_a_button() {
     browser.wait_for("h1", "2 members are running, and 1 app is ready.");
 
     app.cut_power();
-    let headline = browser
-        .wait_for("h1", &format!("shop/db is down: {} has been unreachable since", app.owner));
+    let headline = browser.wait_for(
+        "h1",
+        &format!("the state of shop/db is unknown: {} has been unreachable since", app.owner),
+    );
     browser.wait_for(".tile.broken", "Tasks ready 0 of 1");
     browser.wait_for_count(".card.broken .problems > li", 1);
     sandbox.raptor(["status"]).run().status(1).stdout_contains(&format!("problem: {headline}\n"));

@@ -77,3 +77,24 @@ fn start_restart_and_scale_fail_if_the_program_crashes() {
         run("start", name).run().status(1).stderr_contains(&format!("{name} is not ready"));
     }
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn failed_post_start_fails_a_deploy_and_a_restart() {
+    let shop = Shop::new(1);
+    let marker = shop.sandbox.path().join("fail");
+    let hook = format!(
+        "    user: '${{RAPTOR_TEST_UID}}'
+    post_start: [{{command: [sh, -c, 'echo no cache; test ! -e {}']}}]\n",
+        marker.display()
+    );
+    shop.write_web("one", 1, &hook);
+    shop.deploy(&[]).success();
+
+    fs::write(marker, "").unwrap();
+    let cause = "its `post_start` command exited 1: no cache";
+    shop.write_web("two", 1, &hook);
+    shop.deploy(&[]).run().status(1).stderr_contains(cause);
+    shop.sandbox.raptor(["service", "restart", "shop/web"]).run().status(1).stderr_contains(cause);
+    assert!(get(shop.port).unwrap().starts_with("one "));
+}

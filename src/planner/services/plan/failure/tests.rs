@@ -39,7 +39,7 @@ fn add_db(view: &mut AppView, state: TaskState) {
 }
 
 #[test]
-fn task_with_data_may_take_for_ever_unless_its_file_has_a_check() {
+fn task_with_data_has_no_timeout_of_its_own_unless_its_file_has_a_check() {
     let view = update(with_data("1"), with_data("2"), vec![late()]);
     assert_eq!(plan(&view).steps, []);
     assert!(plan(&view).waiting[0].reason.contains("`healthcheck` to set a time limit"));
@@ -103,4 +103,10 @@ fn file_that_excludes_the_member_with_the_data_fails_and_stops_nothing() {
     let [Step::Fail { failure, .. }] = &steps[..] else { panic!("{steps:?}") };
     let reason = &failure.to_string();
     assert!(reason.starts_with("web: its data (db) is on m1"), "{reason}");
+}
+
+#[test]
+fn failed_post_start_fails_the_deploy_even_of_a_task_with_data() {
+    let hooked = TaskView { has_failed_hook: true, ..starting(1, "2") };
+    assert!(fails(&update(with_data("1"), with_data("2"), vec![hooked])));
 }

@@ -29,7 +29,7 @@ fn report(view: &mut AppView, service: &str, state: FetchState) {
         node: node(1),
         fingerprint,
         state,
-        has_unnamed_volumes: false,
+        unnamed_volume_paths: BTreeSet::new(),
     });
 }
 

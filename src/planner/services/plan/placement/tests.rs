@@ -40,6 +40,8 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
         problem: String::new(),
         program: ProgramState::Running,
         age: Duration::ZERO,
+        has_failed_hook: false,
+        last_output: None,
     }
 }
 
@@ -485,7 +487,7 @@ fn stand_in_starts_a_container_only_after_it_has_found_no_volume_in_the_image() 
         view.assume_fetched("web", 2, node(1));
         assert_eq!(starts(&plan(&view, &members)), [node(1)]);
 
-        view.fetches[0].has_unnamed_volumes = true;
+        view.fetches[0].unnamed_volume_paths.insert("/data".to_owned());
         let expected = if is_global { Vec::new() } else { vec![node(2)] };
         assert_eq!(starts(&plan(&view, &members)), expected);
     }
