@@ -18,6 +18,7 @@ pub(crate) mod known_app;
 pub(crate) mod known_task;
 pub(crate) mod logs;
 pub(crate) mod manager;
+mod marker;
 pub(crate) mod migration;
 pub(crate) mod nested_mounts;
 mod one_off;

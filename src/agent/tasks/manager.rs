@@ -59,8 +59,10 @@ use crate::tasks::handle::{LocalTasks, Orders, TasksHandle};
 use crate::tasks::held_tasks;
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::{KnownTask, OwnTasks, Serials};
+use crate::tasks::marker::TaskMarker;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::one_off::OneOffOrder;
+use crate::tasks::runner::PostStart;
 use crate::tasks::runner::{RunnerContext, TaskRunner};
 use crate::tasks::runtime_watch::{
     IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
@@ -491,9 +493,14 @@ impl TaskManager {
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
         let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
         attach_app(&mut task, &self.known, &self.context.preparer.vault);
+
+        let home = &self.context.preparer.home;
         // The client of a one-off task was connected to the previous agent, so it is gone.
-        if task.id.is_one_off() || self.context.preparer.was_stopping(&task.id) {
+        if task.id.is_one_off() || TaskMarker::Stopping.is_set(home, &task.id) {
             task.stop();
+        }
+        if task.service().is_some() && TaskMarker::PostStart.is_set(home, &task.id) {
+            task.post_start = PostStart::Running;
         }
         self.serials.remember(&task.id);
         self.spawn_runner(task, TaskRunner::run_adopted);

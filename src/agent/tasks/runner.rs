@@ -39,6 +39,7 @@ use crate::tasks::data_guard::{DataGuard, mounted_volumes};
 use crate::tasks::gate::{StartGates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
+use crate::tasks::marker::TaskMarker;
 use crate::tasks::project_directory::TaskFiles;
 use crate::tasks::runner::error::{StartError, StepAbort};
 use crate::tasks::runtime_watch::{RuntimeWatch, format_runtime_error};
@@ -111,7 +112,7 @@ struct FetchedTask {
 impl TaskRunner {
     /// Runs a task that the coordinator has ordered.
     pub(crate) async fn run_new(self, app: Arc<AppSpec>) {
-        self.context.preparer.note_stopping(&self.id, false);
+        TaskMarker::Stopping.clear(&self.context.preparer.home, &self.id);
         match self.prepare(app).await {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
@@ -141,9 +142,10 @@ impl TaskRunner {
         if self.task.borrow().is_starting {
             drop(self.unless_stopped(self.await_adopted_start()).await);
         }
+        let post_start = self.unfinished_post_start();
         let supervision = async {
             tokio::select! {
-                () = self.supervise(&[]) => {}
+                () = self.supervise(&post_start) => {}
                 () = self.restore_claim() => {}
             }
         };
@@ -336,6 +338,7 @@ impl TaskRunner {
 
     async fn run_prepared(&self, spec: &TaskSpec) {
         if !spec.service.post_start.is_empty() {
+            TaskMarker::PostStart.set(&self.context.preparer.home, &self.id);
             self.update(|task| task.post_start = PostStart::Running);
         }
 
@@ -524,7 +527,7 @@ impl TaskRunner {
     /// Stops and removes the task, however long the runtime takes to confirm it.
     async fn remove(&self) {
         let service = self.task.borrow().service().cloned().unwrap_or_default();
-        self.context.preparer.note_stopping(&self.id, true);
+        TaskMarker::Stopping.set(&self.context.preparer.home, &self.id);
         self.run_pre_stop(&service.pre_stop).await;
         let grace = service.stop_grace_ms.map_or(DEFAULT_STOP_GRACE, Duration::from_millis);
         loop {

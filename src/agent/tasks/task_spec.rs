@@ -23,6 +23,7 @@ use crate::process::file_job::{FileJob, FileJobError};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::KnownTask;
+use crate::tasks::marker::TaskMarker;
 use crate::tasks::project_directory::ProjectDirectories;
 use crate::tasks::{hidden_home, nested_mounts};
 
@@ -119,7 +120,9 @@ impl TaskPreparer {
     pub(crate) async fn remove_task_files(&self, id: &TaskId) {
         nested_mounts::release_claim_and_pins(&self.home, id).await;
         self.remove_secrets(id);
-        self.note_stopping(id, false);
+        for marker in TaskMarker::ALL {
+            marker.clear(&self.home, id);
+        }
         let remains =
             TaskDirectory::of(&self.home.services_directory().join("tasks"), id).removal_path();
         if remains.exists()
@@ -127,27 +130,6 @@ impl TaskPreparer {
         {
             tracing::warn!(task = %id, %error, "cannot delete the files of a removed task");
         }
-    }
-
-    fn stop_marker(&self, id: &TaskId) -> PathBuf {
-        self.home.services_directory().join("stopping").join(id.to_string())
-    }
-
-    /// Records on disk whether a task is being stopped, so that the next agent can finish the stop.
-    /// Otherwise a server that exits with status 0 on its stop signal would look like a finished
-    /// job, and stay down.
-    pub(crate) fn note_stopping(&self, id: &TaskId, is_stopping: bool) {
-        let marker = self.stop_marker(id);
-        // A full disk must not keep a task from stopping.
-        let _ = if is_stopping {
-            marker.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&marker, ""))
-        } else {
-            fs::remove_file(&marker)
-        };
-    }
-
-    pub(crate) fn was_stopping(&self, id: &TaskId) -> bool {
-        self.stop_marker(id).exists()
     }
 
     /// Writes the secrets of a task again if a reboot has removed them.

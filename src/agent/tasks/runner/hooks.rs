@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::process::program::{self, ProgramOutput};
 use crate::tasks::known_task::KnownTask;
+use crate::tasks::marker::TaskMarker;
 use crate::tasks::runner::TaskRunner;
 
 /// How long the commands wait for the task to be running. If it is not, they are skipped.
@@ -45,6 +46,15 @@ impl PostStart {
 }
 
 impl TaskRunner {
+    /// Returns the `post_start` commands that an earlier agent has not seen succeed.
+    pub(super) fn unfinished_post_start(&self) -> Vec<LifecycleCommand> {
+        let task = self.task.borrow();
+        match task.service() {
+            Some(service) if task.post_start == PostStart::Running => service.post_start.clone(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Runs the `post_start` commands in order until one fails, and records the outcome.
     pub(super) async fn run_post_start(&self, commands: &[LifecycleCommand]) {
         if commands.is_empty() {
@@ -60,6 +70,9 @@ impl TaskRunner {
                     break;
                 }
             }
+        }
+        if outcome == PostStart::Done {
+            TaskMarker::PostStart.clear(&self.context.preparer.home, &self.id);
         }
         self.update(|task| task.post_start = outcome);
         self.watch.request_listing();

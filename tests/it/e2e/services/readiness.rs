@@ -5,6 +5,7 @@ use std::fs;
 
 use crate::e2e::services::{LIMIT, Shop};
 use crate::support::load::{Load, free_port, get};
+use crate::support::wait::wait_until;
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -97,4 +98,36 @@ fn failed_post_start_fails_a_deploy_and_a_restart() {
     shop.deploy(&[]).run().status(1).stderr_contains(cause);
     shop.sandbox.raptor(["service", "restart", "shop/web"]).run().status(1).stderr_contains(cause);
     assert!(get(shop.port).unwrap().starts_with("one "));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn post_start_that_an_agent_has_not_finished_runs_again() {
+    let shop = Shop::new(1);
+    let runs = shop.sandbox.path().join("runs");
+    fs::write(&runs, "").unwrap();
+    // The first run hangs.
+    let hook = format!(
+        "    user: '${{RAPTOR_TEST_UID}}'
+    post_start: [{{command: [sh, -c, 'echo run >>{0}; grep -c run {0} | grep -qx 2 || sleep 60']}}]\n",
+        runs.display()
+    );
+    shop.write_web("one", 1, &hook);
+    shop.deploy(&["--detach"]).success();
+    let wait_for_runs = |expected: &str| {
+        wait_until(LIMIT, "the `post_start` command", || {
+            let found = fs::read_to_string(&runs).unwrap();
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+    };
+    wait_for_runs("run\n");
+
+    for verb in ["stop", "start"] {
+        shop.sandbox
+            .raptor(["agent", verb, "--home"])
+            .arg(shop.sandbox.machine("local-1"))
+            .success();
+    }
+    wait_for_runs("run\nrun\n");
+    shop.deploy(&[]).success();
 }
