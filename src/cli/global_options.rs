@@ -152,7 +152,7 @@ const CONSENT_HELP: [(Consent, &str); 9] = [
     (Consent::FileDeletion, "Let a deploy delete files from a path that services write to"),
     (Consent::FileMerge, "Let a deploy merge files into a directory that a service has written"),
     (Consent::SharedWrites, "Let several replicas write to the same volume or directory"),
-    (Consent::FirewallBypass, "Take over a Compose app even if a firewall stops protecting it"),
+    (Consent::FirewallBypass, "Publish a port even if a firewall rule may stop protecting it"),
     (Consent::SudoRule, "Give an SSH login lasting root access to the cluster, without a password"),
     (
         Consent::Privileged,

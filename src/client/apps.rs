@@ -24,6 +24,7 @@ pub(crate) mod readiness;
 pub mod relocation;
 pub mod removal;
 pub mod rollout;
+mod rootless;
 mod second_copies;
 mod secret_file;
 mod survey;

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use raptor_api::ApiClient;
 use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_compose::ParsedProject;
-use raptor_model::service::{Runtime, ServiceSpec};
-use raptor_model::{AppSpec, Member, MemberAttributes};
+use raptor_model::AppSpec;
 use raptor_planner::services::Step;
 use raptor_planner::services::copies::volume_groups;
 
@@ -19,6 +18,7 @@ use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
 use crate::apps::exposure::renaming_advice;
 use crate::apps::images::{build_images, drop_needless_builds};
 use crate::apps::live_merge::find_live_merges;
+use crate::apps::rootless::rootless_risks;
 use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
 use crate::connect::agent;
 use crate::error::CommandError;
@@ -149,41 +149,13 @@ async fn find_risks(
             risks.push(Risk::new(Consent::FileMerge, action));
         }
     }
-    if selected.services.values().any(|service| service.runtime == Runtime::Process) {
-        let members = client.members().await?;
-        if members.iter().any(|member| member.is_rootless) {
-            let record = deployed_app_records(&client.app_sections().await?).remove(&selected.name);
-            risks.extend(rootless_risks(
-                record.as_deref().and_then(running_spec),
-                selected,
-                &members,
-            ));
-        }
+
+    let members = client.members().await?;
+    if members.iter().any(|member| member.is_rootless) {
+        let record = deployed_app_records(&client.app_sections().await?).remove(&selected.name);
+        risks.extend(rootless_risks(record.as_deref().and_then(running_spec), selected, &members));
     }
     Ok(risks)
-}
-
-/// Returns a risk for each process service that `spec` newly allows on a member whose agent is not
-/// root. Such an agent cannot switch users, so the process can do whatever the agent can do.
-fn rootless_risks(old: Option<&AppSpec>, spec: &AppSpec, members: &[Member]) -> Vec<Risk> {
-    let mut risks = Vec::new();
-    for member in members.iter().filter(|member| member.is_rootless) {
-        let attributes = MemberAttributes::from(member);
-        let may_run = |service: &ServiceSpec| {
-            service.runtime == Runtime::Process && service.placement.allows(&attributes, "")
-        };
-        for (name, service) in &spec.services {
-            if may_run(service) && !old.and_then(|old| old.services.get(name)).is_some_and(may_run)
-            {
-                let action = format!(
-                    "let {name} run on {} with all the rights of its agent, which is not root",
-                    member.name
-                );
-                risks.push(Risk::new(Consent::Privileged, action));
-            }
-        }
-    }
-    risks
 }
 
 /// Returns the error of a dry run whose `plan` ends in a failure.
@@ -231,37 +203,4 @@ pub async fn perform(
     deployed.snapshot = snapshot.or(deployed.snapshot);
     deployment.warn_of_unreachable_ports(session, &deployed).await;
     Ok(deployed)
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_model::identity::testing::key;
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn process_that_is_new_on_a_rootless_member_is_a_risk() {
-        let member = |name: &str, is_rootless: bool| -> Member {
-            let row = json!({
-                "id": key(1).node_id(), "name": name, "address": "fc00::1", "status": "alive",
-                "type": "", "build": "", "protocol": 1, "dc": "a", "compute_type": "adopted",
-                "endpoints": [], "joined_at": "2026-01-01T00:00:00Z", "labels": {}, "is_rootless": is_rootless,
-            });
-            serde_json::from_value(row).unwrap()
-        };
-        let members = [member("pi", true), member("vps", false)];
-        let app = |runtime: Runtime, machines: &[&str]| {
-            let mut service = ServiceSpec { runtime, ..ServiceSpec::default() };
-            service.placement.members = machines.iter().map(|name| (*name).to_owned()).collect();
-            AppSpec { services: [("web".to_owned(), service)].into(), ..AppSpec::default() }
-        };
-        let anywhere = app(Runtime::Process, &[]);
-        let on_vps = app(Runtime::Process, &["vps"]);
-        let count = |old, new| rootless_risks(old, new, &members).len();
-
-        assert_eq!([count(None, &anywhere), count(Some(&on_vps), &anywhere)], [1, 1]);
-        assert_eq!([count(None, &on_vps), count(Some(&anywhere), &anywhere)], [0, 0]);
-        assert!(rootless_risks(None, &app(Runtime::default(), &[]), &members).is_empty());
-    }
 }
