@@ -288,8 +288,8 @@ pub(crate) fn check_last_member_releasable(
          nothing was removed"
     );
     Err(CommandError::user(message).with_hint(format!(
-        "log in to {name} and run `sudo raptor destroy --all` there, or use the computer that has \
-         the recovery key"
+        "use the computer that has the recovery key; or destroy the other members from here, and \
+         then run `sudo raptor destroy --all` on {name}"
     )))
 }
 

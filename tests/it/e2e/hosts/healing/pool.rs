@@ -116,7 +116,16 @@ fn destroy_all_without_the_key_of_the_pool_removes_nothing() {
     destroy().stderr_contains("nothing was removed");
     site.sandbox.wait_for_alive(2);
 
+    site.raptor("destroy h1 --yes").success();
+    assert_eq!(traces(&member[0]) + &member[0].sh("ls -d /run/raptor-0 2>/dev/null || true"), "");
+
     spare[0].sh("raptor destroy --all --yes");
+    assert_eq!(pool_keys_on(&spare[0]), "");
+    wait_until(WORK_LIMIT, "the end of the installation", || {
+        // The command keeps its own files, as on any computer.
+        let left = traces(&spare[0]);
+        if left.trim() == "/var/lib/raptor" { Ok(()) } else { Err(left) }
+    });
 }
 
 #[test]
