@@ -138,6 +138,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             is_flapping: false,
             is_drained: false,
             has_docker: true,
+            docker_problem: None,
             plugins: [].into(),
             is_disk_full: false,
             architecture: "amd64".to_owned(),

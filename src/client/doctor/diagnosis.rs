@@ -514,7 +514,7 @@ impl<'a> Checker<'a> {
             let address = &destination.host;
             finding.message =
                 format!("{}; its agent reports the address {address}", finding.message);
-            let command = format!("{raptor} slave {}", quote_for_hint(&destination.to_string()));
+            let command = format!("{raptor} slave {}", quote_for_hint(destination.to_string()));
             finding.command(command, "records that address, if the machine has moved");
         } else if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
             finding.command(start, "starts its sshd");

@@ -242,9 +242,9 @@ fn addresses(text: &str) -> Option<AddressSet> {
 }
 
 /// Parses a list such as `80,8000:8010`.
-fn ports(list: &str) -> Option<Vec<RangeInclusive<u16>>> {
+fn ports(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     let mut ranges = Vec::new();
-    for entry in list.split(',') {
+    for entry in text.split(',') {
         let (first, last) = entry.split_once(':').unwrap_or((entry, entry));
         ranges.push(first.parse().ok()?..=last.parse().ok()?);
     }

@@ -313,7 +313,7 @@ impl DockerImages {
         let mut arguments = vec!["pull"];
         arguments.extend(platform.as_deref());
         arguments.push(&image);
-        let mut progress = PullProgress::new(name.to_string(), Instant::now());
+        let mut progress = PullProgress::new(name.clone(), Instant::now());
         let on_line = |line: &str| {
             // Any output shows that the registry has responded with the image's manifest.
             responded.notify_one();
@@ -330,7 +330,7 @@ impl DockerImages {
         });
         let variables = logins.as_ref().map_or(&[][..], |variables| &variables[..]);
         let call = DockerCommand::new(&arguments).environment(variables).timeout(PULL_TIMEOUT);
-        let pull = self.shared.client.run_with_lines(call, on_line);
+        let pull = Box::pin(self.shared.client.run_with_lines(call, on_line));
 
         // Podman prints nothing until the pull is complete.
         let profile = self.engine().await?.fetch_profile().await;
