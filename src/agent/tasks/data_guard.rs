@@ -16,6 +16,7 @@ use std::time::UNIX_EPOCH;
 use raptor_api::VolumeDriver;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_directory::digest_of;
+use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
@@ -124,8 +125,7 @@ impl DataGuard {
 
             // The document learns of an unnamed volume only when it exists. The notes do not cover
             // a volume that an earlier app of this name has left.
-            let is_inherited = record.ownership.data.predates_app_removal(&name)
-                && spec.service.replicas != Replicas::Global;
+            let is_inherited = predates_removal(record, spec, &name);
             let is_recorded = is_inherited
                 || (record.ownership.unnamed_volumes.contains_key(&name)
                     && record.ownership.volumes.contains_key(&name));
@@ -390,6 +390,20 @@ pub(crate) fn mounted_volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, Str
         }
     }
     volumes
+}
+
+/// Returns whether a task uses data in the volume `name` that existed when its app was last removed.
+fn predates_removal(record: &AppRecord, spec: &TaskSpec, name: &str) -> bool {
+    if spec.service.replicas == Replicas::Global {
+        return false;
+    }
+
+    let data = &record.ownership.data;
+    if name != project_volume_name(spec.id.app()) {
+        return data.predates_app_removal(name);
+    }
+    project_paths(&spec.service)
+        .any(|mount| mount.is_written && data.predates_app_removal(mount.path))
 }
 
 /// Returns the host paths that a task mounts and that do not exist. A path that the agent cannot

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::app_fields::{IntentFields, ObservedFields};
+use crate::volume_history::DeletedVolume;
 
 const APP: &str = "shop";
 const VOLUME: &str = "shop_db";
@@ -388,6 +389,24 @@ fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
 }
 
 #[test]
+fn volume_that_the_losing_removal_has_deleted_is_missing_and_not_new() {
+    let mut partition = Partition::after(&FIVE_REVISIONS);
+    let owner = partition.record(0).ownership.volumes[VOLUME];
+    partition.run(1, Remove);
+    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
+    let deleted = DeletedVolume { name: VOLUME, node: owner, had_files: true };
+    partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
+    assert!(partition.record(1).ownership.volumes.is_empty());
+
+    partition.run(0, Command::Deploy(5));
+    partition.receive(1, 0);
+    partition.receive(0, 1);
+    let merged = partition.record(1);
+    assert_eq!(merged.ownership.volumes[VOLUME], owner);
+    assert!(merged.ownership.data.predates_app_removal(VOLUME));
+}
+
+#[test]
 fn app_that_is_reinstated_late_does_not_undo_an_even_later_deploy() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     partition.run(1, Remove);
@@ -457,8 +476,6 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
 
 #[test]
 fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
-    use crate::volume_history::DeletedVolume;
-
     let mut partition = Partition::after(&[Command::Deploy(1), Accept, Remove]);
     let record = partition.record(0);
     let node = record.ownership.volumes[VOLUME];

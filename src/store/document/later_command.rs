@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{FieldChange, FieldPath, NodeId, SecretKey, SecretOwner, Timestamp};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::document::batch::{Batch, BatchId};
@@ -57,6 +59,8 @@ pub struct HiddenCommand {
     pub hidden_by: WriteOrigin,
     /// The changes that bring back the app, and what was removed together with it.
     changes: Vec<FieldChange>,
+    /// The history of each volume that had an owner, by the volume's key.
+    histories: BTreeMap<String, Value>,
 }
 
 /// Returns the changes that record `time` in each app that `changes` command.
@@ -94,6 +98,10 @@ fn app_path(app: &str) -> FieldPath {
     FieldPath::root().join(APPS_SECTION).join(app)
 }
 
+fn volumes_path(app: &str) -> FieldPath {
+    FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(app)
+}
+
 impl Document {
     /// Returns the commands that `batch` would hide although they are later. Call this before
     /// applying any batch of an exchange.
@@ -120,7 +128,8 @@ impl Document {
                 && let Some(hidden_by) = WriteOrigin::of(batch)
             {
                 let changes = self.changes_to_undo(batch, &app);
-                hidden.push(HiddenCommand { app, command, hidden_by, changes });
+                let histories = self.owned_histories(&app);
+                hidden.push(HiddenCommand { app, command, hidden_by, changes, histories });
             }
         }
         hidden
@@ -198,6 +207,37 @@ impl Document {
         changes
     }
 
+    /// Returns the histories of the volumes of `app` that have an owner.
+    fn owned_histories(&self, app: &str) -> BTreeMap<String, Value> {
+        let Some(Value::Object(histories)) = self.get(&volumes_path(app).join("histories")) else {
+            return BTreeMap::new();
+        };
+        let has_owner = |history: &Value| {
+            VolumeHistory::deserialize(history).is_ok_and(|history| history.owner().is_some())
+        };
+        histories.into_iter().filter(|(_, history)| has_owner(history)).collect()
+    }
+
+    /// Returns the changes that give the volumes which `service rm --volumes` has deleted back to
+    /// their owners. They are then missing, so that no task starts on an empty volume unasked.
+    fn changes_for_deleted_volumes(&self, hidden: &HiddenCommand) -> Vec<FieldChange> {
+        let path = volumes_path(&hidden.app);
+        let owned = self.owned_histories(&hidden.app);
+
+        let mut changes = Vec::new();
+        for (key, history) in hidden.histories.iter().filter(|(key, _)| !owned.contains_key(*key)) {
+            let path = path.join("histories").join(key);
+            changes.push(FieldChange::Set { path, value: history.clone() });
+        }
+
+        // The owner has forgotten the deleted volume, and expects it only if it predates a removal.
+        if !changes.is_empty() {
+            let value = json!(hidden.hidden_by.at);
+            changes.push(FieldChange::Set { path: path.join("app_removed_at"), value });
+        }
+        changes
+    }
+
     /// Returns whether the removal of `app` writes the path `keys` outside the app's record.
     fn belongs_to_app(&self, keys: &[&str], app: &str) -> bool {
         match keys {
@@ -224,11 +264,14 @@ impl Document {
         hidden: &HiddenCommand,
         batches: &mut Vec<Batch>,
     ) -> Result<(), DocumentError> {
+        let note = &hidden.command.note;
         for change in &hidden.changes {
             // The record keeps the time of its command, so that an even later command still wins.
-            let change = std::slice::from_ref(change);
-            batches.extend(self.write_batch(key, now, &hidden.command.note, change)?);
+            batches.extend(self.write_batch(key, now, note, std::slice::from_ref(change))?);
         }
+
+        let changes = self.changes_for_deleted_volumes(hidden);
+        batches.extend(self.write_batch(key, now, note, &changes)?);
         Ok(())
     }
 }
