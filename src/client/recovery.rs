@@ -4,6 +4,7 @@ mod app_data;
 pub mod backup;
 pub mod lockout;
 pub(crate) mod overwrite;
+mod overwrite_data;
 pub mod restore;
 mod survivors;
 pub mod theft;

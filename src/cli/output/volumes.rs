@@ -190,6 +190,10 @@ impl Report for VolumeRecoveryReport {
     }
 
     fn exit_status(&self) -> ExitStatus {
-        if self.errors.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+        if self.errors.is_empty() && !self.lacks_data {
+            ExitStatus::DONE
+        } else {
+            ExitStatus::PARTIAL
+        }
     }
 }

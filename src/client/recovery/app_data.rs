@@ -1,11 +1,12 @@
 //! Brings the apps' volumes, project files and images into a cluster that a restore has created.
 
 use raptor_api::snapshots::ListBackedUpSnapshots;
-use raptor_api::{AgentError, ClientError};
+use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 
+use crate::confirm::Consent;
 use crate::connect::agent::Connection;
 use crate::display::printable;
 use crate::error::CommandError;
@@ -39,8 +40,8 @@ pub(super) async fn recover_apps(
         let relayed = relay.name();
         let work = async {
             match choose_target(session, connection, document, named, relayed).await? {
-                Some(target) => recover_all(session, client, target, None, interrupt).await,
-                None => Ok(VolumeRecoveryReport::default()),
+                Some(target) => recover_all(session, client, target, None, &[], interrupt).await,
+                None => Ok(report_without_data(session, document, named)),
             }
         };
         relay.serve_during(work).await
@@ -62,11 +63,8 @@ async fn choose_target(
     named: &BackupLocation,
     relayed: String,
 ) -> Result<Option<String>, CommandError> {
-    let request = ListBackedUpSnapshots { target: relayed.clone() };
-    match announce_if_slow("the backup target", connection.client.call(&request)).await {
-        Ok(_) => return Ok(Some(relayed)),
-        Err(ClientError::Rejected(AgentError::Conflict(_))) => {}
-        Err(error) => return Err(error.into()),
+    if has_volumes(&connection.client, &relayed).await? {
+        return Ok(Some(relayed));
     }
 
     let title = &named.title;
@@ -74,8 +72,29 @@ async fn choose_target(
         session.note(&printable(&format!("{title} has no volumes, so they come from {url}")));
         return Ok(Some(name));
     }
-    if !replicated_volume_groups(document).is_empty() {
-        session.note(&format!("warning: {title} has no volumes, so the apps have no data"));
-    }
     Ok(None)
+}
+
+/// Returns whether the backup `target` has data of this cluster, and not only its configuration.
+pub(super) async fn has_volumes(client: &ApiClient, target: &str) -> Result<bool, CommandError> {
+    let request = ListBackedUpSnapshots { target: target.to_owned() };
+    match announce_if_slow("the backup target", client.call(&request)).await {
+        Ok(_) => Ok(true),
+        Err(ClientError::Rejected(AgentError::Conflict(_))) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the outcome of a restore from a place that has only the configuration.
+fn report_without_data(
+    session: &Session,
+    document: &Value,
+    named: &BackupLocation,
+) -> VolumeRecoveryReport {
+    let mut report = VolumeRecoveryReport::default();
+    if !replicated_volume_groups(document).is_empty() {
+        session.note(&format!("warning: {} has no volumes, so the apps have no data", named.title));
+        report.lacks_data = !session.consents.contains(&Consent::MissingData);
+    }
+    report
 }

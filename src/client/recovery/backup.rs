@@ -28,7 +28,8 @@ use crate::secrets;
 use crate::session::Session;
 use crate::volumes::offsite::{
     FreshSnapshots, VolumeBackup, are_volumes_covered_or_excluded, back_up, has_data_to_back_up,
-    replicated_volume_groups, replicated_volume_names, unreplicated_data, volume_targets,
+    replicated_volume_groups, replicated_volume_names, unreplicated_data, unused_volumes,
+    volume_targets,
 };
 
 /// The maximum number of backup targets that are written at the same time.
@@ -142,6 +143,7 @@ pub async fn plan_backup(
             record_volumes(session, &connection.client, &report.volumes).await;
         }
         report.unreplicated = unreplicated_data(&document);
+        report.unreplicated.extend(unused_volumes(&connection.client).await?);
         Ok(report)
     }))
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::deployed_app_records;
 use raptor_machines::config::Config;
 use raptor_model::secret::INTERNAL_SECRETS;
-use raptor_model::{FieldPath, SecretRecord};
+use raptor_model::{AppIntent, AppRecord, FieldPath, SecretRecord};
 use raptor_store::backup::backend;
 use raptor_store::document::{
     APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
@@ -60,13 +60,14 @@ pub(super) fn restorable_part(saved: &Value, running: &Value) -> Value {
 pub(super) fn describe_differences(restored: &Value, running: &Value) -> Vec<String> {
     let mut lines = Vec::new();
 
+    let wishes = |record: &AppRecord| AppIntent { commanded_at: None, ..record.intent.clone() };
     let old_apps = deployed_app_records(running);
     let new_apps = deployed_app_records(restored);
     for app in old_apps.keys().chain(new_apps.keys()).collect::<BTreeSet<_>>() {
         match (old_apps.get(app), new_apps.get(app)) {
             (Some(_), None) => lines.push(format!("- app {app}")),
             (None, Some(_)) => lines.push(format!("+ app {app}")),
-            (Some(old), Some(new)) if old.intent != new.intent => {
+            (Some(old), Some(new)) if wishes(old) != wishes(new) => {
                 let from = old.intent.desired.revision();
                 let to = new.intent.desired.revision();
                 lines.push(format!("~ app {app}: revision {from} -> {to}"));

@@ -43,6 +43,7 @@ use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::with_quarantined_pool;
 use crate::recovery::app_data::recover_apps;
 use crate::recovery::backup::{read_credentials, target_access_settings};
+use crate::recovery::overwrite_data::write_with_data;
 use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
 use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
@@ -246,16 +247,21 @@ async fn perform(
         }
     };
 
-    // Writing the document again would undo the recoveries that have finished.
-    if destination.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
-        write(&session, &connection, &backup, is_new_cluster).await?;
+    let document = &backup.archive.content.document;
+    let writing = write(&session, &connection, &backup, is_new_cluster);
+    let mut apps = VolumeRecoveryReport::default();
+    if !is_new_cluster {
+        let location = &backup.location;
+        apps =
+            write_with_data(&session, &connection, document, location, writing, &interrupt).await?;
+    } else if destination.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
+        // Writing the document again would undo the recoveries that have finished.
+        writing.await?;
     }
 
     let left =
         if options.destroy_old { destroy_old_machines(&session, destination.old).await } else { 0 };
-    let mut apps = VolumeRecoveryReport::default();
     if is_new_cluster && !options.drill {
-        let document = &backup.archive.content.document;
         apps = recover_apps(&session, &connection, document, &backup.location, &interrupt).await?;
     }
     // Only a repeated restore can read the named target again.

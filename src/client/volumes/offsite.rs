@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::ApiClient;
 use raptor_api::deploy::{deployed_app_records, running_spec};
+use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{
     BackUpVolumes, FetchAppFiles, RecoverVolume, TakeSnapshot, VolumeBackupResult,
     VolumeRecoveryResult,
@@ -188,6 +189,17 @@ pub(crate) fn unreplicated_data(document: &Value) -> Vec<String> {
     descriptions.into_iter().collect()
 }
 
+/// Describes the volumes that no backup includes because no deployed app uses them.
+pub(crate) async fn unused_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
+    let mut names = BTreeSet::new();
+    for volume in client.call(&ListVolumes).await? {
+        if volume.apps.is_empty() && !volume.is_empty && !volume.is_missing {
+            names.insert(format!("{} (no app uses it)", volume.name));
+        }
+    }
+    Ok(names.into_iter().collect())
+}
+
 /// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that
 /// store volumes.
 ///
@@ -229,11 +241,14 @@ pub struct VolumeRecoveryReport {
     pub recovered: Vec<VolumeRecoveryResult>,
     /// A message for each volume, project directory or image that was not recovered.
     pub errors: Vec<String>,
+    /// Whether the backup had no volumes at all, and the user has not accepted that in advance.
+    #[serde(skip)]
+    pub lacks_data: bool,
 }
 
 /// Returns the name of one volume from each group whose owner has left the cluster. Recovering it
 /// recovers its group.
-async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
+pub(crate) async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     let members: BTreeSet<NodeId> =
         client.members().await?.iter().map(|member| member.id).collect();
     let mut lost = replicated_volume_groups(&client.app_sections().await?);
@@ -251,20 +266,24 @@ async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
 }
 
 /// Recovers from the backup target `from` the project directories, local images and volumes that no
-/// member has. The volumes go to the member `target`, if one is given.
+/// member has, except the `skipped` volumes. The volumes go to the member `target`, if one is given.
 pub(crate) async fn recover_all(
     session: &Session,
     client: &ApiClient,
     from: String,
     target: Option<NodeId>,
+    skipped: &[String],
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
     let request = FetchAppFiles { target: from.clone() };
     let errors =
         until_interrupted("project directories and images", client.call(&request), interrupt)
             .await?;
-    let mut all = VolumeRecoveryReport { recovered: Vec::new(), errors };
+    let mut all = VolumeRecoveryReport { errors, ..VolumeRecoveryReport::default() };
     for volume in lost_volumes(client).await? {
+        if skipped.contains(&volume) {
+            continue;
+        }
         let what = format!("{volume} to be unpacked");
         let from = Some(from.clone());
         let operator = Some(journal::operator_name());
@@ -274,6 +293,10 @@ pub(crate) async fn recover_all(
         {
             Ok(recovery) => {
                 session.warn_all(&recovery.restored.warnings);
+                for name in &recovery.restored.saved_as {
+                    let host = &recovery.plan.owner_name;
+                    session.note(&format!("the data that {host} had before was saved as {name}"));
+                }
                 all.recovered.push(recovery);
             }
             Err(error) => all.errors.push(format!("{volume} is not recovered: {error}")),
@@ -305,6 +328,6 @@ pub async fn plan_recover_all(
     let volume = format!("{what} from {from}");
     Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
         confirm(session, &format!("recover {volume}")).await?;
-        recover_all(session, &connection.client, from, target, &interrupt).await
+        recover_all(session, &connection.client, from, target, &[], &interrupt).await
     }))
 }

@@ -7,6 +7,7 @@ mod handover;
 mod history;
 mod moves;
 mod offsite;
+mod overwrite;
 mod project_paths;
 mod removal;
 mod requested;
