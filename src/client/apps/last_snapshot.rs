@@ -16,8 +16,7 @@ use crate::confirm::Consent;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::session::Session;
-
-const SNAPSHOT_NAME: &str = "before-removal";
+use crate::volumes::history::BEFORE_REMOVAL;
 
 /// The services that were stopped for the last snapshot.
 pub(super) struct StoppedWriters {
@@ -71,7 +70,7 @@ pub(super) async fn try_snapshot(
     let mut session = session.clone();
     session.consents.insert(Consent::NoSnapshot);
     let groups = reachable_groups(&session, client, volume_groups(app, &record)).await?;
-    require_snapshot(&session, client, &groups, SNAPSHOT_NAME.to_owned(), interrupt).await?;
+    require_snapshot(&session, client, &groups, BEFORE_REMOVAL.to_owned(), interrupt).await?;
     Ok(())
 }
 
@@ -109,7 +108,7 @@ pub(super) async fn stop_writers_and_snapshot(
 
     let saved = async {
         wait_until_stopped(client, app, &writers, interrupt).await?;
-        require_snapshot(session, client, &groups, SNAPSHOT_NAME.to_owned(), interrupt).await
+        require_snapshot(session, client, &groups, BEFORE_REMOVAL.to_owned(), interrupt).await
     };
     match saved.await {
         Ok(_) => Ok(stopped),

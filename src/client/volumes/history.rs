@@ -21,10 +21,13 @@ use crate::display::parse_duration;
 use crate::error::CommandError;
 use crate::session::Session;
 
+/// The name of the snapshot that `service rm` takes.
+pub(crate) const BEFORE_REMOVAL: &str = "before-removal";
+
 /// The prefixes of the snapshot names that raptor generates. In `--at`, a prefix alone selects the
 /// latest snapshot of its kind.
-pub(crate) const RESERVED_PREFIXES: [&str; 4] =
-    ["before-deploy", BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, FORK];
+pub(crate) const RESERVED_PREFIXES: [&str; 5] =
+    ["before-deploy", BEFORE_REMOVAL, BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, FORK];
 
 /// The maximum number of names that a message lists.
 pub(crate) const LISTED_NAMES_MAX: usize = 5;
@@ -332,6 +335,9 @@ mod tests {
             check_single_fork(&rows, "fork").is_ok() && check_single_fork(&two, "fork-b").is_ok()
         );
         assert!(check_single_fork(&two, "fork").is_err());
+
+        let removals = [10, 20].map(|at| row(at, 0, SnapshotKind::Scheduled, BEFORE_REMOVAL));
+        assert_eq!(select_snapshot(&removals, BEFORE_REMOVAL, now).unwrap().id, "20");
 
         // A compromised owner has added the last two.
         let rows = [
