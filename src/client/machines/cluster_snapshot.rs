@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::all_app_records;
+use raptor_api::deploy::{all_app_records, deployed_app_records};
 use raptor_api::fields;
-use raptor_machines::compute::{self, SecretLookup};
+use raptor_machines::compute::{self, LOCAL_DRIVER, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::machine_records::machines;
@@ -17,7 +17,7 @@ use raptor_model::{
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
 use raptor_planner::machines::{ClusterState, DirectCheckResult, KnownMember, is_existing_host};
-use raptor_planner::services::volumes::describe_data_by_member;
+use raptor_planner::services::volumes::{app_volumes, describe_data_by_member};
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
@@ -83,6 +83,32 @@ impl ClusterSnapshot {
             document: Some(document),
             connection: Some(connection),
         })
+    }
+
+    /// Returns a note about the Docker volumes of `local` members, if there are any. They outlive
+    /// their members, because the engine belongs to the host.
+    pub(crate) fn kept_local_volumes_note(&self) -> Option<String> {
+        let is_local = |node: NodeId| {
+            let mut machines = self.state.machines.values();
+            machines
+                .any(|machine| machine.node == Some(node) && machine.compute_type == LOCAL_DRIVER)
+        };
+
+        let mut names = BTreeSet::new();
+        for volume in app_volumes(&deployed_app_records(self.document.as_ref()?)) {
+            if volume.is_docker_volume && !volume.is_external && volume.node.is_some_and(is_local) {
+                names.insert(volume.name);
+            }
+        }
+        if names.is_empty() {
+            return None;
+        }
+
+        let names = Vec::from_iter(names).join(" ");
+        Some(format!(
+            "the Docker volumes of `local` members stay in their engine, where a later deploy finds them; \
+             `docker volume rm {names}` deletes them"
+        ))
     }
 
     /// Returns a lookup for the cluster's secrets that a key in this home directory can decrypt.

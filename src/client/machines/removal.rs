@@ -125,6 +125,10 @@ impl Removal {
             session.note(&leftover);
         }
 
+        if is_all && let Some(note) = known.kept_local_volumes_note() {
+            session.note(&note);
+        }
+
         if !is_all && let Some(connection) = &known.connection {
             warn_if_cut_off(session, connection);
         }
