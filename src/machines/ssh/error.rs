@@ -396,7 +396,7 @@ impl SshCause {
         Some(match self {
             Self::LoginRefused { .. } => format!(
                 "check the user name, and that your key is in {machine}'s authorized_keys: add it with \
-                 `ssh-copy-id`, or choose another key with -i KEY; if root may not log in \
+                 `ssh-copy-id`, or choose another key with -i KEY, or `--connect 'HOST -i KEY'`; if root may not log in \
                  (PermitRootLogin), use a user with sudo"
             ),
             Self::KeyLocked { file } => {
