@@ -19,7 +19,7 @@ pub(crate) mod known_task;
 pub(crate) mod logs;
 pub(crate) mod manager;
 mod marker;
-pub(crate) mod migration;
+mod migration;
 pub(crate) mod nested_mounts;
 mod one_off;
 pub(crate) mod project_directory;

@@ -19,7 +19,7 @@ use crate::snapshot::Snapshot;
 use crate::time::Timestamp;
 
 pub(crate) use app::{convert_app_fields, volume_histories};
-pub use revision::{ListedFile, ListedFiles, RemovedKey};
+pub use revision::{ListedFile, ListedFiles, RemovedKey, listed_files, listed_mounts};
 
 /// The first protocol whose agents can work with a converted document.
 pub const CONVERTED_PROTOCOL: u32 = 2;

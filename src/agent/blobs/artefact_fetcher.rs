@@ -9,7 +9,7 @@ use raptor_api::blobs::BlobKind;
 use raptor_api::error::format_error_chain;
 use raptor_machines::binary;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
-use raptor_model::migration::ListedFile;
+use raptor_model::migration::{ListedFile, listed_files};
 use raptor_planner::upgrade::BinaryFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use crate::blobs::fetch::{Blob, Blobs};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::tasks::migration::listed_files;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

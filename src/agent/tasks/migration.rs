@@ -8,28 +8,11 @@ use std::path::{Path, PathBuf};
 use raptor_machines::config::ArtefactDirectory;
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::manifest::is_normal_relative_path;
-use raptor_model::migration::{ListedFile, ListedFiles};
-use raptor_model::service::MountSource;
-use raptor_model::{AppRecords, ServiceSpec};
+use raptor_model::migration::ListedFiles;
 use serde_json::json;
 
 /// The permissions of directories, which any user of a container must be able to read.
 const DIRECTORY_MODE: u32 = 0o755;
-
-/// Returns the mounts of `service` that list their files.
-pub(super) fn listed_mounts(service: &ServiceSpec) -> impl Iterator<Item = &ListedFiles> {
-    service.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::Listed(listed) => Some(listed),
-        _ => None,
-    })
-}
-
-/// Returns the files that any revision of `apps` lists. Every full member keeps them as artefacts.
-pub(crate) fn listed_files(apps: &AppRecords) -> impl Iterator<Item = &ListedFile> {
-    let specs = apps.values().flat_map(|record| record.all_specs());
-    let services = specs.flat_map(|spec| spec.services.values());
-    services.flat_map(listed_mounts).flat_map(ListedFiles::files)
-}
 
 /// Returns the name of the directory that has the unpacked files. Running tasks already mount it,
 /// so the name must not change.

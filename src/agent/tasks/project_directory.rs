@@ -21,6 +21,7 @@ use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_normal_relative_path,
     is_within, path_in_app_directory, project_paths, subtree, subtree_digest,
 };
+use raptor_model::migration::listed_mounts;
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
 use raptor_planner::services::volumes::{AppVolume, project_volume_name};
@@ -629,7 +630,7 @@ fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
 
     let mut needed = BTreeMap::new();
     for (app, service) in kept.chain(running) {
-        for listed in service.into_iter().flat_map(migration::listed_mounts) {
+        for listed in service.into_iter().flat_map(listed_mounts) {
             needed.insert(migration::directory_name(listed), None);
         }
 

@@ -4,7 +4,8 @@
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::service::is_default;
+use crate::app::AppRecords;
+use crate::service::{MountSource, ServiceSpec, is_default};
 
 /// A key that has no effect any more. It accepts any value, and always equals its default, so it is
 /// never written.
@@ -61,4 +62,19 @@ pub struct ListedFile {
     pub size_bytes: u64,
     /// The Unix permission bits.
     pub mode: u32,
+}
+
+/// Returns the mounts of `service` that list their files.
+pub fn listed_mounts(service: &ServiceSpec) -> impl Iterator<Item = &ListedFiles> {
+    service.mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Listed(listed) => Some(listed),
+        _ => None,
+    })
+}
+
+/// Returns the files that any revision of `apps` lists. Every full member keeps them as artefacts.
+pub fn listed_files(apps: &AppRecords) -> impl Iterator<Item = &ListedFile> {
+    let specs = apps.values().flat_map(|record| record.all_specs());
+    let services = specs.flat_map(|spec| spec.services.values());
+    services.flat_map(listed_mounts).flat_map(ListedFiles::files)
 }
