@@ -30,6 +30,7 @@ use raptor_sys::clock::wall_clock;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
+use crate::confirm::{Consent, Risk, confirm_risks};
 use crate::connect::ssh_login;
 use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::machines::MachineResult;
@@ -109,6 +110,15 @@ pub async fn join(
     executor: &MachineExecutor,
 ) -> Result<Vec<MachineResult>, CommandError> {
     let name = own_name();
+    // A deploy asks only about the members that the cluster already has.
+    if !rustix::process::geteuid().is_root() && !executor.config().mesh.listen.ip().is_loopback() {
+        let action = format!(
+            "join {name} without root, so that the cluster's processes run with your rights, and its \
+             ports ignore DOCKER-USER"
+        );
+        confirm_risks(session, &[Risk::new(Consent::Privileged, action)]).await?;
+    }
+
     let progress = executor.progress();
     let ticket = match options {
         TicketSource::Ticket(text) => text.clone(),

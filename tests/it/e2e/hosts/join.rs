@@ -61,6 +61,9 @@ fn machines_join_through_ssh_or_with_a_ticket() {
     let ticket = member.input(&["raptor", "-o", "json", "ticket", "create"], b"");
     let ticket: serde_json::Value = serde_json::from_str(&ticket).unwrap();
     let text = crate::e2e::hosts::text(&ticket["ticket"]);
+    let as_user = ["su", "nobody", "-s", "/bin/sh", "-c", "raptor --home /tmp/own join --yes -"];
+    let refused = invited.try_input(&as_user, format!("{text}\n").as_bytes());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--allow-privileged"), "{refused:?}");
     invited.input(&["raptor", "join", "-"], format!("{text}\n").as_bytes());
     let hosts = [&member, &through_ssh, &invited];
     wait_for_agreement(&hosts, 3);
