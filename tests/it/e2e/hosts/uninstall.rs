@@ -38,17 +38,23 @@ fn standby_keeps_and_names_its_snapshots_only_if_no_remaining_member_has_them() 
         });
     };
 
-    // Scheduled snapshots are redundant while the owner has the volume.
+    // The owner takes the snapshots of a standby that leaves.
     add_standby();
     raptor("destroy standby").success();
     assert_eq!(traces(&standby), "");
 
     add_standby();
     raptor("volume snapshot shop_data keep").success().stdout_contains("is on standby");
+    raptor("destroy standby").success();
+    assert_eq!(traces(&standby), "");
+    raptor("volume history shop_data").success().stdout_contains("keep");
+
+    // No member remains that could take the snapshots.
+    add_standby();
+    raptor("volume snapshot shop_data last").success().stdout_contains("is on standby");
     let listing = standby.sh("ls -d /var/lib/raptor/snapshots/shop.*");
     let store = listing.trim();
-    raptor("destroy standby").run().status(1).stderr_contains("the snapshot keep");
-    raptor("destroy standby --force").success().stderr_contains(&format!("standby: kept {store}"));
+    raptor("destroy --all").success().stderr_contains(&format!("standby: kept {store}"));
     assert_eq!(standby.sh("ls -A /var/lib/raptor"), "snapshots\n");
     standby.sh(&format!("test -s {store}/password; test -s {store}/repository/config"));
 }

@@ -101,7 +101,9 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         .success()
         .stdout_contains("drain the members that are being removed");
     wait_for_members(survivor, &["adopted", "docker", "docker"]);
-    site.raptor("destroy a --dry-run").success().stdout_contains("it is a stand-in inside a");
+    // A stand-in does not outlast its host, so it cannot take the host's snapshots.
+    let plan = site.raptor("destroy a --dry-run").run().status(1);
+    plan.stdout_contains("it is a stand-in inside a").stdout_contains("the snapshot history of");
     site.raptor("destroy --all --yes").success();
     assert_eq!(survivor.sh("docker ps --all --quiet"), "");
 }
