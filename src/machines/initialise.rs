@@ -154,7 +154,7 @@ pub fn update_machine_file(
     Ok(file)
 }
 
-fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
+pub(crate) fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
     let path = home.machine_file();
     if !path.exists() {
         return Ok(None);

@@ -17,7 +17,7 @@ use raptor_model::{
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
 use raptor_planner::machines::{ClusterState, DirectCheckResult, KnownMember, is_existing_host};
-use raptor_planner::services::volumes::{app_volumes, describe_data_by_member};
+use raptor_planner::services::volumes::{AppVolume, app_volumes, describe_data_by_member};
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
@@ -88,14 +88,21 @@ impl ClusterSnapshot {
     /// Returns a note about the Docker volumes of `local` members, if there are any. They outlive
     /// their members, because the engine belongs to the host.
     pub(crate) fn kept_local_volumes_note(&self) -> Option<String> {
+        self.kept_note_for(app_volumes(&deployed_app_records(self.document.as_ref()?)))
+    }
+
+    fn kept_note_for(&self, volumes: Vec<AppVolume>) -> Option<String> {
+        let has_local_driver = |machine: &MachineRecord| {
+            let compute_type = self.config.compute_types.get(&machine.compute_type);
+            compute_type.is_some_and(|compute_type| compute_type.driver == LOCAL_DRIVER)
+        };
         let is_local = |node: NodeId| {
             let mut machines = self.state.machines.values();
-            machines
-                .any(|machine| machine.node == Some(node) && machine.compute_type == LOCAL_DRIVER)
+            machines.any(|machine| machine.node == Some(node) && has_local_driver(machine))
         };
 
         let mut names = BTreeSet::new();
-        for volume in app_volumes(&deployed_app_records(self.document.as_ref()?)) {
+        for volume in volumes {
             if volume.is_docker_volume && !volume.is_external && volume.node.is_some_and(is_local) {
                 names.insert(volume.name);
             }
@@ -433,5 +440,62 @@ pub(crate) fn forget_host_keys(session: &Session, names: impl IntoIterator<Item 
         if let Err(error) = known.forget(&name) {
             session.detail(&format!("cannot remove {name} from the known hosts: {error}"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn note_names_the_docker_volumes_of_every_compute_type_with_the_local_driver() {
+        let cluster: Name = "lab".parse().unwrap();
+        let compute_types = json!({"laptop": {"driver": "local"}, "local": {"driver": "docker"}});
+        let mut snapshot = ClusterSnapshot {
+            connection: None,
+            cluster: cluster.clone(),
+            cluster_id: None,
+            config: Config {
+                compute_types: from_value(compute_types).unwrap(),
+                ..Config::default()
+            },
+            modules: Modules::default(),
+            state: ClusterState::default(),
+            document: None,
+        };
+
+        let mut volumes = Vec::new();
+        for (number, compute_type) in [(1, "laptop"), (2, "local")] {
+            let node = Some(key(number).node_id());
+            let machine = Machine {
+                id: String::new(),
+                request_id: RequestId::from_bytes([u8::try_from(number).unwrap(); 10]),
+                cluster: ClusterId::derive(1, &cluster),
+                name: compute_type.parse().unwrap(),
+                running: true,
+                access: None,
+            };
+            let record = MachineRecord { node, ..machine_record(&machine, compute_type) };
+            snapshot.state.machines.insert(machine.request_id, record);
+            volumes.push(AppVolume {
+                app: "shop".to_owned(),
+                services: Vec::new(),
+                key: number.to_string(),
+                name: format!("shop_{number}"),
+                is_docker_volume: true,
+                is_external: false,
+                node,
+                ownership_keys: BTreeSet::new(),
+            });
+        }
+
+        assert_eq!(
+            snapshot.kept_note_for(volumes).unwrap(),
+            "the Docker volumes of `local` members stay in their engine, where a later deploy finds them; \
+             `docker volume rm shop_1` deletes them"
+        );
     }
 }

@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use raptor_model::ClusterId;
 use raptor_sys::docker::{DockerClient, DockerCommand, HOME_LABEL};
 use raptor_sys::pinned_mounts::MountPins;
 
 use crate::compute::ComputeCause;
+use crate::config::Home;
+use crate::initialise::load_machine_file;
 
 /// The timeout for each Docker command. `docker stop` gives each container ten seconds to exit by
 /// itself.
@@ -38,22 +41,41 @@ pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> 
     let of_home = format!("label={HOME_LABEL}={}", home.display());
     let format = "{{.ID}} {{.Label \"raptor.cluster\"}}";
     let listed = run(&["ps", "--all", "--filter", &of_home, "--format", format]).await;
-    let listed = listed.unwrap_or_default();
+    let Ok(listed) = listed else { return Ok(()) };
     let listed = listed.iter().filter_map(|line| line.split_once(' '));
-    let (containers, clusters): (Vec<&str>, BTreeSet<&str>) = listed.unzip();
-    if containers.is_empty() {
-        return Ok(());
+    let (containers, mut clusters): (Vec<&str>, BTreeSet<&str>) = listed.unzip();
+    if !containers.is_empty() {
+        run(&[&["stop"], &containers[..]].concat()).await?;
+        run(&[&["rm", "--force", "--volumes"], &containers[..]].concat()).await?;
     }
 
-    run(&[&["stop"], &containers[..]].concat()).await?;
-    run(&[&["rm", "--force", "--volumes"], &containers[..]].concat()).await?;
+    // A member that was drained or evicted has no containers left, but it still has their networks.
+    let own_cluster = cluster_of(home).map(|cluster| cluster.to_string());
+    clusters.extend(own_cluster.as_deref());
     for cluster in clusters {
-        let of_cluster = format!("label=raptor.cluster={cluster}");
-        let networks = run(&["network", "ls", "--quiet", "--filter", &of_cluster]).await;
-        for network in networks.unwrap_or_default() {
-            // The engine rejects this while other containers still use the network.
-            let _used = run(&["network", "rm", &network]).await;
+        let of_cluster = format!("--filter=label=raptor.cluster={cluster}");
+        let list =
+            ["network", "ls", "--format={{.Name}}", "--filter=label=raptor.app", &of_cluster];
+        for network in run(&list).await.unwrap_or_default() {
+            // The engine protects only running containers. A stopped container of another member
+            // needs its network too.
+            let users =
+                run(&["ps", "--all", "--quiet", &format!("--filter=network={network}")]).await;
+            if users.is_ok_and(|users| users.is_empty()) {
+                let _used = run(&["network", "rm", &network]).await;
+            }
         }
     }
     Ok(())
+}
+
+/// Returns the cluster of the member in `home`. The home of a `local` member may be gone already,
+/// but its parent directory is named after the cluster.
+fn cluster_of(home: &Path) -> Option<ClusterId> {
+    if let Ok(Some(file)) = load_machine_file(&Home::new(home))
+        && let Some(genesis) = file.genesis
+    {
+        return Some(genesis.cluster_id());
+    }
+    home.parent()?.file_name()?.to_str()?.parse().ok()
 }

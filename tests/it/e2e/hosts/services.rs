@@ -6,6 +6,8 @@ mod project_directory;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use serde_json::json;
+
 use crate::e2e::secrets::files_with;
 use crate::e2e::services::Shop;
 use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
@@ -150,6 +152,54 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
         assert_eq!(app.list(what), Vec::<String>::new(), "{what:?}");
     }
     assert!(!memory.exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn destroyed_member_without_containers_leaves_no_network() {
+    let app = Containers::new("leak");
+    app.write("one", 1, "");
+    app.shop.deploy(&[]).success();
+    let sandbox = &app.shop.sandbox;
+    sandbox.raptor(["service", "stop", "--yes", &format!("{}/web", app.name)]).success();
+    wait_until(CONVERGENCE_LIMIT, "no containers", || {
+        let containers = app.list(&["ps", "--all"]);
+        if containers.is_empty() { Ok(()) } else { Err(format!("{containers:?}")) }
+    });
+    assert_eq!(app.list(&["network", "ls"]).len(), 1);
+
+    sandbox.raptor(["destroy", "--yes", "local-1"]).success();
+    assert_eq!(app.list(&["network", "ls"]), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn fence_removes_a_container_in_the_host_network_for_good() {
+    let app = Containers::new("fence");
+    let service = json!({
+        "image": image(), "command": "sleep 1000", "network_mode": "host", "restart": "always",
+        "labels": {LABEL: run_name()},
+    });
+    app.shop
+        .write("compose.yaml", &json!({"name": app.name, "services": {"db": service}}).to_string());
+    app.shop.deploy(&[]).success();
+
+    let sandbox = &app.shop.sandbox;
+    let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
+    let eviction = json!({
+        "cluster": status["cluster_id"], "member": status["node"],
+        "ended_admission": "2999-01-01T00:00:00Z",
+    });
+    let home = sandbox.machine("local-1");
+    let fence = sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "fence"]);
+    fence.stdin(eviction.to_string()).success();
+    assert_eq!(app.list(&["ps", "--all"]), Vec::<String>::new());
+
+    wait_until(CONVERGENCE_LIMIT, "a rejected replacement", || {
+        let services = sandbox.raptor(["services"]).run().stdout;
+        if services.contains("has been evicted") { Ok(()) } else { Err(services) }
+    });
+    assert_eq!(app.list(&["ps", "--all"]), Vec::<String>::new());
 }
 
 #[test]
