@@ -11,6 +11,7 @@ mod health;
 mod images;
 mod logs;
 mod networks;
+mod podman_pull;
 mod progress;
 mod seccomp;
 mod status;

@@ -686,20 +686,21 @@ impl Engine {
         self.response_within(RESPONSE_TIMEOUT, &method, path, sent).await
     }
 
-    /// Sends a `GET` request for which the engine must contact a registry. `login` is the value of
-    /// the header `X-Registry-Auth`.
+    /// Sends a request for which the engine must contact a registry. `login` is the value of the
+    /// header `X-Registry-Auth`.
     ///
     /// # Errors
     ///
     /// Fails if the engine is unreachable, or does not respond within the timeout `after`.
-    pub async fn get_with_registry_auth(
+    pub async fn call_with_registry_auth(
         &self,
         after: Duration,
+        method: Method,
         path: &str,
         login: Option<&str>,
     ) -> Result<EngineResponse, DockerError> {
-        let sent = self.send(Method::GET, path, None, login);
-        self.response_within(after, &Method::GET, path, sent).await
+        let sent = self.send(method.clone(), path, None, login);
+        self.response_within(after, &method, path, sent).await
     }
 
     /// Sends a request like [`Self::call`], but extends the timeout by `work` for a slow operation.

@@ -21,11 +21,12 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use crate::docker::archive::{self, ImageFiles, digest_hex};
+use crate::docker::podman_pull;
 use crate::docker::progress::{OpaqueTransfer, PullProgress};
 
 /// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow
 /// connection.
-const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// How long to wait for a registry's first response if the image is also available locally or from
 /// another member.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -306,8 +307,11 @@ impl DockerImages {
         stage: ProgressCallback<'_>,
     ) -> Result<(), DockerError> {
         let name = ImageReference::parse(request.image).short();
-        let transfer = OpaqueTransfer::new(stage);
-        transfer.begin_step(&format!("pulling {name}"));
+        stage(&format!("pulling {name}"));
+        if self.is_podman().await {
+            return podman_pull::pull(self.engine().await?, request, responded, stage).await;
+        }
+
         let platform = request.platform.map(|platform| format!("--platform={platform}"));
         let image = with_registry(request.image);
         let mut arguments = vec!["pull"];
@@ -330,15 +334,7 @@ impl DockerImages {
         });
         let variables = logins.as_ref().map_or(&[][..], |variables| &variables[..]);
         let call = DockerCommand::new(&arguments).environment(variables).timeout(PULL_TIMEOUT);
-        let pull = Box::pin(self.shared.client.run_with_lines(call, on_line));
-
-        // Podman prints nothing until the pull is complete.
-        let profile = self.engine().await?.fetch_profile().await;
-        if profile.is_ok_and(|profile| profile.is_podman) {
-            transfer.run(pull).await
-        } else {
-            pull.await
-        }
+        Box::pin(self.shared.client.run_with_lines(call, on_line)).await
     }
 
     /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux
@@ -370,8 +366,11 @@ impl DockerImages {
             digest: String,
         }
         let path = format!("/distribution/{image}/json");
-        let response =
-            self.engine().await?.get_with_registry_auth(DIGEST_TIMEOUT, &path, login).await?;
+        let response = self
+            .engine()
+            .await?
+            .call_with_registry_auth(DIGEST_TIMEOUT, Method::GET, &path, login)
+            .await?;
         let Distribution { descriptor, platforms } = response.json(&path).await?;
         let platforms = platforms.into_iter().flatten().filter(|platform| platform.os == "linux");
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
@@ -514,7 +513,7 @@ impl DockerImages {
 
 /// Prefixes `image` with the registry that Docker would assume. Podman would reject a short name,
 /// or search other registries.
-fn with_registry(image: &str) -> String {
+pub(super) fn with_registry(image: &str) -> String {
     let prefix = format!("{}/", ImageReference::parse(image).registry());
     if image.starts_with(&prefix) { image.to_owned() } else { format!("{prefix}{image}") }
 }

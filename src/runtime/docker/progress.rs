@@ -11,9 +11,9 @@ use tokio::time::{Instant, timeout};
 use crate::docker::images::ProgressCallback;
 
 /// The shortest time between two reports of the bytes of a layer.
-const BYTES_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const BYTES_INTERVAL: Duration = Duration::from_secs(10);
 
-const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
 
 /// For how many minutes an [`OpaqueTransfer`] assumes that one step advances.
 const OPAQUE_MINUTES_MAX: u32 = 60;
