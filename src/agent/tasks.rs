@@ -8,6 +8,7 @@
 pub(crate) mod boot_marker;
 pub(crate) mod data_directories;
 pub(crate) mod data_guard;
+pub mod fencing;
 mod fetches;
 pub(crate) mod foreign_containers;
 pub(crate) mod gate;

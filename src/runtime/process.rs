@@ -32,6 +32,7 @@ use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use raptor_sys::task::spawn;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -244,6 +245,63 @@ pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
         }
     }
     Ok(running)
+}
+
+/// Stops the selected tasks in the directory `tasks` for good, and waits until they have exited.
+/// This works with or without an agent. The caller must set a timeout.
+///
+/// # Errors
+///
+/// Fails if `tasks` exists but cannot be read, or if a task's stop request cannot be stored. The
+/// tasks are stopped even then, but may be restarted.
+pub async fn stop_tasks(
+    tasks: &Path,
+    is_selected: impl Fn(&TaskId) -> bool,
+    grace: Duration,
+) -> Result<(), TaskError> {
+    if !tasks.exists() {
+        return Ok(());
+    }
+    let mut selected = TaskDirectory::all(tasks).map_err(|source| {
+        TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
+    })?;
+    selected.retain(|id, directory| is_selected(id) && !directory.state().is_final());
+
+    let mut result = Ok(());
+    for (id, directory) in &selected {
+        let requested = directory.request_stop(grace);
+        result = result.and(requested.map_err(TaskError::new(id.clone(), "stop its process")));
+    }
+
+    // A supervisor may be dead or suspended, so the processes are killed from here too.
+    let kill_at = Instant::now() + grace;
+    loop {
+        let is_overdue = Instant::now() >= kill_at;
+        let groups: Vec<i32> = selected.values().filter_map(running_group).collect();
+        let is_supervised = selected.values().any(|directory| directory.supervisor_pid().is_some());
+        if groups.is_empty() && (is_overdue || !is_supervised) {
+            return result;
+        }
+
+        if is_overdue {
+            for pid in groups_with_descendants(&groups).into_iter().filter_map(Pid::from_raw) {
+                // The process may have exited just now.
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the process group of the task in `directory`, if its main process is running.
+fn running_group(directory: &TaskDirectory) -> Option<i32> {
+    let program = directory.state().program?;
+    let process = ProcessStat::read(program.pid)?;
+    if process.start_ticks == program.start_ticks && !process.ended {
+        Some(program.pid)
+    } else {
+        None
+    }
 }
 
 /// Returns the PIDs of all processes of the tasks that run under the lease file `lease`, except

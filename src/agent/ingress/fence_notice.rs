@@ -2,16 +2,19 @@
 //!
 //! The operator's command delivers the notice to the member's host, over SSH. The gateway learns of
 //! it at once, even if the agent is dead. The notice also stays on disk, because an agent that is
-//! cut off would otherwise restore the old routes. A notice does no harm once the document has
-//! caught up, because newer knowledge always wins.
+//! cut off would otherwise restore the old routes and tasks. A notice does no harm once the
+//! document has caught up, because newer knowledge always wins. [`crate::tasks::fencing`] stops the
+//! tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
 use raptor_model::gateway::{Ownership, RoutingTablePart, VolumeOwner};
-use raptor_model::{AppRecord, ClusterId, NodeId, Timestamp};
+use raptor_model::{AppRecord, ClusterId, NodeId, TaskId, Timestamp};
+use raptor_planner::services::copies::formerly_owned_volumes;
+use raptor_planner::services::desired::owning_service;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +30,7 @@ const PART_OWNER: &str = "operator";
 pub struct FenceNotice {
     cluster: ClusterId,
     /// The member that the notice is for.
-    member: NodeId,
+    pub(crate) member: NodeId,
     /// When the member was admitted, if that admission has ended. The eviction has no effect once
     /// the member has been admitted again.
     #[serde(default)]
@@ -35,6 +38,9 @@ pub struct FenceNotice {
     /// The current owners of volumes, as in [`Ownership::volumes`].
     #[serde(default)]
     volumes: BTreeMap<String, VolumeOwner>,
+    /// The services, as `APP/SERVICE`, that mount a volume which the member has lost.
+    #[serde(default)]
+    services: BTreeSet<String>,
 }
 
 /// The reason why a notice may have had no effect.
@@ -52,12 +58,51 @@ impl FenceNotice {
     /// Creates the notice that volumes of `app` have moved away from `member`. `record` is the app
     /// after the recovery.
     pub fn of_recovery(cluster: ClusterId, member: NodeId, app: &str, record: &AppRecord) -> Self {
-        Self { cluster, member, ended_admission: None, volumes: volume_owners(app, record) }
+        let lost = formerly_owned_volumes(app, record, member);
+        let services = lost.iter().flat_map(|volume| &volume.services);
+        Self {
+            cluster,
+            member,
+            ended_admission: None,
+            volumes: volume_owners(app, record),
+            services: services.map(|service| service_key(app, service)).collect(),
+        }
     }
 
     /// Creates the notice that `member`, which was admitted at `added_at`, has been evicted.
     pub fn of_eviction(cluster: ClusterId, member: NodeId, added_at: Timestamp) -> Self {
-        Self { cluster, member, ended_admission: Some(added_at), volumes: BTreeMap::new() }
+        Self {
+            cluster,
+            member,
+            ended_admission: Some(added_at),
+            volumes: BTreeMap::new(),
+            services: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether `task` must stop, according to a notice that has just been issued.
+    pub(crate) fn covers(&self, task: &TaskId) -> bool {
+        self.ended_admission.is_some() || self.covers_service_of(task)
+    }
+
+    fn covers_service_of(&self, task: &TaskId) -> bool {
+        self.services.contains(&service_key(task.app(), task.service()))
+    }
+
+    /// Returns whether the member's admission at `added_at` has ended.
+    pub(crate) fn ends_admission(&self, added_at: Option<Timestamp>) -> bool {
+        added_at.is_some() && added_at <= self.ended_admission
+    }
+
+    /// Returns whether `task` would use data that the member has lost, although its own `record` of
+    /// the app does not say so yet.
+    pub(crate) fn reveals_lost_data(&self, task: &TaskId, record: &AppRecord) -> bool {
+        let is_lost = |(volume, known): (&String, &VolumeOwner)| {
+            let noticed = self.volumes.get(volume);
+            known.member == self.member
+                && noticed.is_some_and(|owner| owner > known && owner.member != self.member)
+        };
+        self.covers_service_of(task) && volume_owners(task.app(), record).iter().any(is_lost)
     }
 
     /// Stores the notice in the member's `home`, and passes it to the gateway if that runs.
@@ -65,7 +110,7 @@ impl FenceNotice {
     /// # Errors
     ///
     /// Fails if either step fails. The other step is still attempted.
-    pub async fn deliver(mut self, home: &Home) -> Result<(), FenceError> {
+    pub(crate) async fn deliver(mut self, home: &Home) -> Result<(), FenceError> {
         // A member that has never run or published anything has no routes.
         if !home.services_directory().exists() {
             return Ok(());
@@ -73,6 +118,7 @@ impl FenceNotice {
         if let Some(earlier) = Self::load(home, self.cluster, self.member) {
             self.ended_admission = self.ended_admission.max(earlier.ended_admission);
             merge_owners(&mut self.volumes, earlier.volumes);
+            self.services.extend(earlier.services);
         }
         let stored = write_atomic(&path(home), serde_json::json!(self).to_string().as_bytes());
 
@@ -102,11 +148,15 @@ impl FenceNotice {
     /// Adds the notice to what the member itself knows. `added_at` is the time of its admission,
     /// according to its own document.
     pub(crate) fn add_to(self, ownership: &mut Ownership, added_at: Option<Timestamp>) {
-        if added_at.is_some() && added_at <= self.ended_admission {
+        if self.ends_admission(added_at) {
             ownership.evicted.insert(self.member);
         }
         merge_owners(&mut ownership.volumes, self.volumes);
     }
+}
+
+fn service_key(app: &str, service: &str) -> String {
+    format!("{app}/{}", owning_service(service))
 }
 
 fn path(home: &Home) -> PathBuf {

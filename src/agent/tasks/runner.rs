@@ -34,6 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::view::ViewReader;
 use crate::ingress::cloud_metadata::MetadataGuard;
+use crate::ingress::fence_notice::FenceNotice;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
 use crate::tasks::data_guard::{DataGuard, mounted_volumes};
 use crate::tasks::gate::{StartGates, lease_path};
@@ -246,7 +247,8 @@ impl TaskRunner {
     /// owns them.
     ///
     /// An order that is older than a move must not start a second writer. An order that is newer
-    /// than this member's document waits for the document to arrive.
+    /// than this member's document waits for the document to arrive. A member that is cut off
+    /// knows of a recovery or an eviction only from its [`FenceNotice`].
     async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         let app = self.id.app();
         let service = owning_service(self.id.service());
@@ -257,20 +259,31 @@ impl TaskRunner {
             // before.
             names.clear();
         }
+        let me = self.context.me;
+        let notice = || FenceNotice::load(&self.context.preparer.home, spec.cluster, me);
         let is_here = |apps: &AppRecords| {
             let record = apps.get(app);
             !record.is_some_and(|record| {
-                has_volume_moved_away((app, record), (service, &names), self.context.me)
+                has_volume_moved_away((app, record), (service, &names), me)
+                    || notice().is_some_and(|notice| notice.reveals_lost_data(&self.id, record))
             })
         };
-
         let view = &self.context.view;
+        let is_evicted = || {
+            let current = view.current();
+            let added_at = current.document.admissions.members.get(&me).map(|own| own.added_at);
+            notice().is_some_and(|notice| notice.ends_admission(added_at))
+        };
+
         self.unless_stopped(async {
             loop {
                 if spec.service.mounts.iter().any(Mount::is_local_data) {
                     self.context.gates.wait_until_data_is_accepted().await;
                 }
                 self.context.gates.wait_and_hold_open(app).await;
+                if is_evicted() {
+                    return Err(StepAbort::Failed(StartError::Evicted));
+                }
                 if is_here(&view.apps()) {
                     return Ok(());
                 }

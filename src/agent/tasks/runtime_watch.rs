@@ -291,7 +291,7 @@ pub(super) fn had_tasks(file: &Path) -> bool {
 /// Reads the tasks that the previous agent saw. After a reboot they still hold their ids and
 /// volumes, but they are not known to be ready, and the runtime may have given their addresses to
 /// other tasks.
-fn load_listing(file: &Path) -> Vec<TaskStatus> {
+pub(super) fn load_listing(file: &Path) -> Vec<TaskStatus> {
     let (boot, mut tasks): (String, Vec<TaskStatus>) =
         serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
     if boot != boot_id() {

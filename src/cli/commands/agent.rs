@@ -9,7 +9,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use raptor_agent::bans::logins;
 use raptor_agent::daemon::file_jobs::serve_file_work;
+use raptor_agent::daemon::system::SystemHost;
 use raptor_agent::ingress::fence_notice::FenceNotice;
+use raptor_agent::tasks::fencing::fence;
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_pause_guard;
@@ -303,7 +305,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         }
         AgentCommand::Fence => {
             let notice: FenceNotice = read_input()?;
-            let result = notice.deliver(&home).await;
+            let result = fence(&SystemHost, &home, &notice).await;
             result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
@@ -423,7 +425,7 @@ fn describe_change(command: &AgentCommand) -> Option<&'static str> {
         }
         AgentCommand::Stop(_) => Some("stop the agent"),
         AgentCommand::Protect(_) => Some("block or unblock the members' addresses"),
-        AgentCommand::Fence => Some("close the ports of outdated tasks"),
+        AgentCommand::Fence => Some("stop outdated tasks and close their ports"),
         AgentCommand::Gateway(_) => Some("run the gateway"),
         AgentCommand::Expire { .. } => Some("destroy the expired machines"),
         AgentCommand::Status

@@ -1,11 +1,14 @@
 //! Keeps an unreachable member from serving outdated data after a recovery or an eviction.
 //!
 //! The member's gateway and tasks outlive its agent, and cannot tell a network partition from a
-//! recovery. The command therefore tells the gateway itself, without the mesh and the agent.
+//! recovery. The command therefore closes the ports and stops the tasks itself, without the mesh and
+//! the agent.
 
 use std::time::Duration;
 
+use raptor_agent::daemon::system::SystemHost;
 use raptor_agent::ingress::fence_notice::FenceNotice;
+use raptor_agent::tasks::fencing::fence;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::shell::quote;
@@ -44,13 +47,13 @@ impl UnreachableHost {
     pub(crate) async fn fence(&self, session: &Session, notice: Option<FenceNotice>) {
         let name = &self.0.name;
         let delivery = timeout(TIMEOUT, Box::pin(self.deliver(session, notice)));
-        let cause = match announce_if_slow("the old host to close its ports", delivery).await {
+        let cause = match announce_if_slow("the old host to stop its tasks", delivery).await {
             Ok(Ok(())) => return session.note(&format!("{name} no longer serves its old data")),
             Ok(Err(cause)) => printable(&cause),
             Err(_) => format!("no response within {} s", TIMEOUT.as_secs()),
         };
         session.alert(&format!(
-            "warning: could not reach {name} to close its ports ({cause}). If {name} is still running, \
+            "warning: could not stop {name} from serving its old data ({cause}). If {name} is still running, \
              clients that connect to it directly still read and write its old data: switch it off, \
              or remove it from your DNS records and load balancers"
         ));
@@ -61,10 +64,8 @@ impl UnreachableHost {
         if let Some(Endpoint::Unix(socket)) = &self.0.endpoint
             && let Some(home) = socket.ancestors().nth(2)
         {
-            return notice
-                .deliver(&Home::new(home))
-                .await
-                .map_err(|error| format_error_chain(&error));
+            let fenced = fence(&SystemHost, &Home::new(home), &notice).await;
+            return fenced.map_err(|error| format_error_chain(&error));
         }
 
         let shell = self.0.open_direct_shell(&session.without_sudo_prompt()).await;

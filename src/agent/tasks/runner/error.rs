@@ -36,6 +36,8 @@ pub(crate) enum StartError {
     Interrupted(#[from] JoinError),
     #[error("its data has moved to another member")]
     DataMoved,
+    #[error("its member has been evicted")]
+    Evicted,
     #[error("{NO_LEASE_EXIT_REASON}")]
     NoLease,
     #[error(
