@@ -64,6 +64,9 @@ pub trait Host: Send + Sync {
     /// usage is unknown, and the agent neither records a history nor opens the port for Prometheus.
     fn has_usage_counters(&self) -> bool;
 
+    /// Returns the name of the operating system, such as `Debian GNU/Linux 13 (trixie)`.
+    fn os_name(&self) -> String;
+
     /// Returns the name or the path of the Docker client. The client need not be installed.
     fn docker_binary(&self) -> &'static str;
 
@@ -176,6 +179,9 @@ pub trait Socket: Send + Sync {
     ///
     /// Fails if the machine's network interfaces cannot be listed.
     fn local_endpoints(&self, members: &[IpAddr]) -> Result<LocalEndpoints, InterfacesError>;
+
+    /// Returns the addresses that reach `ports` on all machines in the local networks.
+    fn broadcast_destinations(&self, ports: &[u16]) -> Vec<SocketAddr>;
 
     /// Waits until [`Self::receive`] has datagrams, or [`Self::flush`] can send. This method is
     /// cancel safe.

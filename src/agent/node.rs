@@ -339,7 +339,7 @@ impl Core {
             engine: OwnEngine::NotSeen,
             upgrade_progress: crate::upgrade::stored_progress(&parts.home),
             awaited_restarts: BTreeSet::new(),
-            os: raptor_machines::machine_facts::os_name(),
+            os: parts.host.os_name(),
             inbox,
             parts,
         };

@@ -48,6 +48,11 @@ pub fn local_endpoints(
     bound: SocketAddr,
     members: &[IpAddr],
 ) -> Result<LocalEndpoints, InterfacesError> {
+    let address = without_mapping(bound);
+    if !address.ip().is_unspecified() {
+        return Ok(LocalEndpoints { main: vec![address], inner: Vec::new() });
+    }
+
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
     let default_sources = default_sources();
     // A link to a mesh address would be tunnelled through itself.
@@ -284,6 +289,18 @@ pub fn own_address_in_network(network: &str) -> io::Result<Option<IpAddr>> {
         .collect();
     found.sort();
     Ok(found.first().copied())
+}
+
+/// Returns the name of the interface that has `address`, or `None` if no interface has it.
+///
+/// # Errors
+///
+/// Fails if the operating system cannot list the network interfaces.
+pub fn interface_with_address(address: IpAddr) -> io::Result<Option<String>> {
+    let mut interfaces = if_addrs::get_if_addrs()?.into_iter();
+    let found = interfaces.find(|interface| interface.ip() == address.to_canonical());
+    // An IPv4 address may have a label such as `eth0:1` in place of the name.
+    Ok(found.and_then(|interface| interface.name.split(':').next().map(str::to_owned)))
 }
 
 /// Parses a range in CIDR notation into its address and prefix length.

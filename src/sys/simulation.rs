@@ -43,6 +43,9 @@ pub trait Kernel: Send + Sync {
     /// Returns the size and the free space of the simulated disk.
     fn disk_space(&self) -> DiskSpace;
 
+    /// Returns the total memory of the simulated machine.
+    fn memory_bytes(&self) -> u64;
+
     /// Simulates an `fsync` of `file`.
     ///
     /// # Errors

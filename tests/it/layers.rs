@@ -69,6 +69,23 @@ fn features_of_the_agent_import_only_lower_layers() {
     }
 }
 
+/// The simulation replaces `Host`. An agent that bypassed it would depend on the test's machine.
+#[test]
+fn event_loop_reads_the_machine_only_through_its_host() {
+    let readers = [
+        "interfaces::broadcast_destinations",
+        "interfaces::own_networks",
+        "machine_facts::os_name",
+    ];
+    for (path, code) in shipped_code("src/agent") {
+        if path.with_extension("").starts_with("src/agent/node") {
+            for reader in readers {
+                assert!(!code.contains(reader), "{} calls {reader}", path.display());
+            }
+        }
+    }
+}
+
 #[test]
 fn grouped_imports_are_found() {
     assert_eq!(

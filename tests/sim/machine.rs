@@ -54,6 +54,7 @@ use crate::invariants::WrappedKey;
 /// Every history begins on 2030-01-01, in Unix time.
 const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 const DISK_BYTES: u64 = 100 << 30;
+const MEMORY_BYTES: u64 = 16 << 30;
 
 pub struct Machine {
     /// The member name of this machine.
@@ -319,6 +320,10 @@ impl Kernel for Machine {
         DiskSpace { free_bytes, total_bytes: DISK_BYTES, free_files: None }
     }
 
+    fn memory_bytes(&self) -> u64 {
+        MEMORY_BYTES
+    }
+
     fn flush(&self, file: &File) -> io::Result<()> {
         if self.has(Fault::FullDisk) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -348,6 +353,10 @@ impl Host for Machine {
 
     fn has_usage_counters(&self) -> bool {
         false
+    }
+
+    fn os_name(&self) -> String {
+        "Simulated Linux".to_owned()
     }
 
     fn docker_binary(&self) -> &'static str {

@@ -70,6 +70,10 @@ impl Host for SystemHost {
         true
     }
 
+    fn os_name(&self) -> String {
+        raptor_machines::machine_facts::os_name()
+    }
+
     fn docker_binary(&self) -> &'static str {
         "docker"
     }
@@ -164,6 +168,10 @@ impl Socket for MeshSocket {
     fn local_endpoints(&self, members: &[IpAddr]) -> Result<LocalEndpoints, InterfacesError> {
         let Ok(bound) = self.local_address() else { return Ok(LocalEndpoints::default()) };
         interfaces::local_endpoints(bound, members)
+    }
+
+    fn broadcast_destinations(&self, ports: &[u16]) -> Vec<SocketAddr> {
+        interfaces::broadcast_destinations(ports)
     }
 
     async fn ready(&self) -> io::Result<()> {

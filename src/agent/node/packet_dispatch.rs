@@ -6,9 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use bytes::Bytes;
 use raptor_mesh::gossip::GossipOutput;
 use raptor_mesh::tun::address_protection::PortsOpenToContainers;
-use raptor_mesh::{
-    AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
-};
+use raptor_mesh::{AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy};
 use raptor_model::NodeId;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
@@ -218,7 +216,7 @@ impl Core {
         if self.parts.is_external || self.parts.file.description.is_local() {
             return;
         }
-        for remote in interfaces::broadcast_destinations(ports) {
+        for remote in self.parts.socket.broadcast_destinations(ports) {
             // The address is not canonicalised, because an IPv6 address carries the id of its
             // interface.
             let destination = Endpoint { remote, local: None, offload: false };

@@ -326,6 +326,10 @@ pub fn allow_nonlocal_bind(socket: &socket2::Socket, is_ipv6: bool) -> io::Resul
 
 /// Returns the total memory of the host in bytes, or `None` if the system does not report it.
 pub fn total_memory() -> Option<u64> {
+    if let Some(kernel) = crate::simulation::current() {
+        return Some(kernel.memory_bytes());
+    }
+
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)

@@ -48,6 +48,11 @@ impl Socket for FakeSocket {
         Ok(LocalEndpoints { main: vec![self.0.address], ..LocalEndpoints::default() })
     }
 
+    fn broadcast_destinations(&self, _ports: &[u16]) -> Vec<SocketAddr> {
+        // No two simulated machines share a local network.
+        Vec::new()
+    }
+
     async fn ready(&self) -> io::Result<()> {
         while self.0.state().inbox.is_empty() {
             self.0.datagram_arrived.notified().await;
