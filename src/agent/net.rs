@@ -3,6 +3,7 @@
 
 pub mod dns;
 pub(crate) mod dns_redirect;
+pub(crate) mod external_filter;
 pub mod interface;
 pub mod link_policy;
 pub(crate) mod port_mapping;

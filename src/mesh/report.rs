@@ -160,6 +160,14 @@ impl Mesh {
         self.links.live().iter().filter_map(|peer| Some(self.links.get(peer)?.id))
     }
 
+    /// Returns each neighbour with the UDP address from which its authenticated packets arrive.
+    pub fn link_endpoints(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        self.links.live().iter().filter_map(|peer| {
+            let link = self.links.get(peer)?;
+            Some((link.id, link.live.as_ref()?.endpoint.remote))
+        })
+    }
+
     /// Returns a snapshot of this machine's links, routes and sessions.
     pub fn report(&self) -> MeshReport {
         let metrics = self.link_metrics();

@@ -119,6 +119,9 @@ pub enum Fault {
         address: Ipv6Addr,
         cause: String,
     },
+    WorkersNotLimited {
+        cause: String,
+    },
     RoutingRuleConflict {
         interface: String,
         is_ipv4: bool,

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::Fault;
 use crate::host::Socket;
+use crate::net::external_filter::ExternalFilter;
 use crate::net::worker_filter::{WorkerFilter, Workers};
 
 /// Whether the agent creates the mesh's network interface.
@@ -71,6 +72,9 @@ enum NoInterfaceReason {
 /// The mesh's network interface, or the reason why this member has none.
 pub(crate) struct Interface {
     running: Result<RunningDevice, NoInterfaceReason>,
+    /// The limits on workers in the cluster's existing network, or why they could not be set up.
+    /// `None` if the cluster uses no such network, or if this member shares its host.
+    external_filter: Option<std::io::Result<ExternalFilter>>,
     /// Whether a missing interface is reported as a problem.
     is_wanted: bool,
     /// The error from the last call to [`Interface::set_member_routes`], if it failed.
@@ -116,6 +120,14 @@ impl Interface {
         clock: Clock,
     ) -> Self {
         let mut is_wanted = settings.choice == InterfaceChoice::On;
+        // The rules of a `local` member would also apply to the other members on its host.
+        let mut external_filter = None;
+        if settings.choice == InterfaceChoice::External && !is_local {
+            let bound = socket.local_address();
+            external_filter =
+                Some(bound.and_then(|bound| ExternalFilter::new(plane.own_address(), bound)));
+        }
+
         let running = match settings.choice {
             InterfaceChoice::Off => Err(NoInterfaceReason::Disabled),
             InterfaceChoice::External => Err(NoInterfaceReason::ExternalNetwork),
@@ -133,8 +145,14 @@ impl Interface {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),
             Err(why) => tracing::info!(why = format_error_chain(why), "no network interface"),
         }
-        let mut interface =
-            Self { running, is_wanted, problem: None, overlap: None, faults: Vec::new() };
+        let mut interface = Self {
+            running,
+            external_filter,
+            is_wanted,
+            problem: None,
+            overlap: None,
+            faults: Vec::new(),
+        };
         interface.scan_other_networks();
         interface
     }
@@ -154,6 +172,11 @@ impl Interface {
         if let Ok(running) = &mut self.running {
             running.worker_filter.update(workers);
         }
+    }
+
+    /// Returns the limits on workers in the cluster's existing network, if this member has them.
+    pub fn external_filter(&mut self) -> Option<&mut ExternalFilter> {
+        self.external_filter.as_mut()?.as_mut().ok()
     }
 
     /// Routes exactly the addresses of `members` into the interface, and sets its MTU to their
@@ -224,6 +247,14 @@ impl Interface {
     pub fn check_and_repair(&mut self) {
         if let Ok(running) = &mut self.running {
             self.faults = running.check();
+        }
+
+        if let Some(filter) = &mut self.external_filter {
+            let cause = match filter {
+                Ok(filter) => filter.repair().map(str::to_owned),
+                Err(error) => Some(error.to_string()),
+            };
+            self.faults = Vec::from_iter(cause.map(|cause| Fault::WorkersNotLimited { cause }));
         }
     }
 

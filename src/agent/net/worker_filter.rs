@@ -1,6 +1,7 @@
 //! The nftables rules that limit which ports of this machine a worker can reach through the mesh.
 //!
 //! Traffic between agents does not pass the mesh's interface, so these rules do not affect it.
+//! `external_filter` applies the same rules to an existing network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -66,18 +67,27 @@ pub struct WorkerPorts {
 /// What each worker may reach, by each of its mesh addresses.
 pub type Workers = BTreeMap<IpAddr, WorkerPorts>;
 
-/// The installed rules. Dropping the filter removes them.
+/// The installed rules.
 pub(super) struct WorkerFilter {
     own: Ipv6Addr,
     interface: String,
     /// The workers of the last update, or `None` before the first update.
     workers: Option<Workers>,
     error: Option<String>,
+    /// Whether the rules stay installed when the filter is dropped.
+    is_lasting: bool,
 }
 
 impl WorkerFilter {
     pub(super) fn new(own: Ipv6Addr, interface: &str) -> Self {
-        Self { own, interface: interface.to_owned(), workers: None, error: None }
+        Self { own, interface: interface.to_owned(), workers: None, error: None, is_lasting: false }
+    }
+
+    /// Creates a filter whose rules outlive the agent, for an interface that does so too.
+    pub(super) fn lasting(own: Ipv6Addr, interface: &str) -> Self {
+        let mut filter = Self::new(own, interface);
+        filter.is_lasting = true;
+        filter
     }
 
     pub(super) fn update(&mut self, workers: Workers) {
@@ -137,7 +147,9 @@ impl WorkerFilter {
 
 impl Drop for WorkerFilter {
     fn drop(&mut self) {
-        remove(self.own);
+        if !self.is_lasting {
+            remove(self.own);
+        }
     }
 }
 

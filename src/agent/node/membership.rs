@@ -579,6 +579,7 @@ impl Core {
         &mut self,
         join_request: JoinRequestId,
         invitation: NodeId,
+        source: SocketAddr,
         request: &[u8],
     ) {
         let me = self.me();
@@ -614,11 +615,19 @@ impl Core {
         let uses_left = ticket.uses_left.saturating_sub(1);
         let used = fields::ticket(&id).uses_left().set(&uses_left);
         let ticket_use = if is_member { Vec::new() } else { vec![used] };
+
+        // In an existing network, members recognise a worker's packets by the admitted addresses.
+        let mut endpoints = verified.endpoints;
+        let source = SocketAddr::new(source.ip().to_canonical(), source.port());
+        if self.parts.is_external && endpoints.iter().all(|endpoint| endpoint.ip() != source.ip()) {
+            endpoints.insert(0, source);
+        }
+
         let admit = AdmitRequest {
             node: verified.node,
             name: verified.name,
             role: ticket.role,
-            endpoints: verified.endpoints,
+            endpoints,
             request_id: None,
         };
         let (reply, admission) = tokio::sync::oneshot::channel();

@@ -1,6 +1,6 @@
 //! Moves packets between the socket, the mesh, gossip and the streams.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use bytes::Bytes;
@@ -70,6 +70,7 @@ impl Core {
     /// Routes all members' addresses into the interface, with the MTU of their paths.
     pub(crate) fn refresh_interface(&mut self) {
         if !self.parts.interface.is_up() {
+            self.limit_workers_in_external_network();
             return self.publish_gateway_machine();
         }
 
@@ -81,7 +82,13 @@ impl Core {
         let former = document.evicted.keys().map(NodeId::address);
 
         let published = self.parts.features.tasks.published_ports.borrow().clone();
-        let workers = self.worker_ports(&published);
+        let mut workers = Workers::new();
+        for (node, allowed) in self.worker_ports(&published) {
+            if let Some(address) = document.ipv4.members.get(&node) {
+                workers.insert(IpAddr::V4(*address), allowed.clone());
+            }
+            workers.insert(node.address().into(), allowed);
+        }
         self.parts.interface.limit_workers(workers);
 
         let mut limited = BTreeSet::new();
@@ -107,9 +114,28 @@ impl Core {
         }
     }
 
+    /// Limits the ports that workers reach through the cluster's existing network, if it uses one.
+    fn limit_workers_in_external_network(&mut self) {
+        if self.parts.interface.external_filter().is_none() {
+            return;
+        }
+
+        let admitted = self.staged.admissions.members.iter().flat_map(|(node, member)| {
+            member.endpoints.iter().map(move |endpoint| (*node, endpoint.ip()))
+        });
+        let linked = self.parts.mesh.link_endpoints().map(|(node, endpoint)| (node, endpoint.ip()));
+        let own = self.endpoints().into_iter().map(|endpoint| (self.me(), endpoint.ip()));
+        let addresses: Vec<_> = admitted.chain(linked).chain(own).collect();
+
+        let allowed = self.worker_ports(&self.parts.features.tasks.published_ports.borrow());
+        if let Some(filter) = self.parts.interface.external_filter() {
+            filter.update(&allowed, &addresses);
+        }
+    }
+
     /// Returns what each other worker may reach on this machine.
-    fn worker_ports(&self, published: &PublishedPorts) -> Workers {
-        let mut workers = Workers::new();
+    fn worker_ports(&self, published: &PublishedPorts) -> BTreeMap<NodeId, WorkerPorts> {
+        let mut workers = BTreeMap::new();
         for (node, attributes) in self.staged.workers.iter().filter(|(node, _)| **node != self.me())
         {
             let mut allowed = WorkerPorts::default();
@@ -119,11 +145,7 @@ impl Core {
                 allowed.orchestrators =
                     Orchestrator::installed(&self.parts.home.health_directory());
             }
-
-            if let Some(address) = self.staged.admissions.ipv4.members.get(node) {
-                workers.insert(IpAddr::V4(*address), allowed.clone());
-            }
-            workers.insert(node.address().into(), allowed);
+            workers.insert(*node, allowed);
         }
         workers
     }
@@ -176,8 +198,8 @@ impl Core {
                 MeshOutput::Deliver { source, protocol, payload } => {
                     self.deliver(source, protocol, payload);
                 }
-                MeshOutput::JoinRequested { join_request, invitation, source: _, request } => {
-                    self.handle_join_request(join_request, invitation, &request);
+                MeshOutput::JoinRequested { join_request, invitation, source, request } => {
+                    self.handle_join_request(join_request, invitation, source, &request);
                 }
                 MeshOutput::Unreachable { packet } => {
                     self.parts.interface.send_unreachable(&packet);

@@ -188,6 +188,14 @@ impl Fault {
                 Wording::on_members(Reason::MeshAddressExposed, text)
                     .remedy("`modprobe nf_tables` may help")
             }
+            Self::WorkersNotLimited { cause } => {
+                let text = format!(
+                    "workers can reach every port of {names} through the cluster's network: raptor \
+                     cannot install its nftables rules ({cause})"
+                );
+                Wording::on_members(Reason::MeshAddressExposed, text)
+                    .remedy("run the agent as root, on a kernel with nftables")
+            }
             Self::RoutingRuleConflict { interface, is_ipv4 } => {
                 let (ip, length) = if *is_ipv4 { ("ip", 31) } else { ("ip -6", 127) };
                 let text = format!(

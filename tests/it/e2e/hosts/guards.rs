@@ -128,8 +128,21 @@ fn worker_reaches_only_the_granted_ports_on_the_mesh() {
   job: {provider: PROVIDER, x-machines: [worker]}
   api: {provider: PROVIDER, x-machines: [full], ports: ['8081:8000'], x-raptor: {ingress_workers: true}}
   db: {provider: PROVIDER, x-machines: [full], ports: ['8082:8000'], networks: [back]}
+  vault:
+    provider: PROVIDER
+    x-machines: [full]
+    ports: [{published: 8083, target: 8000, x-scope: mesh}]
+    networks: [back]
 networks: {back: }",
     );
+
+    // In the LAN, a worker is a host like any other. Only the scope of a port keeps it out.
+    let lan = full.address(&site.network);
+    wait_for_access(&worker, &format!("{lan}:8082"), true);
+    wait_for_access(&other, &format!("{}:8083", addresses(0)[0]), true);
+    assert!(!reaches(&worker, &format!("{lan}:8083")));
+    assert!(!reaches(&worker, &format!("{}:8083", addresses(0)[0])));
+
     for address in addresses(0) {
         wait_for_access(&worker, &format!("{address}:8081"), true);
         wait_for_access(&other, &format!("{address}:8082"), true);
@@ -141,6 +154,47 @@ networks: {back: }",
     let gateway_ports = full.sh("ss -Hltn | grep -o '198[.0-9]*:[0-9]*' | grep -v ':53$'");
     let connect = "exit !IO::Socket::IP->new(PeerAddr => shift, Timeout => 3)";
     worker.input(&["perl", "-MIO::Socket::IP", "-e", connect, gateway_ports.trim()], b"");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn worker_reaches_only_the_granted_ports_on_an_external_network() {
+    let site = Site::new();
+    let [full, other, worker] = ["full", "other", "worker"].map(|name| start_host(&site, name));
+    site.slave(&[&site.destination(&full), &site.destination(&other)]).success();
+    site.slave(&["--role", "worker", &site.destination(&worker)]).success();
+    wait_for_agreement(&[&full, &other, &worker], 3);
+
+    full.sh(r#"raptor config set --yes mesh '{"engine": "external", "network": "eth0"}'"#);
+    for host in [&full, &other, &worker] {
+        wait_until(WORK_LIMIT / 3, "an agent without raptor0", || {
+            let devices = host.sh("raptor agent stop; raptor agent start; ls /sys/class/net");
+            if devices.contains("raptor0") { Err(devices) } else { Ok(()) }
+        });
+    }
+    wait_for_agreement(&[&full, &other, &worker], 3);
+
+    start_server(&full, 5432, "::");
+    deploy(
+        &full,
+        "services:
+  job: {provider: PROVIDER, x-machines: [worker]}
+  api: {provider: PROVIDER, x-machines: [full], ports: ['8081:8000'], x-raptor: {ingress_workers: true}}
+  db: {provider: PROVIDER, x-machines: [full], ports: ['8082:8000'], networks: [back]}
+networks: {back: }",
+    );
+    let [granted, private, daemon] =
+        [8081, 8082, 5432].map(|port| format!("{}:{port}", full.address(&site.network)));
+    wait_for_access(&worker, &granted, true);
+    wait_for_access(&worker, "127.0.0.1:8081", true);
+    for endpoint in [&private, &daemon] {
+        wait_for_access(&other, endpoint, true);
+        assert!(!reaches(&worker, endpoint), "{endpoint}");
+    }
+
+    // Unlike `raptor0`, the network stays up without the agent.
+    full.sh("raptor agent stop");
+    assert!(reaches(&other, &daemon) && !reaches(&worker, &daemon));
 }
 
 #[test]
@@ -201,10 +255,19 @@ fn host_that_is_cut_off_stops_serving_after_a_recovery_and_an_eviction() {
         "services:
   db: {provider: PROVIDER, x-machines: [old], ports: ['8080:8000'], volumes: ['data:data']}
   web: {provider: PROVIDER, x-machines: [old], ports: ['8081:8000']}
-volumes: {data: }",
+  direct-db:
+    provider: {type: process, options: {command: 'perl server.pl 8090 0.0.0.0', files: [server.pl]}}
+    x-machines: [old]
+    volumes: ['more:more']
+  direct-web:
+    provider: {type: process, options: {command: 'perl server.pl 8091 0.0.0.0', files: [server.pl]}}
+    x-machines: [old]
+volumes: {data: , more: }",
     );
-    a.sh("raptor volume snapshot shop_data");
-    let [db, web] = [8080, 8081].map(|port| format!("{}:{port}", old.address(&site.network)));
+    a.sh("raptor volume snapshot shop_data; raptor volume snapshot shop_more");
+    // No gateway stands in front of the last two ports.
+    let [db, web, direct_db, direct_web] =
+        [8080, 8081, 8090, 8091].map(|port| format!("{}:{port}", old.address(&site.network)));
 
     // The mesh uses UDP, so SSH still works.
     old.sh("iptables -A INPUT -i eth0 -p udp -j DROP; iptables -A OUTPUT -o eth0 -p udp -j DROP");
@@ -214,7 +277,9 @@ volumes: {data: }",
             if members[2]["status"] == "failed" { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
-    assert!(reaches(&a, &db) && reaches(&a, &web), "a partition alone closes nothing");
+    for endpoint in [&db, &web, &direct_db, &direct_web] {
+        assert!(reaches(&a, endpoint), "a partition alone must not close {endpoint}");
+    }
 
     let raptor = |arguments: &[&str]| {
         site.sandbox.raptor(arguments).arg("--yes").limit(WORK_LIMIT).success()
@@ -222,20 +287,24 @@ volumes: {data: }",
     raptor(&["volume", "recover", "shop_data"])
         .stderr_contains("old no longer serves its old data");
     assert!(!reaches(&a, &db));
+    assert!(!reaches(&a, &direct_db));
 
     // A new agent does not bring the routes back.
     old.sh("raptor agent stop; raptor agent start");
     wait_for_access(&a, &web, true);
     assert!(!reaches(&a, &db));
+    assert!(!reaches(&a, &direct_db) && reaches(&a, &direct_web));
 
     old.sh("raptor agent stop");
     raptor(&["evict", "--force", "old"]).stderr_contains("old no longer serves its old data");
     assert!(!reaches(&a, &web));
+    assert!(!reaches(&a, &direct_web));
 
     b.kill();
     wait_until(WORK_LIMIT / 3, "the second failure", || {
         let members = members_seen_by(&a)?;
         if members[1]["status"] == "failed" { Ok(()) } else { Err(format!("{members:?}")) }
     });
-    raptor(&["evict", "--force", "b"]).stderr_contains("could not reach b");
+    raptor(&["evict", "--force", "b"])
+        .stderr_contains("could not stop b from serving its old data");
 }
