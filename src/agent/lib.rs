@@ -54,3 +54,5 @@ pub mod tasks;
 pub mod upgrade;
 mod usage;
 pub mod volumes;
+
+pub use blobs::images::never_pulled_images;

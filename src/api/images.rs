@@ -47,6 +47,9 @@ pub struct ImageReport {
     /// Whether the member keeps the image as files, instead of in its engine.
     #[serde(default)]
     pub is_archived: bool,
+    /// Whether the image has no digest of a registry, because it was built or loaded locally.
+    #[serde(default)]
+    pub is_unpublished: bool,
 }
 
 /// Resolves an image reference to a digest, so that all members run the same image.
@@ -74,6 +77,10 @@ pub struct PinnedImage {
     pub architectures: BTreeSet<String>,
     /// Why the digest does not come from the registry, or `None` if it does.
     pub problem: Option<String>,
+    /// Whether the registry does not give this image to the members, so that the cluster must keep
+    /// it.
+    #[serde(default)]
+    pub is_unpublished: bool,
 }
 
 /// Makes the receiving member download an image. The member responds once it has the image.

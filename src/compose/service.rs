@@ -638,7 +638,7 @@ fn read_lifecycle(
         let pairs = map.get("environment").map(|node| diagnostics.parse_plain_pairs(node));
         let environment = pairs.unwrap_or_default();
         let engine_options = engine_options::read_docker_run_flags(map, diagnostics);
-        commands.push(LifecycleCommand { command, image, environment, engine_options });
+        commands.push(LifecycleCommand { command, image, pull: None, environment, engine_options });
     }
     commands
 }

@@ -347,6 +347,9 @@ pub struct LifecycleCommand {
     /// The image to use instead of the service's image. Only `pre_start` supports this.
     #[serde(skip_serializing_if = "is_default")]
     pub image: Option<String>,
+    /// The pull policy of `image`, if it differs from that of the service's image.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pull: Option<PullPolicy>,
     /// The environment variables to set in addition to those of the service.
     #[serde(skip_serializing_if = "is_default")]
     pub environment: BTreeMap<String, String>,
@@ -382,11 +385,20 @@ impl ServiceSpec {
 
     /// Returns the service's image, followed by the images of its `pre_start` commands.
     pub fn images(&self) -> impl Iterator<Item = &str> {
+        self.images_with_policy().map(|(image, _)| image)
+    }
+
+    /// Returns the [images](Self::images) of the service, each with its pull policy.
+    pub fn images_with_policy(&self) -> impl Iterator<Item = (&str, PullPolicy)> {
         let own = match &self.runtime {
-            Runtime::Docker { image, .. } => Some(image.as_str()),
+            Runtime::Docker { image, pull } => Some((image.as_str(), *pull)),
             Runtime::Process => None,
         };
-        own.into_iter().chain(self.pre_start.iter().filter_map(|command| command.image.as_deref()))
+        let inherited = own.map(|(_, pull)| pull).unwrap_or_default();
+        let commands = self.pre_start.iter().filter_map(move |command| {
+            Some((command.image.as_deref()?, command.pull.unwrap_or(inherited)))
+        });
+        own.into_iter().chain(commands)
     }
 
     /// Returns whether the tasks write to a volume or a directory on their machine. Such tasks stay
@@ -901,6 +913,12 @@ impl AppSpec {
             })
             .chain(self.files_key.as_deref())
             .collect()
+    }
+
+    /// Returns the names of the secrets that have the logins of the app's routes.
+    pub fn login_secrets(&self) -> impl Iterator<Item = &str> {
+        let routes = self.services.values().flat_map(ServiceSpec::http_routes);
+        routes.filter_map(|route| Some(route.options.basic_auth.as_ref()?.secret.as_str()))
     }
 }
 

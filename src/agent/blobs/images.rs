@@ -31,7 +31,7 @@ use raptor_api::{
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::ArtefactDirectory;
 use raptor_model::image::ImageBlob;
-use raptor_model::service::{PullPolicy, Runtime};
+use raptor_model::service::PullPolicy;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, ServiceSpec, Status,
     Timestamp,
@@ -211,6 +211,7 @@ fn pin_without_registry(request: &PinImage) -> PinnedImage {
         image: known.unwrap_or(&request.image).clone(),
         architectures: BTreeSet::new(),
         problem: Some(problem.to_owned()),
+        is_unpublished: false,
     }
 }
 
@@ -388,6 +389,7 @@ impl Images {
                     image: reference.pinned(&digest),
                     architectures,
                     problem: None,
+                    is_unpublished: false,
                 });
             }
             Err(cause) => cause,
@@ -407,28 +409,31 @@ impl Images {
         // The digest of the last deploy only bridges an outage of the registry.
         let last = if is_unknown_to_registry(&cause) { None } else { request.last.as_ref() };
         let why = format_error_chain(&cause);
-        let known = match last.or(request.local.as_ref()) {
-            Some(known) => Some(known.clone()),
-            None => self.pinned_by_members(image).await,
-        };
+        let mut is_unpublished = is_unknown_to_registry(&cause);
+        let mut known = last.or(request.local.as_ref()).cloned();
+        if known.is_none()
+            && let Some(found) = self.find_on_members(image).await
+        {
+            is_unpublished |= found.is_unpublished;
+            known = Some(found.pinned);
+        }
         match known {
             Some(image) => {
-                Ok(PinnedImage { image, architectures: BTreeSet::new(), problem: Some(why) })
+                let architectures = BTreeSet::new();
+                Ok(PinnedImage { image, architectures, problem: Some(why), is_unpublished })
             }
             None if cause.has_no_engine() => Err(self.no_engine(&cause).await),
             None => Err(AgentError::NotFound(format!("cannot download the image {image}: {why}"))),
         }
     }
 
-    /// Returns the pinned reference of `image` from this member or another member that has the
-    /// image.
-    async fn pinned_by_members(&self, image: &str) -> Option<String> {
+    /// Returns the report of `image` from this member, or else from another member that has it.
+    async fn find_on_members(&self, image: &str) -> Option<ImageReport> {
         let images = [image.to_owned()];
         if let Some(found) = self.find(&images).await.into_iter().next() {
-            return Some(found.pinned);
+            return Some(found);
         }
-        let reports = self.reports(&images).await.into_iter().flat_map(|(_, reports)| reports);
-        reports.map(|report| report.pinned).next()
+        self.reports(&images).await.into_iter().flat_map(|(_, reports)| reports).next()
     }
 
     /// Downloads an image to this member before a task needs it.
@@ -697,6 +702,7 @@ fn report(image: &str, local: &Image) -> ImageReport {
         size_bytes: local.size,
         layers: local.layers(),
         is_archived: false,
+        is_unpublished: local.registry_digest(&ImageReference::parse(image)).is_none(),
     }
 }
 
@@ -714,25 +720,13 @@ fn specs(record: &AppRecord, with_old: bool) -> Vec<&AppSpec> {
     if with_old { record.all_specs().collect() } else { record.current_specs().collect() }
 }
 
-/// Returns the images that `service` uses, including those of its `pre_start` commands, with their
-/// pull policy.
-fn service_images(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {
-    let runtime = match &service.runtime {
-        Runtime::Docker { image, pull } => Some((image.as_str(), *pull)),
-        Runtime::Process => None,
-    };
-    let policy = runtime.map(|(_, pull)| pull).unwrap_or_default();
-    let before = service.pre_start.iter().filter_map(|command| command.image.as_deref());
-    runtime.into_iter().chain(before.map(move |image| (image, policy)))
-}
-
 /// Returns the names of the apps that use each image, keyed by image reference. `with_old` includes
 /// the revisions that are kept for a rollback.
 fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>> {
     let mut images: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (app, record) in apps {
         for spec in specs(record, with_old) {
-            for (image, _) in spec.services.values().flat_map(service_images) {
+            for image in spec.services.values().flat_map(ServiceSpec::images) {
                 images.entry(image.to_owned()).or_default().insert(app.clone());
             }
         }
@@ -754,20 +748,23 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
 }
 
 /// Returns the images in use that are never pulled from a registry.
-pub(crate) fn never_pulled_images(apps: &AppRecords) -> Vec<String> {
-    let images = app_images(apps, false).into_keys();
-    images.filter(|image| pull_policy_of(apps, image) == PullPolicy::Never).collect()
+pub fn never_pulled_images(apps: &AppRecords) -> BTreeSet<String> {
+    let images = image_policies(apps, false).filter(|(_, policy)| *policy == PullPolicy::Never);
+    images.map(|(image, _)| image.to_owned()).collect()
 }
 
 /// Returns the pull policy of the first service that uses `image`, or the default policy if no
-/// service uses it.
+/// service uses it. The current revisions come first.
 fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
-    let specs = apps.values().flat_map(|record| specs(record, true));
-    let mut services = specs.flat_map(|spec| spec.services.values());
-    let policy = |service: &ServiceSpec| {
-        service_images(service).find(|(known, _)| *known == image).map(|(_, policy)| policy)
-    };
-    services.find_map(policy).unwrap_or_default()
+    let mut uses = image_policies(apps, false).chain(image_policies(apps, true));
+    uses.find(|(used, _)| *used == image).map(|(_, policy)| policy).unwrap_or_default()
+}
+
+/// Returns each use of an image with its pull policy. `with_old` includes the revisions that are
+/// kept for a rollback.
+fn image_policies(apps: &AppRecords, with_old: bool) -> impl Iterator<Item = (&str, PullPolicy)> {
+    let specs = apps.values().flat_map(move |record| specs(record, with_old));
+    specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::images_with_policy)
 }
 
 /// How long an image is kept after the last app needed it.
@@ -1219,6 +1216,7 @@ impl Images {
 #[cfg(test)]
 mod tests {
     use raptor_model::AppIntent;
+    use raptor_model::service::Runtime;
 
     use super::*;
 
@@ -1264,6 +1262,16 @@ mod tests {
         );
         assert_eq!(pull_policy_of(&apps, "old"), PullPolicy::Never);
         assert_eq!(pull_policy_of(&apps, "other"), PullPolicy::Missing);
+
+        // An earlier revision has taken the same image for one of a registry.
+        let revisions = [("a", PullPolicy::Missing), ("b", PullPolicy::Never)];
+        let revisions = revisions.map(|(name, pull)| (name.into(), revision("own", pull).into()));
+        let intent =
+            AppIntent { desired: "b".into(), revisions: revisions.into(), ..AppIntent::default() };
+        let record = AppRecord { intent, ..AppRecord::default() };
+        let apps = AppRecords::from([("shop".to_owned(), record.into())]);
+        assert_eq!(never_pulled_images(&apps), ["own".to_owned()].into());
+        assert_eq!(pull_policy_of(&apps, "own"), PullPolicy::Never);
     }
 
     #[test]

@@ -54,31 +54,39 @@ struct PinnedImage {
     warning: Option<String>,
 }
 
-/// Returns every image reference of `service` with its pull policy. The images of `pre_start`
-/// commands have no policy.
-fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
+/// Returns every image reference of `service` with its pull policy. The image of a `pre_start`
+/// command gets the default policy, because it need not come from where the service's image does.
+fn references(service: &mut ServiceSpec) -> Vec<(&mut String, &mut PullPolicy)> {
     let mut references = Vec::new();
     if let Runtime::Docker { image, pull } = &mut service.runtime {
-        references.push((image, Some(pull)));
+        references.push((image, pull));
     }
     for command in &mut service.pre_start {
         if let Some(image) = &mut command.image {
-            references.push((image, None));
+            references.push((image, command.pull.get_or_insert_default()));
         }
     }
     references
 }
 
+/// Removes the pull policies that `pre_start` commands inherit anyway, so that they do not change
+/// the revision.
+fn drop_inherited_policies(service: &mut ServiceSpec) {
+    let Runtime::Docker { pull, .. } = service.runtime else { return };
+    for command in &mut service.pre_start {
+        command.pull.take_if(|own| *own == pull);
+    }
+}
+
 /// Returns the pinned references and pull policies of the `last` revision, keyed by the reference
 /// without its digest.
 fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
-    let mut last = last.cloned().unwrap_or_default();
+    let services = last.into_iter().flat_map(|last| last.services.values());
     let mut pins = BTreeMap::new();
-    for (image, policy) in last.services.values_mut().flat_map(references) {
+    for (image, policy) in services.flat_map(ServiceSpec::images_with_policy) {
         let parsed = ImageReference::parse(image);
         if parsed.digest.is_some() {
-            let policy = policy.map(|policy| *policy).unwrap_or_default();
-            pins.insert(parsed.without_digest(), (image.clone(), policy));
+            pins.insert(parsed.without_digest(), (image.to_owned(), policy));
         }
     }
     pins
@@ -98,8 +106,7 @@ pub(crate) async fn pin_images(
     let mut wanted = BTreeMap::new();
     for (image, policy) in app.services.values_mut().flat_map(references) {
         if !image.is_empty() && ImageReference::parse(image).digest.is_none() {
-            let policy = policy.map(|policy| *policy);
-            wanted.entry(image.clone()).or_insert_with(|| policy.unwrap_or_default());
+            wanted.entry(image.clone()).or_insert(*policy);
         }
     }
 
@@ -117,7 +124,6 @@ pub(crate) async fn pin_images(
                     warning: None,
                 })
             } else {
-                let last = last.map(|(reference, _)| reference.clone());
                 Some(pin(client, docker, &image, policy, last).await?)
             };
             Ok::<_, CommandError>((image, pinned))
@@ -129,10 +135,9 @@ pub(crate) async fn pin_images(
     for (image, policy) in app.services.values_mut().flat_map(references) {
         let Some(Some(pinned)) = pins.get(image) else { continue };
         image.clone_from(&pinned.reference);
-        if let Some(policy) = policy {
-            *policy = pinned.policy;
-        }
+        *policy = pinned.policy;
     }
+    app.services.values_mut().for_each(drop_inherited_policies);
     let known = pins.values().flatten().map(|pin| (pin.reference.as_str(), &pin.architectures));
     set_architectures(app, last, &known.collect());
 
@@ -172,13 +177,13 @@ fn set_architectures(
 }
 
 /// Resolves `image` to a digest, from this host's Docker or through the agent. `last` is the pinned
-/// reference of the previous revision, which is kept if the registry is unreachable.
+/// reference of the previous revision with its policy, which is kept if the registry is unreachable.
 async fn pin(
     client: &ApiClient,
     docker: &DockerImages,
     image: &str,
     policy: PullPolicy,
-    last: Option<String>,
+    last: Option<&(String, PullPolicy)>,
 ) -> Result<PinnedImage, CommandError> {
     // This host may have no Docker. The members can still resolve the image.
     let here = docker.inspect_with_cli(image).await.ok().flatten();
@@ -209,7 +214,12 @@ async fn pin(
         });
     }
 
-    let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
+    let request = PinImage {
+        image: image.to_owned(),
+        last: last.map(|(reference, _)| reference.clone()),
+        local,
+        is_forwarded: false,
+    };
     let pinned = match client.call(&request).await {
         Ok(pinned) => pinned,
         Err(ClientError::Rejected(AgentError::NotFound(message))) => {
@@ -236,12 +246,29 @@ async fn pin(
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = if is_local { here } else { None };
     Ok(PinnedImage {
+        policy: policy_of_resolved_image(&pinned, last),
         reference: pinned.image,
-        policy: PullPolicy::Missing,
         local,
         architectures: pinned.architectures,
         warning,
     })
+}
+
+/// Returns the pull policy of an image that a member has resolved. Only an image that is never
+/// pulled is kept by all full members and backed up, so it must stay such an image whichever host
+/// deploys it next.
+fn policy_of_resolved_image(
+    pinned: &raptor_api::PinnedImage,
+    last: Option<&(String, PullPolicy)>,
+) -> PullPolicy {
+    let was_unpublished = last.is_some_and(|(reference, policy)| {
+        *reference == pinned.image && *policy == PullPolicy::Never
+    });
+    if pinned.is_unpublished || (was_unpublished && pinned.problem.is_some()) {
+        PullPolicy::Never
+    } else {
+        PullPolicy::Missing
+    }
 }
 
 /// Copies an image from this host to the connected member, sending only the layers that the member
@@ -550,6 +577,8 @@ impl LocalImage {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::service::LifecycleCommand;
+
     use super::*;
 
     #[test]
@@ -569,6 +598,42 @@ mod tests {
         assert_eq!(again.revision(), first.revision());
         set_architectures(&mut other, Some(&first), &BTreeMap::new());
         assert_eq!(other.services["web"].placement.architectures, BTreeSet::new());
+    }
+
+    #[test]
+    fn image_that_no_registry_confirms_stays_with_the_cluster() {
+        let policy = |problem: Option<&str>, is_unpublished, last_policy| {
+            let pinned = raptor_api::PinnedImage {
+                image: "web@sha256:0a".to_owned(),
+                architectures: BTreeSet::new(),
+                problem: problem.map(str::to_owned),
+                is_unpublished,
+            };
+            policy_of_resolved_image(&pinned, Some(&(pinned.image.clone(), last_policy)))
+        };
+
+        assert_eq!(policy(Some("no route"), false, PullPolicy::Never), PullPolicy::Never);
+        assert_eq!(policy(Some("not found"), true, PullPolicy::Missing), PullPolicy::Never);
+        assert_eq!(policy(Some("no route"), false, PullPolicy::Missing), PullPolicy::Missing);
+        assert_eq!(policy(None, false, PullPolicy::Never), PullPolicy::Missing);
+    }
+
+    #[test]
+    fn pre_start_image_has_its_own_pull_policy() {
+        let command = LifecycleCommand { image: Some("tool".to_owned()), ..Default::default() };
+        let pinned = |pull| {
+            let runtime = Runtime::Docker { image: "web".to_owned(), pull };
+            let pre_start = vec![command.clone()];
+            let mut service = ServiceSpec { runtime, pre_start, ..ServiceSpec::default() };
+            references(&mut service);
+            drop_inherited_policies(&mut service);
+            service
+        };
+
+        let built = pinned(PullPolicy::Never);
+        let policies: Vec<_> = built.images_with_policy().collect();
+        assert_eq!(policies, [("web", PullPolicy::Never), ("tool", PullPolicy::Missing)]);
+        assert_eq!(pinned(PullPolicy::Missing).pre_start, [command.clone()]);
     }
 
     #[test]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raptor_api::request::{HasSecondCopy, ListImages};
 use raptor_api::{AgentError, ApiClient, ClientError};
-use raptor_model::AppSpec;
-use raptor_model::service::{PullPolicy, Runtime};
+use raptor_model::service::PullPolicy;
+use raptor_model::{AppSpec, ServiceSpec};
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;
 
@@ -31,8 +31,8 @@ pub(super) async fn wait_for_second_copies(session: &Session, client: &ApiClient
 }
 
 async fn are_images_copied(client: &ApiClient, app: &AppSpec) -> bool {
-    let mut runtimes = app.services.values().map(|service| &service.runtime);
-    if !runtimes.any(|runtime| matches!(runtime, Runtime::Docker { pull: PullPolicy::Never, .. })) {
+    let mut images = app.services.values().flat_map(ServiceSpec::images_with_policy);
+    if images.all(|(_, policy)| policy != PullPolicy::Never) {
         return true;
     }
 

@@ -151,8 +151,9 @@ fn has_ports(service: &ServiceSpec) -> bool {
 /// without its ports.
 fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     let mut job = service.clone();
-    if let (Runtime::Docker { image, .. }, Some(other)) = (&mut job.runtime, &command.image) {
+    if let (Runtime::Docker { image, pull }, Some(other)) = (&mut job.runtime, &command.image) {
         image.clone_from(other);
+        *pull = command.pull.unwrap_or(*pull);
     }
     if !command.command.is_empty() {
         job.command = Some(command.command.clone());

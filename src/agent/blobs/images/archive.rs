@@ -133,6 +133,7 @@ mod tests {
             size_bytes: 6,
             layers: blobs.keys().cloned().collect(),
             is_archived: false,
+            is_unpublished: true,
         };
         let content = ImageContent::new("web", blob("cfg"), report.layers.clone(), &blobs);
         ImageArchive::open(files.clone()).insert(&report, content.clone()).unwrap();

@@ -15,7 +15,7 @@ use raptor_sys::docker::DockerError;
 use tokio::time::Instant;
 
 use crate::blobs::images::{
-    Images, LOW_SPACE_BYTES, leaves_reserve, needed_images, no_holder, service_images, unavailable,
+    Images, LOW_SPACE_BYTES, leaves_reserve, needed_images, no_holder, unavailable,
 };
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
@@ -49,8 +49,9 @@ fn wanted_images(apps: &AppRecords) -> BTreeMap<String, Need> {
     let mut wanted: BTreeMap<String, Need> = BTreeMap::new();
     let mut add = |spec: &AppSpec, need: Need| {
         for service in spec.services.values() {
-            let local = service_images(service).filter(|(_, policy)| *policy == PullPolicy::Never);
-            // A revision does not say whether the image of a `pre_start` command was uploaded.
+            let local =
+                service.images_with_policy().filter(|(_, policy)| *policy == PullPolicy::Never);
+            // Revisions of earlier versions do not say whether a `pre_start` image was uploaded.
             let before = service.pre_start.iter().filter_map(|command| command.image.as_deref());
             let before = before.map(|image| (image, Need::Optional));
             for (image, need) in local.map(|(image, _)| (image, need)).chain(before) {
