@@ -8,6 +8,7 @@ pub mod fence_notice;
 pub(crate) mod firewall;
 pub(crate) mod gateway;
 pub(crate) mod hosts_file;
+pub(crate) mod logins;
 pub(crate) mod metadata_filter;
 pub(crate) mod ownership;
 pub(crate) mod protected_paths;

@@ -79,6 +79,9 @@ pub enum LoginsError {
     /// The secret has only blank lines and comments.
     #[error("it names no user")]
     NoUser,
+    /// The secret is not text.
+    #[error("it is not text; save it as UTF-8")]
+    NotText,
 }
 
 impl BasicAuth {
@@ -104,6 +107,16 @@ impl BasicAuth {
             }
         }
         if logins.is_empty() { Err(LoginsError::NoUser) } else { Ok(logins) }
+    }
+
+    /// Decodes the value of a secret like a text file, and returns its [logins](Self::parse_logins).
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the value is not text.
+    pub fn decode_logins(value: &[u8]) -> Result<Vec<String>, LoginsError> {
+        let text = crate::text_decoding::decode(value).map_err(|_| LoginsError::NotText)?;
+        Ok(Self::parse_logins(&text)?.into_iter().map(str::to_owned).collect())
     }
 
     /// Returns the salted SHA-256 of `login`, which is `USER:PASSWORD`, in hexadecimal.

@@ -12,7 +12,7 @@ use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, HashBalancing, HashReplica,
     Listener, MemberPort, Protocol, Route, SAME_PORT_AS_CLIENT, service_port_name,
 };
-use raptor_model::route_options::{BasicAuth, RouteOptions};
+use raptor_model::route_options::RouteOptions;
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
 use raptor_planner::services::DrainState;
@@ -22,7 +22,6 @@ use raptor_runtime::RuntimeKind;
 
 use crate::ingress::protected_paths::ProtectedPaths;
 use crate::net::dns::answer::DOMAIN;
-use crate::secrets::Vault;
 
 /// The ports on which services usually speak HTTP.
 const COMMON_HTTP_PORTS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
@@ -269,24 +268,6 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
         {
             old.options.inherit_restrictions(&route.options);
         }
-    }
-}
-
-/// Adds the digests of the allowed logins to each route with `basic_auth`.
-/// If the secret cannot be read, the route has no digests and rejects every client.
-pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) {
-    let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
-    let options = routes.flat_map(|route| {
-        let inherited = route.protected_paths.iter_mut().map(|path| &mut path.options);
-        inherited.chain([&mut route.options])
-    });
-    for auth in options.filter_map(|options| options.basic_auth.as_mut()) {
-        let Ok(text) = vault.decrypt(&auth.secret) else { continue };
-        // The version of a secret makes a good salt, because it is random and the same on all
-        // members.
-        auth.salt = vault.version(&auth.secret).unwrap_or_default();
-        let logins = BasicAuth::parse_logins(&text).unwrap_or_default();
-        auth.digests = logins.iter().map(|login| auth.hash_login(login.as_bytes())).collect();
     }
 }
 

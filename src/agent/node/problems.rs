@@ -13,7 +13,7 @@ use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::faults::{DUPLICATE_KEY_REMEDY, FAULTS_KEY, Fault, Faults, Subsystem};
-use crate::ingress::certificates;
+use crate::ingress::{certificates, logins};
 use crate::net::port_mapping::MappingError;
 use crate::node::Core;
 
@@ -238,6 +238,7 @@ impl Core {
         problems.extend(self.theft_problems());
         problems.extend(self.upgrade_view().problems());
         problems.extend(certificates::problems(&self.committed, &features.vault));
+        problems.extend(logins::problems(&self.committed.apps, &features.vault));
 
         let evicted = &self.document_members().evicted;
         problems

@@ -44,11 +44,11 @@ use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
+use crate::ingress::logins::add_basic_auth_digests;
 use crate::ingress::ownership;
 use crate::ingress::protected_paths::ProtectedPaths;
 use crate::ingress::publish::{
-    RouteBuilder, RoutedTask, add_basic_auth_digests, listeners, merge_listeners,
-    release_task_ports,
+    RouteBuilder, RoutedTask, listeners, merge_listeners, release_task_ports,
 };
 use crate::ingress::published_ports::{PublishedPorts, ports_of_workers};
 use crate::ingress::service_names::ServiceNames;

@@ -1,8 +1,10 @@
 //! Lists, reads, sets, rotates and removes secrets, at the user's request.
 
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::cluster_key::{self, CLUSTER_SSH_KEY_SECRET};
+use raptor_model::route_options::BasicAuth;
 use raptor_model::secret::{INTERNAL_SECRETS, POOL_SSH_KEY_SECRET, SecretAccessError};
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
@@ -373,6 +375,29 @@ impl Update {
     }
 }
 
+/// Returns whether a route takes its logins from the secret `name`.
+///
+/// # Errors
+///
+/// Fails if the route would reject every client with the new `value`.
+fn check_logins(document: &Value, name: &Name, value: &[u8]) -> Result<bool, CommandError> {
+    let apps = deployed_app_records(document);
+    let mut specs = apps.values().flat_map(|record| record.current_specs());
+    let Some(user) = specs.find(|spec| spec.login_secrets().any(|used| used == name.as_str()))
+    else {
+        return Ok(false);
+    };
+
+    BasicAuth::decode_logins(value).map(|_| true).map_err(|error| {
+        let app = &user.name;
+        CommandError::user(format!(
+            "{app} cannot use the new value of {name} for basic_auth: {error}"
+        ))
+        .with_detail("the secret keeps its value")
+        .with_hint("write a line USER:PASSWORD for each user")
+    })
+}
+
 /// Plans to ask the user for a new value, encrypt it, and replace the secret's old values with it.
 fn replace_value(
     session: &Session,
@@ -397,7 +422,9 @@ fn replace_value(
         let ask = || {
             let value = ask(&name)?;
             is_same = old.as_ref() == Some(&value);
+            let has_logins = check_logins(&document, &name, &value)?;
             match as_text(&value) {
+                _ if has_logins => {}
                 Some(text) if is_quoted(text) => {
                     session.note("the value is in quotes, which are stored as part of the secret");
                 }

@@ -267,6 +267,8 @@ reasons! {
         /// A port cannot be opened for another reason, for example because the member lacks its
         /// address.
         PortFailed,
+        /// The secret of a route's `basic_auth` has no valid logins.
+        LoginsUnusable,
         /// A port is closed to the internet, because no user has agreed to open it.
         PortAwaitsConsent,
         /// A member's firewall blocks a published port.

@@ -243,3 +243,34 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     }
     assert!(!raptor(&["secret", "ls"]).stdout.contains("shop-test"), "a certificate was ordered");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn unusable_logins_never_replace_valid_ones_and_are_a_problem() {
+    let shop = Shop::new(1);
+    let http = free_port();
+    write_certificate(&shop, &["shop.test"]);
+    let secret = |verb: &str| shop.sandbox.raptor(["secret", verb, "staff", "--yes"]);
+    let url = format!("http://127.0.0.1:{http}/");
+    let log_in =
+        |login| wait_for_curl(&shop, &["-H", "Host: shop.test", "-u", login, &url], "hello");
+    let route = format!(
+        "    x-ports: [{{route: 'shop.test:{http}:8000/http', basic_auth: staff}}]
+secrets: {{staff: {{external: true}}}}
+"
+    );
+    secret("set").stdin("ann:first\n").success();
+    shop.write_web("hello", 1, &route);
+    shop.deploy(&[]).success();
+
+    secret("rotate").stdin("second\n").run().status(1).stderr_contains("not USER:PASSWORD");
+    log_in("ann:first");
+
+    let utf16 = "\u{feff}ann:second\r\n".encode_utf16().flat_map(u16::to_le_bytes);
+    secret("rotate").stdin(utf16.collect::<Vec<u8>>()).success();
+    log_in("ann:second");
+
+    secret("rm").success();
+    let status = shop.sandbox.raptor(["status"]).run().status(1);
+    status.stdout_contains("the secret staff cannot be used for basic_auth");
+}
