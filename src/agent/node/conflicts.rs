@@ -42,7 +42,14 @@ impl Core {
                 // A later command may have brought the value back.
                 && self.parts.document.json(&update.path) != update.value
             {
-                self.report_lost_command(app, &update.write, &update.replaced_by);
+                // An earlier removal prevails only because a later deploy has followed it.
+                let mut winner = update.replaced_by.clone();
+                if winner.at < update.write.at
+                    && let Some(latest) = self.parts.document.latest_command(app)
+                {
+                    winner = latest;
+                }
+                self.report_lost_command(app, &update.write, &winner);
             }
         }
     }

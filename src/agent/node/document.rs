@@ -187,7 +187,9 @@ impl Core {
         let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
             if outcome.is_ok() {
                 for command in &hidden {
-                    core.report_lost_command(&command.app, &command.hidden_by, &command.command);
+                    for loser in [&command.hidden_by].into_iter().chain(&command.redeploy) {
+                        core.report_lost_command(&command.app, loser, &command.command);
+                    }
                 }
             }
             let _ = reply.send(outcome.map(|()| ahead));

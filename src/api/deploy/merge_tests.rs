@@ -3,14 +3,14 @@
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::volume_history::{DataOrigin, PendingDeletion};
-use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey};
+use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey, UnnamedVolume};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use serde_json::json;
 
 use super::*;
-use crate::app_fields::{IntentFields, ObservedFields};
+use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields};
 use crate::volume_history::DeletedVolume;
 
 const APP: &str = "shop";
@@ -404,6 +404,38 @@ fn volume_that_the_losing_removal_has_deleted_is_missing_and_not_new() {
     let merged = partition.record(1);
     assert_eq!(merged.ownership.volumes[VOLUME], owner);
     assert!(merged.ownership.data.predates_app_removal(VOLUME));
+}
+
+#[test]
+fn anonymous_volume_of_a_losing_redeploy_stays_in_use_and_the_redeploy_is_reported() {
+    let mount = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/cache".to_owned() };
+    let create = |partition: &mut Partition, side: usize, name: &str| {
+        let record = partition.record(side);
+        let history = HistoryChangeBuilder { app: APP, record: &record };
+        let owner = history.set_owner(name, key(1).node_id()).unwrap();
+        partition
+            .write(side, &[owner, OwnershipFields(APP).unnamed_volumes().entry(name).set(&mount)]);
+    };
+    let mut partition = Partition::after(&FIVE_REVISIONS);
+    create(&mut partition, 0, "old");
+    partition.receive(0, 1);
+
+    partition.run(1, Remove);
+    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
+    let deleted = DeletedVolume { name: "old", node: key(1).node_id(), had_files: true };
+    partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
+    partition.run(1, Command::Deploy(6));
+    let redeployed_at = at(partition.seconds);
+    create(&mut partition, 1, "new");
+
+    partition.run(0, Command::Deploy(5));
+    let hidden = partition.receive(1, 0);
+    partition.receive(0, 1);
+
+    let merged = partition.record(1).ownership;
+    assert_eq!(merged.unnamed_volumes, [("new".to_owned(), mount.clone())].into());
+    assert!(merged.volumes.contains_key("new") && !merged.volumes.contains_key("old"));
+    assert_eq!(hidden[0].redeploy.as_ref().map(|command| command.at), Some(redeployed_at));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{FieldChange, FieldPath, NodeId, SecretKey, SecretOwner, Timestamp};
 use serde::Deserialize as _;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::document::batch::{Batch, BatchId};
 use crate::document::merged_tree::TreeNode;
@@ -57,6 +57,8 @@ pub struct HiddenCommand {
     pub command: WriteOrigin,
     /// The earlier write, which is usually the removal of the app.
     pub hidden_by: WriteOrigin,
+    /// The last command on an app that was deployed again after `hidden_by`. It loses too.
+    pub redeploy: Option<WriteOrigin>,
     /// The changes that bring back the app, and what was removed together with it.
     changes: Vec<FieldChange>,
     /// The history of each volume that had an owner, by the volume's key.
@@ -98,6 +100,10 @@ fn app_path(app: &str) -> FieldPath {
     FieldPath::root().join(APPS_SECTION).join(app)
 }
 
+fn unnamed_volumes_path(app: &str) -> FieldPath {
+    app_path(app).join("unnamed_volumes")
+}
+
 fn volumes_path(app: &str) -> FieldPath {
     FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(app)
 }
@@ -129,14 +135,22 @@ impl Document {
             {
                 let changes = self.changes_to_undo(batch, &app);
                 let histories = self.owned_histories(&app);
-                hidden.push(HiddenCommand { app, command, hidden_by, changes, histories });
+                let redeploy = None;
+                hidden.push(HiddenCommand {
+                    app,
+                    command,
+                    hidden_by,
+                    redeploy,
+                    changes,
+                    histories,
+                });
             }
         }
         hidden
     }
 
     /// Returns the latest command on `app`, or `None` if the app is not deployed.
-    fn latest_command(&self, app: &str) -> Option<WriteOrigin> {
+    pub fn latest_command(&self, app: &str) -> Option<WriteOrigin> {
         let node = self.merged.find(&[APPS_SECTION, app, COMMAND_TIME_FIELD])?;
         let (batch, change) = self.merged.change(node.change?)?;
         let at = command_time(batch, Some(change.value?));
@@ -154,7 +168,9 @@ impl Document {
 
             // The other side may have removed the app several times.
             let Some(known) = by_app.get_mut(&candidate.app) else {
-                by_app.insert(candidate.app.clone(), candidate);
+                let redeploy = self.latest_command(&candidate.app);
+                let redeploy = redeploy.filter(|command| command.id != candidate.hidden_by.id);
+                by_app.insert(candidate.app.clone(), HiddenCommand { redeploy, ..candidate });
                 continue;
             };
             for change in candidate.changes {
@@ -218,20 +234,47 @@ impl Document {
         histories.into_iter().filter(|(_, history)| has_owner(history)).collect()
     }
 
+    /// Returns the anonymous volumes of `app` by name, each with the mount that it belongs to.
+    fn unnamed_volumes(&self, app: &str) -> Map<String, Value> {
+        match self.get(&unnamed_volumes_path(app)) {
+            Some(Value::Object(volumes)) => volumes,
+            _ => Map::new(),
+        }
+    }
+
     /// Returns the changes that give the volumes which `service rm --volumes` has deleted back to
     /// their owners. They are then missing, so that no task starts on an empty volume unasked.
-    fn changes_for_deleted_volumes(&self, hidden: &HiddenCommand) -> Vec<FieldChange> {
+    ///
+    /// A volume that a redeploy has created again stays in use instead. An anonymous volume then has
+    /// a new name, which is among the `redeployed` volumes.
+    fn changes_for_deleted_volumes(
+        &self,
+        hidden: &HiddenCommand,
+        redeployed: &Map<String, Value>,
+    ) -> Vec<FieldChange> {
         let path = volumes_path(&hidden.app);
         let owned = self.owned_histories(&hidden.app);
+        let unnamed = self.unnamed_volumes(&hidden.app);
 
         let mut changes = Vec::new();
+        let mut is_any_missing = false;
         for (key, history) in hidden.histories.iter().filter(|(key, _)| !owned.contains_key(*key)) {
-            let path = path.join("histories").join(key);
-            changes.push(FieldChange::Set { path, value: history.clone() });
+            let successor = redeployed
+                .iter()
+                .find(|(name, mount)| owned.contains_key(*name) && unnamed.get(key) == Some(mount));
+            if let Some((name, mount)) = successor {
+                let path = unnamed_volumes_path(&hidden.app);
+                changes.push(FieldChange::Unset { path: path.join(key) });
+                changes.push(FieldChange::Set { path: path.join(name), value: mount.clone() });
+            } else {
+                let path = path.join("histories").join(key);
+                changes.push(FieldChange::Set { path, value: history.clone() });
+                is_any_missing = true;
+            }
         }
 
         // The owner has forgotten the deleted volume, and expects it only if it predates a removal.
-        if !changes.is_empty() {
+        if is_any_missing {
             let value = json!(hidden.hidden_by.at);
             changes.push(FieldChange::Set { path: path.join("app_removed_at"), value });
         }
@@ -265,12 +308,13 @@ impl Document {
         batches: &mut Vec<Batch>,
     ) -> Result<(), DocumentError> {
         let note = &hidden.command.note;
+        let redeployed = self.unnamed_volumes(&hidden.app);
         for change in &hidden.changes {
             // The record keeps the time of its command, so that an even later command still wins.
             batches.extend(self.write_batch(key, now, note, std::slice::from_ref(change))?);
         }
 
-        let changes = self.changes_for_deleted_volumes(hidden);
+        let changes = self.changes_for_deleted_volumes(hidden, &redeployed);
         batches.extend(self.write_batch(key, now, note, &changes)?);
         Ok(())
     }
