@@ -4,7 +4,7 @@
 //! cannot list their files. The index needs no protection: it contains only names, and each archive
 //! protects itself. A lost or damaged index is rebuilt.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt;
 use raptor_model::{ClusterId, Name, Timestamp};
@@ -330,7 +330,14 @@ pub(super) fn choose_cluster_to_restore<'e>(
     archives: &'e [ArchiveEntry],
     cluster: Option<&Name>,
 ) -> Result<RestoreCandidates<'e>, Vec<&'e ArchiveEntry>> {
-    let found: Vec<&ArchiveEntry> = archives.iter().filter(|entry| entry.is_of(cluster)).collect();
+    let mut found: Vec<&ArchiveEntry> =
+        archives.iter().filter(|entry| entry.is_of(cluster)).collect();
+    // Only a drill has another name than the cluster that it was restored from, and it replaces nothing.
+    let names: BTreeMap<ClusterId, &Name> =
+        found.iter().map(|entry| (entry.cluster_id, &entry.cluster)).collect();
+    found.retain(|entry| {
+        entry.ancestors.keys().filter_map(|id| names.get(id)).all(|name| **name == entry.cluster)
+    });
     if found.is_empty() {
         return Ok(RestoreCandidates::default());
     }

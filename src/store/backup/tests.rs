@@ -242,6 +242,25 @@ fn head(created_ms: u64) -> ArchiveHeader {
     }
 }
 
+#[test]
+fn backup_of_a_drill_is_restored_only_if_the_user_names_its_cluster() {
+    let real = head(1);
+    let cluster: Name = "default-drill".parse().unwrap();
+    let drill = ArchiveHeader {
+        cluster_id: ClusterId::derive(2, &cluster),
+        cluster: cluster.clone(),
+        ancestors: [(real.cluster_id, real.created_at)].into(),
+        ..head(2)
+    };
+    let entry = |name: &str, head| catalog::ArchiveEntry::new(name.to_owned(), head);
+    let archives = [entry("drill", &drill), entry("real", &real)];
+    let chosen = |cluster| {
+        catalog::choose_cluster_to_restore(&archives, cluster).unwrap().archives[0].name.clone()
+    };
+
+    assert_eq!([chosen(None), chosen(Some(&cluster))], ["real", "drill"]);
+}
+
 /// Returns an archive that has a valid header and arbitrary content.
 fn archive(created_ms: u64) -> Vec<u8> {
     let head = serde_json::to_vec(&head(created_ms)).unwrap();
