@@ -55,6 +55,9 @@ pub struct TakeSnapshot {
     /// The full member that stores the snapshot instead of the standbys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<NodeId>,
+    /// The names of the kept volumes to snapshot instead of the volumes that services mount.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept: BTreeSet<String>,
 }
 
 impl TakeSnapshot {
@@ -68,6 +71,7 @@ impl TakeSnapshot {
             name: name.to_owned(),
             required: None,
             holder: None,
+            kept: BTreeSet::new(),
         }
     }
 }
@@ -107,6 +111,7 @@ pub struct PlanEvacuation {
     pub unchecked: BTreeSet<NodeId>,
     /// True if the members are removed right after this request. They are first sent
     /// [`RejectData`], so that no new data arrives and a plan without moves and losses stays valid.
+    /// The request also copies the snapshots that have reached them until then.
     #[serde(default)]
     pub is_final: bool,
     /// True if the snapshot history on an unreachable standby does not count as a loss. A rule

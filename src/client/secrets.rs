@@ -240,7 +240,7 @@ pub(crate) fn decryptor(
 
 /// Returns the secrets of `document` in a vault that has the member key and the recovery key from
 /// the home directory.
-fn open_vault(
+pub(crate) fn open_vault(
     session: &Session,
     document: &Value,
     cluster: ClusterId,

@@ -1,6 +1,7 @@
 //! Operations on volumes. This file has what they share, mainly the records of which machines have
 //! data.
 
+pub(crate) mod backed_up;
 pub mod history;
 pub mod lifecycle;
 pub mod list;

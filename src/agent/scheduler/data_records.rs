@@ -9,10 +9,10 @@ use raptor_api::MemberTask;
 use raptor_api::app_fields::{ObservedFields, OwnershipFields};
 use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::service::Replicas;
-use raptor_model::{FieldChange, NodeId, UnnamedVolume};
+use raptor_model::{AppRecord, FieldChange, NodeId, UnnamedVolume};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
-use raptor_planner::services::volumes::data_keys;
+use raptor_planner::services::volumes::{data_keys, is_used_globally};
 
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
@@ -36,6 +36,7 @@ pub(super) fn reported_data_changes(
 
     let mut changes = unnamed_volume_changes(app, known, &tasks);
     changes.extend(global_data_changes(app, known, &tasks));
+    changes.extend(formerly_global_changes(app, &known.record));
     changes.extend(server_changes(app, known, &tasks));
     changes
 }
@@ -114,6 +115,20 @@ fn unnamed_volume_changes(
         // machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
             changes.push(OwnershipFields(app).unnamed_volumes().entry(name).unset());
+        }
+    }
+    changes
+}
+
+/// Returns the changes that stop listing the owner of a volume among the members with global data,
+/// once no global service uses the volume. The owner could otherwise never be rid of that data.
+fn formerly_global_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
+    let mut changes = Vec::new();
+    for (key, nodes) in &record.ownership.global_volumes {
+        let Some(owner) = record.ownership.volumes.get(key) else { continue };
+        if nodes.contains(owner) && !is_used_globally(record, key) {
+            let others = nodes - &BTreeSet::from([*owner]);
+            changes.push(OwnershipFields(app).global_volumes().entry(key).set(&others));
         }
     }
     changes

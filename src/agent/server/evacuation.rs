@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
 use raptor_api::snapshots::{
-    GetDataRejection, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RejectData,
+    CopyHistory, GetDataRejection, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RejectData,
 };
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
@@ -110,13 +110,36 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
 }
 
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
+    let planned = survey_and_plan(&agent, &request).await?;
+    let lacks_only_snapshots =
+        planned.moves.is_empty() && planned.losses.is_empty() && planned.awaits_history_copy();
+    if !request.is_final || !lacks_only_snapshots {
+        return Ok(planned);
+    }
+
+    // Snapshots have arrived since the caller's own copy. The leaving members now reject further
+    // snapshots, so this copy is the last.
+    for copy in planned.history_copies {
+        agent.api().call_member(copy.source, &CopyHistory(copy)).await?;
+    }
+    survey_and_plan(&agent, &request).await
+}
+
+async fn survey_and_plan(
+    agent: &AgentContext,
+    request: &PlanEvacuation,
+) -> Result<EvacuationPlan, AgentError> {
     let seen = agent.cluster().observe_fleet().await?;
     if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
         return Err(worker_rejection(&me.name));
     }
 
-    let leaving = leaving_members(&request, &seen);
-    let mut departure = Departure { leaving, now: wall_clock(), ..Departure::default() };
+    let mut departure = Departure {
+        leaving: leaving_members(request, &seen),
+        now: wall_clock(),
+        is_final: request.is_final,
+        ..Departure::default()
+    };
     let mut objection = None;
     if request.is_final {
         let volumes = agent.volume_context();
@@ -149,22 +172,22 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         departure.leaving.contains_key(&repository.holder) || targets.contains(&repository.holder)
     });
 
-    prepare_history_check(&mut departure, &request, &seen, &targets);
+    prepare_history_check(&mut departure, request, &seen, &targets);
 
     if request.is_final {
-        let confirmed = confirm_rejections(&agent, &mut departure, &(&sources - &workers)).await;
+        let confirmed = confirm_rejections(agent, &mut departure, &(&sources - &workers)).await;
         objection = objection.or(confirmed.err());
     }
 
     // A listing measures every volume, so the other members are asked only if data could be lost.
-    departure.volumes = list_volumes(&agent, &sources).await;
+    departure.volumes = list_volumes(agent, &sources).await;
     departure.apps.clone_from(&agent.cluster().apps_with_removed());
     let mut others = &departure.owners_to_ask() - &sources;
     if departure.volumes.values().any(|listing| !listing.found.is_empty()) {
         // A member that stays may share the engine that keeps these volumes.
         others.extend(&targets);
     }
-    departure.volumes.extend(list_volumes(&agent, &others).await);
+    departure.volumes.extend(list_volumes(agent, &others).await);
 
     // A worker's listing may only add losses. It proves neither that a volume is gone nor that a
     // volume remains.
@@ -178,7 +201,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         }
     }
 
-    departure.worker_engines = list_engines(&agent, &(&workers & &request.destroyed)).await;
+    departure.worker_engines = list_engines(agent, &(&workers & &request.destroyed)).await;
 
     // The document is read last, because data may have arrived while the members were being asked.
     departure.apps.clone_from(&agent.cluster().apps_with_removed());

@@ -17,7 +17,8 @@ use raptor_model::snapshot::{
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{
-    VolumeGroup, copy_policy, current_epoch, destinations_for_workers, volume_group,
+    VolumeGroup, copy_policy, current_epoch, destinations_for_workers, kept_volume_groups,
+    volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker_name};
 use raptor_snapshots::{
@@ -409,25 +410,38 @@ pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId>
     record.ownership.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
+/// Returns those of the kept volumes `names` of `app` that this member owns.
+fn own_kept_volumes(
+    agent: &VolumeContext,
+    app: &str,
+    record: &AppRecord,
+    names: &BTreeSet<String>,
+) -> Option<VolumeGroup> {
+    let groups = kept_volume_groups(app, record, |volume| names.contains(&volume.name));
+    let mut group = groups.into_iter().find(|group| group.owner == agent.cluster.me())?;
+    for volume in &mut group.volumes {
+        volume.is_docker_volume = !agent.home.volumes_directory().join(&volume.name).exists();
+    }
+    Some(group)
+}
+
 /// Takes a snapshot that an operator or a deploy has requested, on each standby or on the requested
 /// member.
 pub(crate) async fn take_requested_snapshot(
     agent: &VolumeContext,
-    TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
+    TakeSnapshot { app, kind, name, required, holder, kept, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
     let _app_lock = agent.copies.work.lock(app).await;
-    let apps = agent.cluster.apps();
-    let found = apps
-        .get(app)
-        .and_then(|record| Some((record, volume_group(app, record, agent.cluster.me())?)));
-    let (record, group) = match found {
-        Some(found) if kind.is_of_live_data() => found,
-        _ => {
-            return Err(AgentError::Conflict(format!(
-                "this member has no replicated volume of {app}"
-            )));
-        }
+    let no_volume =
+        || AgentError::Conflict(format!("this member has no replicated volume of {app}"));
+    let apps = agent.cluster.apps_with_removed();
+    let record = apps.get(app).filter(|_| kind.is_of_live_data()).ok_or_else(no_volume)?;
+    let group = if kept.is_empty() {
+        volume_group(app, record, agent.cluster.me())
+    } else {
+        own_kept_volumes(agent, app, record, kept)
     };
+    let group = group.ok_or_else(no_volume)?;
 
     let kind = *kind;
     let pause_max = group.max_pause();

@@ -514,8 +514,8 @@ impl Repositories {
     ) -> Result<Option<u64>, AgentError> {
         let OpenSession { repository, opened_at, received_bytes, .. } =
             self.renew(agent, session)?;
-        let is_copy = matches!(outcome, SessionOutcome::Copied { .. });
-        let adds_snapshot = is_copy || matches!(outcome, SessionOutcome::Added { .. });
+        let adds_snapshot =
+            matches!(outcome, SessionOutcome::Added { .. } | SessionOutcome::Copied { .. });
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
             worker_access::sanitize_session_outcome(
@@ -525,7 +525,7 @@ impl Repositories {
                 age,
                 &mut outcome,
             )?;
-            if is_copy {
+            if adds_snapshot {
                 check_accepts_data(agent)?;
             }
             // An upload that adds no snapshot has used the link all the same.

@@ -360,9 +360,7 @@ async fn check_request(
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
             }
-            RestoreMode::Create if own.locate_files(driver(volume), name).await?.is_some() => {
-                "exists"
-            }
+            RestoreMode::Create if is_name_taken(own, volume).await? => "exists",
             RestoreMode::BecomeOwner | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
                 "has been recovered"
             }
@@ -371,6 +369,16 @@ async fn check_request(
         return Err(AgentError::Conflict(format!("the volume {name} {conflict} already")));
     }
     Ok(())
+}
+
+/// Returns whether this member has a volume of either driver with the name of `volume`.
+async fn is_name_taken(own: &OwnVolumes, volume: &VolumeRestore) -> Result<bool, AgentError> {
+    if own.locate_files(driver(volume), &volume.name).await?.is_some() {
+        return Ok(true);
+    }
+    // A directory needs no Docker engine, so a missing engine is no error.
+    let other = if volume.is_container { VolumeDriver::Directory } else { VolumeDriver::Docker };
+    Ok(matches!(own.locate_files(other, &volume.name).await, Ok(Some(_))))
 }
 
 /// Returns the names of the Docker volumes that need no restore, because their snapshot was taken

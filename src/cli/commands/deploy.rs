@@ -107,7 +107,7 @@ pub(super) async fn deploy_parsed_project<'a>(
     Ok(Outcome::change_with_lazy_plan(
         async move {
             let plan = planned.deployment.plan().await?;
-            let failure = rollout::predicted_failure(&plan);
+            let failure = rollout::predicted_failure(globals, &planned.deployment, &plan).await?;
             Ok(Outcome::plan(PlanWithRisks { plan, risks: planned.risks.clone() }, failure))
         },
         async move {

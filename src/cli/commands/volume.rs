@@ -167,6 +167,10 @@ pub enum VolumeCommand {
         /// Member to delete the volume from, if several members have a volume with this name
         #[arg(long)]
         node: Option<Name>,
+
+        /// Kind of volume to delete, if a member has both kinds with this name
+        #[arg(long, value_enum)]
+        driver: Option<DriverArgument>,
     },
     /// Take a snapshot now, and upload it to the backup targets
     ///
@@ -336,15 +340,16 @@ pub async fn run(
                 .await
                 .map(Outcome::from)
         }
-        VolumeCommand::Rm { name, node } if name.starts_with('/') => {
+        VolumeCommand::Rm { name, node, .. } if name.starts_with('/') => {
             // Normalise the path, because the recorded path has no trailing or doubled slashes.
             let path: PathBuf = Path::new(&name).components().collect();
             forget_leftover_path(globals, connection, path.display().to_string(), node)
                 .await
                 .map(Outcome::from)
         }
-        VolumeCommand::Rm { name, node } => {
-            remove(globals, connection, name, node).await.map(Outcome::from)
+        VolumeCommand::Rm { name, node, driver } => {
+            let driver = driver.map(VolumeDriver::from);
+            remove(globals, connection, name, driver, node).await.map(Outcome::from)
         }
         VolumeCommand::Backup { name, target } => {
             offsite::plan_volume_backup(globals, connection, name, target).await.map(Outcome::from)

@@ -290,6 +290,11 @@ impl AppSecrets {
         unused.map(|(name, _)| fields::secret(name.as_str()).unset()).collect()
     }
 
+    /// Returns the names of the secrets whose values this deploy provides.
+    pub fn provided_names(&self) -> BTreeSet<String> {
+        self.new.keys().map(Name::to_string).collect()
+    }
+
     /// Returns the names of all existing and new secrets, except those that raptor generated for
     /// `spec`.
     pub fn user_visible_names(&self, spec: &AppSpec) -> BTreeSet<String> {

@@ -17,19 +17,15 @@ use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
-use raptor_planner::services::changes;
-use raptor_planner::services::copies::{VolumeGroup, volume_groups};
 use raptor_planner::services::desired::min_ready_time;
-use raptor_planner::services::survey::{
-    SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling,
-};
+use raptor_planner::services::survey::shared_writes_after_scaling;
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name};
 use crate::apps::deploy::follow_attempt;
 use crate::apps::readiness::{Readiness, WatchedTasks};
+use crate::apps::reversion::Reversion;
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{
     CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app, wait_while_advancing,
@@ -73,6 +69,8 @@ pub struct ServiceWrite {
     /// The effects of the change that `--yes` does not confirm.
     pub risks: Vec<Risk>,
     event: AuditEvent,
+    /// What the user is told before the write.
+    remark: Option<String>,
     /// The timestamp of the job run that this change requests. `None` if the change does not run a
     /// job.
     trigger: Option<Timestamp>,
@@ -113,6 +111,7 @@ impl ServiceWrite {
                 &app.app,
                 &format!("{past_tense} {name}{suffix}"),
             ),
+            remark: None,
             trigger: None,
             dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
@@ -129,6 +128,9 @@ impl ServiceWrite {
     /// write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
         confirm_risks(session, &self.risks).await?;
+        if let Some(remark) = &self.remark {
+            session.note(remark);
+        }
         Ok(journal::write_document_audited(
             session,
             client,
@@ -458,23 +460,30 @@ pub async fn prepare_scale(
 
     let tasks = if count == 1 { "task" } else { "tasks" };
     let suffix = format!(" to {count} {tasks}");
+    // A stopped service gets that number when it is started.
+    let is_stopped = record.is_stopped(&service.service);
+    let expected = if is_stopped { 0 } else { count };
     let wording = ChangeWording { verb: "scale", past_tense: "scaled", suffix: &suffix };
     let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
     let write = ServiceWrite::new(target, wording, change, move |report| {
-        report.desired_replicas() == Some(count)
-            && (report.job.is_some() || (report.is_ready() && report.tasks.len() == count as usize))
+        let has_tasks = report.is_ready() && report.tasks.len() == expected as usize;
+        report.desired_replicas() == Some(expected) && (report.job.is_some() || has_tasks)
     });
-    let risks = shared_write_risks(shared.as_slice());
-    Ok(ServiceWrite { risks, watched: Some(WatchedTasks::New), ..write })
+
+    let risks = shared.iter().map(|writes| Risk::new(Consent::SharedWrites, writes.to_string()));
+    let name = qualified_service_name(target);
+    let remark = format!("{name} stays stopped until you run `raptor service start {name}`");
+    Ok(ServiceWrite {
+        risks: risks.collect(),
+        remark: is_stopped.then_some(remark),
+        watched: Some(WatchedTasks::New),
+        ..write
+    })
 }
 
 async fn deployed_record(client: &ApiClient, app: &str) -> Result<Arc<AppRecord>, CommandError> {
     let record = deploy::deployed_app_records(&client.app_sections().await?).remove(app);
     record.ok_or_else(|| CommandError::user(format!("{app} was removed")))
-}
-
-fn shared_write_risks(shared: &[SharedWrites]) -> Vec<Risk> {
-    shared.iter().map(|writes| Risk::new(Consent::SharedWrites, writes.to_string())).collect()
 }
 
 /// The result of a change to a service that has taken effect.
@@ -500,8 +509,7 @@ pub struct Rollback {
     pub request: WriteRequest,
     /// The effects of the rollback that `--yes` does not confirm.
     pub risks: Vec<Risk>,
-    /// The volumes to snapshot first. Empty if the rollback changes nothing that writes them.
-    endangered: Vec<VolumeGroup>,
+    reversion: Reversion,
 }
 
 /// The result of a successful rollback.
@@ -553,14 +561,10 @@ impl Rollback {
             })?,
         };
 
-        let mut risks = Vec::new();
-        let mut endangered = Vec::new();
+        let mut reversion = Reversion::default();
         if let Some(spec) = record.spec(&revision) {
             exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
-            risks = shared_write_risks(&shared_writes_after_rollback(record, spec));
-            if needs_snapshot(record, spec, &changes(deploy::running_spec(record), spec)) {
-                endangered = volume_groups(&app, record);
-            }
+            reversion = Reversion::plan(record, spec, &record.scale_of_last_good());
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);
@@ -577,7 +581,7 @@ impl Rollback {
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
         let request = WriteRequest { note, changes };
-        Ok(Self { app, revision, attempt, request, risks, endangered })
+        Ok(Self { app, revision, attempt, request, risks: reversion.risks.clone(), reversion })
     }
 
     fn event(&self, verb: &str) -> AuditEvent {
@@ -599,8 +603,7 @@ impl Rollback {
         interrupt: &Interrupt,
     ) -> Result<(), CommandError> {
         confirm_risks(session, &self.risks).await?;
-        let name = update_snapshot_name(&self.revision);
-        require_snapshot(session, client, &self.endangered, name, interrupt).await?;
+        self.reversion.save_data(session, client, interrupt).await?;
 
         Ok(journal::write_document_audited(
             session,

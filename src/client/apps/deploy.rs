@@ -26,6 +26,7 @@ use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
 use raptor_planner::workers::Grant;
+use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::read_bounded;
 use raptor_sys::text_file;
@@ -42,6 +43,7 @@ use crate::apps::images::{LocalImage, pin_images, push_image};
 use crate::apps::jobs::{RequestedJobs, unknown_outcome_warnings, wait_for_jobs};
 use crate::apps::project_directory::{FileChanges, MountedFiles};
 use crate::apps::second_copies::wait_for_second_copies;
+use crate::apps::secret_forecast::SecretForecast;
 use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_for_app, wait_while_advancing};
@@ -51,6 +53,7 @@ use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent, operator_name};
 use crate::machines::machine_shell::Targets;
 use crate::network::port_check::{self, PortCheck};
+use crate::secrets::open_vault;
 use crate::session::Session;
 
 /// A revision of an app that is prepared for deployment. Nothing has been written to the cluster
@@ -82,6 +85,8 @@ pub struct PreparedDeploy {
     networks: MemberNetworks,
     /// The names of the secrets that users know, without those that raptor generates.
     secrets: BTreeSet<String>,
+    /// The names of the secrets whose values this deploy provides.
+    provided_secrets: BTreeSet<String>,
     /// The plan's details for each service, as if every service were new. They are computed before
     /// the sensitive values are encrypted, so that the plan can show them.
     added: Vec<ServiceChange>,
@@ -283,6 +288,7 @@ impl PreparedDeploy {
             started,
             record,
             secrets: secrets.user_visible_names(&spec),
+            provided_secrets: secrets.provided_names(),
             spec,
             attempt,
             node,
@@ -435,6 +441,22 @@ impl PreparedDeploy {
         };
         let steps = self.connection.client.call(&plan).await?;
         Ok(DeployPlan { steps, ..self.plan_without_steps() })
+    }
+
+    /// Returns the reasons why the tasks that `plan` starts could not get their secrets.
+    pub(super) async fn secret_failures(
+        &self,
+        session: &Session,
+        plan: &DeployPlan,
+    ) -> Result<BTreeSet<String>, CommandError> {
+        let Connection { client, status, .. } = &self.connection;
+        let document = client.sections(&[SECRETS_SECTION]).await?;
+        let forecast = SecretForecast {
+            vault: &*open_vault(session, &document, status.cluster_id)?,
+            own: &self.provided_secrets,
+            members: &client.members().await?,
+        };
+        Ok(forecast.failures(&self.spec, &plan.steps))
     }
 
     /// Records a repeated deploy of the running revision, and which members have the app's data

@@ -1,14 +1,18 @@
 //! Takes the last snapshot of an app that is being removed.
 //!
-//! A removed app gets no snapshots, so its copies would otherwise lack its last writes for good.
+//! A removed app gets no scheduled snapshots, so its copies would otherwise lack its last writes for good.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use raptor_api::app_fields::IntentFields;
-use raptor_api::deploy::deployed_app_records;
+use raptor_api::deploy::all_app_records;
+use raptor_api::snapshots::ListSnapshots;
 use raptor_api::{ApiClient, AppStatus, TaskReport, TaskStateSummary, WriteRequest};
-use raptor_model::{FieldChange, Status};
-use raptor_planner::services::copies::{VolumeGroup, volume_groups};
+use raptor_model::{AppRecord, FieldChange, Status};
+use raptor_planner::services::copies::{
+    VolumeGroup, kept_volume_groups, latest_copy, volume_groups,
+};
 
 use crate::apps::copies::{accept_missing_snapshots, require_snapshot};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_for_app};
@@ -63,13 +67,9 @@ pub(super) async fn try_snapshot(
     app: &str,
     interrupt: &Interrupt,
 ) -> Result<(), CommandError> {
-    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
-        return Ok(());
-    };
-
     let mut session = session.clone();
     session.consents.insert(Consent::NoSnapshot);
-    let groups = reachable_groups(&session, client, volume_groups(app, &record)).await?;
+    let (_, groups) = groups_to_save(&session, client, app).await?;
     require_snapshot(&session, client, &groups, BEFORE_REMOVAL.to_owned(), interrupt).await?;
     Ok(())
 }
@@ -87,16 +87,12 @@ pub(super) async fn stop_writers_and_snapshot(
     interrupt: &Interrupt,
 ) -> Result<StoppedWriters, CommandError> {
     let mut stopped = StoppedWriters::none(app);
-    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
-        return Ok(stopped);
-    };
-
-    let groups = reachable_groups(session, client, volume_groups(app, &record)).await?;
-    let volumes = groups.iter().flat_map(|group| &group.volumes);
-    let writers: BTreeSet<String> = volumes.flat_map(|volume| volume.services.clone()).collect();
-    if writers.is_empty() {
+    let (record, groups) = groups_to_save(session, client, app).await?;
+    if groups.is_empty() {
         return Ok(stopped);
     }
+    let volumes = groups.iter().flat_map(|group| &group.volumes);
+    let writers: BTreeSet<String> = volumes.flat_map(|volume| volume.services.clone()).collect();
 
     stopped.services = writers.iter().filter(|name| !record.is_stopped(name)).cloned().collect();
     if !stopped.services.is_empty() {
@@ -114,6 +110,29 @@ pub(super) async fn stop_writers_and_snapshot(
         Ok(_) => Ok(stopped),
         Err(error) => Err(stopped.restart(client, error).await),
     }
+}
+
+/// Returns the record of `app`, and its replicated volumes on reachable members.
+///
+/// A removal that is repeated to finish a deletion saves the volumes again, because their tasks may
+/// have kept running on the other side of a network partition.
+async fn groups_to_save(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+) -> Result<(Arc<AppRecord>, Vec<VolumeGroup>), CommandError> {
+    let record = all_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let mut groups = volume_groups(app, &record);
+
+    if record.is_removed() {
+        let repositories = client.call(&ListSnapshots).await?.repositories;
+        let pending = &record.ownership.data.pending_deletions;
+        groups = kept_volume_groups(app, &record, |volume| {
+            pending.iter().any(|deletion| deletion.name == volume.name)
+                && latest_copy(&record, volume, &repositories).is_some()
+        });
+    }
+    Ok((record, reachable_groups(session, client, groups).await?))
 }
 
 /// Returns the `groups` whose owners are reachable. Asks before it leaves out any other group, so

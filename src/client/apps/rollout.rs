@@ -158,14 +158,31 @@ async fn find_risks(
     Ok(risks)
 }
 
-/// Returns the error of a dry run whose `plan` ends in a failure.
-pub fn predicted_failure(plan: &DeployPlan) -> Option<CommandError> {
-    let failure = plan.steps.iter().find_map(|step| match step {
-        Step::Fail { failure, .. } => Some(failure),
-        _ => None,
-    })?;
-    let error = CommandError::user(format!("the deploy of {} would fail: {failure}", plan.app));
-    Some(error.with_hint("run `raptor members` to list the members"))
+/// Returns the failure that a dry run predicts for `deployment`, which has this `plan`.
+///
+/// # Errors
+///
+/// Fails if the cluster does not respond.
+pub async fn predicted_failure(
+    session: &Session,
+    deployment: &PreparedDeploy,
+    plan: &DeployPlan,
+) -> Result<Option<CommandError>, CommandError> {
+    let failed = |cause: String, hint: &str| {
+        let message = format!("the deploy of {} would fail: {cause}", plan.app);
+        Some(CommandError::user(message).with_hint(hint))
+    };
+    for step in &plan.steps {
+        if let Step::Fail { failure, .. } = step {
+            return Ok(failed(failure.to_string(), "run `raptor members` to list the members"));
+        }
+    }
+
+    let causes = Vec::from_iter(deployment.secret_failures(session, plan).await?);
+    if causes.is_empty() {
+        return Ok(None);
+    }
+    Ok(failed(causes.join("; "), "run `raptor secret ls`, and store each with `raptor secret set`"))
 }
 
 /// Asks for the user's consent, takes a snapshot, and deploys. Unless `detach` is set, it waits for the result.

@@ -143,7 +143,7 @@ pub async fn plan_backup(
             record_volumes(session, &connection.client, &report.volumes).await;
         }
         report.unreplicated = unreplicated_data(&document);
-        report.unreplicated.extend(unused_volumes(&connection.client).await?);
+        report.unreplicated.extend(unused_volumes(&connection.client, &report.volumes).await);
         Ok(report)
     }))
 }
@@ -191,9 +191,8 @@ async fn record_volumes(session: &Session, client: &ApiClient, backups: &[Volume
     if let Some(backup) = complete
         && !backup.result.volumes.is_empty()
     {
-        let record = json!({ "volumes": backup.result.volumes });
-        write_record(session, client, vec![fields::last_backup(MANUAL_BACKUP_KEY).set(&record)])
-            .await;
+        let change = record_change("volumes", json!(backup.result.volumes));
+        write_record(session, client, vec![change]).await;
     }
 }
 
@@ -221,13 +220,17 @@ impl Serialize for BackupReport {
 /// Records the time of this backup for `raptor doctor`, and makes the members retry their failed
 /// backups at once. The backup is valid even if this fails.
 async fn record_backup(session: &Session, client: &ApiClient, document: &Value) {
-    let mut changes =
-        vec![fields::last_backup(MANUAL_BACKUP_KEY).set(&json!({ "at": wall_clock() }))];
+    let mut changes = vec![record_change("at", json!(wall_clock()))];
 
     // A target that works from this host may still fail on the members, so only their own attempt
     // ends the problem.
     changes.extend(backups::backup_retry_changes(document));
     write_record(session, client, changes).await;
+}
+
+/// Returns the change that sets one key of the record of manual backups, and keeps its other keys.
+fn record_change(key: &str, value: Value) -> FieldChange {
+    FieldChange::Set { path: fields::last_backup(MANUAL_BACKUP_KEY).path().join(key), value }
 }
 
 async fn write_record(session: &Session, client: &ApiClient, changes: Vec<FieldChange>) {

@@ -1,32 +1,80 @@
-//! Gives a running cluster the data that the apps of a backup need, and that it no longer has.
-//! Volumes that it still has keep their current data.
+//! Looks after the apps' data while a backup is restored into a running cluster. Volumes that the
+//! cluster still has keep their current data, and the others come from the backup.
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{all_app_records, deployed_app_records};
+use raptor_agent::never_pulled_images;
+use raptor_api::deploy::{all_app_records, deployed_app_records, running_spec};
+use raptor_api::request::ListImages;
+use raptor_api::{ApiClient, AppImage};
 use raptor_model::AppRecord;
+use raptor_planner::services::volumes::app_data_locations;
 use raptor_store::backup::BackupLocation;
 use serde_json::Value;
 
+use crate::apps::removal::plan_removal;
+use crate::apps::reversion::Reversion;
 use crate::confirm::{Consent, Risk, confirm_risks};
-use crate::connect::agent::{self, Connection};
+use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::recovery::app_data::has_volumes;
 use crate::session::Session;
-use crate::volumes::history::LATEST;
+use crate::volumes::backed_up::{all_kept_volumes, restore_latest};
 use crate::volumes::offsite::{
     VolumeRecoveryReport, has_data_to_back_up, lost_volumes, recover_all, replicated_volume_groups,
 };
 use crate::volumes::relay::{Relay, RelayAccess};
-use crate::volumes::restore_options::RestoreOptions;
+
+/// Returns what the return to the revisions in `saved` means for each app that `running` has too.
+pub(super) fn reversions(saved: &Value, running: &Value) -> Vec<Reversion> {
+    let running = deployed_app_records(running);
+    let mut reversions = Vec::new();
+    for (app, restored) in deployed_app_records(saved) {
+        let Some(record) = running.get(&app) else { continue };
+        // The backup may have been made during a deploy, which then continues.
+        let mut specs = Vec::from_iter(running_spec(&restored));
+        if !restored.observed.failed.contains_key(&restored.intent.desired) {
+            specs.extend(restored.spec(restored.intent.desired.revision()));
+        }
+        specs.dedup();
+        for spec in specs {
+            reversions.push(Reversion::plan(record, spec, &restored.intent.scale));
+        }
+    }
+    reversions
+}
+
+/// Snapshots the data of the apps that `saved` changes, and removes the apps that it lacks in the
+/// same way as `raptor service rm`, which keeps their volumes.
+async fn save_current_data(
+    session: &Session,
+    client: &ApiClient,
+    saved: &Value,
+    interrupt: &Interrupt,
+) -> Result<(), CommandError> {
+    let running = client.app_sections().await?;
+    for reversion in reversions(saved, &running) {
+        reversion.save_data(session, client, interrupt).await?;
+    }
+
+    let restored = deployed_app_records(saved);
+    for (app, record) in deployed_app_records(&running) {
+        if !restored.contains_key(&app) && !app_data_locations(&app, &record).is_empty() {
+            let removal = plan_removal(session, client.clone(), app, false, interrupt.clone());
+            removal.await?.perform.await?;
+        }
+    }
+    Ok(())
+}
 
 /// Runs `write`, which replaces the cluster's apps with those of the `saved` document, and restores
 /// their missing data from `location`.
 ///
 /// # Errors
 ///
-/// Fails before `write` if a deleted volume cannot be restored, unless the user accepts that.
+/// Fails before `write` if a deleted volume cannot be restored, or if the current data cannot be
+/// saved, unless the user accepts that.
 pub(super) async fn write_with_data(
     session: &Session,
     connection: &Connection,
@@ -35,15 +83,20 @@ pub(super) async fn write_with_data(
     write: impl Future<Output = Result<(), CommandError>>,
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
+    let client = &connection.client;
+    let write = async {
+        Box::pin(save_current_data(session, client, saved, interrupt)).await?;
+        write.await
+    };
     if !has_data_to_back_up(saved) {
         write.await?;
         return Ok(VolumeRecoveryReport::default());
     }
 
-    let client = &connection.client;
     let running = client.app_sections().await?;
     // The members may have newer copies of these than the backup, so their recovery is left to the user.
-    let already_lost = lost_volumes(client).await?;
+    let mut already_lost = lost_volumes(client).await?;
+    already_lost.extend(all_kept_volumes(&running).into_iter().map(|volume| volume.name));
 
     let relay = Relay::open(connection, location, RelayAccess::ReadOnly).await?;
     let target = relay.name();
@@ -53,10 +106,14 @@ pub(super) async fn write_with_data(
         // An app would start on an empty volume as soon as it is written.
         let mut risks = Vec::new();
         for volume in deleted_volumes(saved, &running) {
-            if !has_data || !restore_volume(session, &volume, &target, interrupt).await {
-                let action = format!("start without the data in {volume}, which was deleted");
-                risks.push(Risk::new(Consent::MissingData, action));
+            if has_data {
+                match restore_latest(session, &volume, &target, None, interrupt).await? {
+                    Some(failure) => session.alert(&format!("warning: {failure}")),
+                    None => continue,
+                }
             }
+            let action = format!("start without the data in {volume}, which was deleted");
+            risks.push(Risk::new(Consent::MissingData, action));
         }
         confirm_risks(session, &risks).await?;
         write.await?;
@@ -67,47 +124,12 @@ pub(super) async fn write_with_data(
         }
         let describe =
             |app| format!("the backup lacks the project files of {app}; deploy it again");
-        let errors = apps_with_deleted_files(saved, &running).into_iter().map(describe).collect();
+        let mut errors: Vec<String> =
+            apps_with_deleted_files(saved, &running).into_iter().map(describe).collect();
+        errors.extend(missing_images(client).await?);
         Ok(VolumeRecoveryReport { errors, ..VolumeRecoveryReport::default() })
     };
     Box::pin(relay.serve_during(work)).await
-}
-
-/// Restores the latest snapshot of `volume` at `target`. Tells the user the outcome, and returns
-/// whether it has succeeded.
-async fn restore_volume(
-    session: &Session,
-    volume: &str,
-    target: &str,
-    interrupt: &Interrupt,
-) -> bool {
-    let options = RestoreOptions {
-        volume: volume.to_owned(),
-        at: LATEST.to_owned(),
-        new_name: None,
-        driver: None,
-        all: false,
-        node: None,
-        from: Some(target.to_owned()),
-    };
-    // The user has agreed to the whole restore.
-    let session = Session { yes: true, ..session.clone() };
-    let restored = async {
-        let connection = agent::open(&session).await?;
-        options.plan(&session, connection, interrupt.clone()).await?.perform.await
-    };
-
-    match Box::pin(restored).await {
-        Ok(restored) => {
-            let time = restored.at.format_date_time();
-            session.note(&format!("{volume} gets the data of {time} UTC on {}", restored.node));
-            true
-        }
-        Err(error) => {
-            session.alert(&format!("warning: {volume} is not restored: {}", error.on_one_line()));
-            false
-        }
-    }
 }
 
 /// Returns the volumes that the apps of `saved` have, and that were deleted from `running` since.
@@ -123,6 +145,24 @@ fn deleted_volumes(saved: &Value, running: &Value) -> BTreeSet<String> {
         }
     }
     deleted
+}
+
+/// Describes the images of the deployed apps that are in no registry, and that no member has.
+async fn missing_images(client: &ApiClient) -> Result<Vec<String>, CommandError> {
+    let own_images = never_pulled_images(&deployed_app_records(&client.app_sections().await?));
+    if own_images.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut messages = Vec::new();
+    for AppImage { image, apps, nodes, .. } in client.call(&ListImages).await? {
+        if nodes.is_empty() && own_images.contains(&image) {
+            let name = image.split('@').next().unwrap_or_default();
+            let apps = apps.join(", ");
+            messages.push(format!("the backup lacks the image {name}; deploy {apps} again"));
+        }
+    }
+    Ok(messages)
 }
 
 /// Returns the apps of `saved` whose project files the members of `running` no longer keep.

@@ -43,7 +43,7 @@ use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::with_quarantined_pool;
 use crate::recovery::app_data::recover_apps;
 use crate::recovery::backup::{read_credentials, target_access_settings};
-use crate::recovery::overwrite_data::write_with_data;
+use crate::recovery::overwrite_data::{reversions, write_with_data};
 use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
 use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
@@ -184,7 +184,7 @@ pub async fn plan_restore(
             .iter()
             .flat_map(|overwrite| overwrite.differences.clone())
             .collect(),
-        risks: destination.overwrite.iter().map(|overwrite| overwrite.risk.clone()).collect(),
+        risks: destination.overwrite.iter().flat_map(Overwrite::risks).collect(),
         summary: summary(&backup),
     };
     Ok(PlannedChange::new(plan, async move {
@@ -701,9 +701,15 @@ struct Overwrite {
     state: String,
     differences: Vec<String>,
     risk: Risk,
+    /// The effects on the apps' data that need their own consent.
+    data_risks: Vec<Risk>,
 }
 
 impl Overwrite {
+    fn risks(&self) -> Vec<Risk> {
+        [std::slice::from_ref(&self.risk), &self.data_risks].concat()
+    }
+
     /// Compares the cluster of `connection` with `archive`. Fails if the two are unrelated.
     async fn plan(connection: &Connection, archive: &Archive) -> Result<Self, CommandError> {
         let Archive { head, content } = archive;
@@ -733,12 +739,14 @@ impl Overwrite {
             content.document_updates,
         );
         let restored = overwrite::restorable_part(&content.document, &document);
+        let reversions = reversions(&content.document, &document);
         let action =
             format!("replace the apps and settings of the running cluster {}", status.cluster);
         Ok(Self {
             state,
             differences: overwrite::describe_differences(&restored, &document),
             risk: Risk::new(Consent::Overwrite, action),
+            data_risks: reversions.into_iter().flat_map(|reversion| reversion.risks).collect(),
         })
     }
 
@@ -758,7 +766,7 @@ impl Overwrite {
         for line in &self.differences {
             session.alert(&format!("  {line}"));
         }
-        confirm_risks(session, risks).await
+        confirm_risks(session, &self.risks()).await
     }
 }
 

@@ -50,8 +50,8 @@ pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Plans to delete the volume `name` with its data, on `node` if several members have one. If the
-/// volume no longer exists, plans to remove its records instead.
+/// Plans to delete the volume `name` with its data, on `node` and with `driver` if several volumes
+/// have that name. If the volume no longer exists, plans to remove its records instead.
 ///
 /// # Errors
 ///
@@ -60,10 +60,11 @@ pub async fn remove(
     session: &Session,
     connection: Connection,
     name: String,
+    driver: Option<VolumeDriver>,
     node: Option<Name>,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
     let client = &connection.client;
-    let volumes = client.call(&ListVolumes).await?;
+    let mut volumes = client.call(&ListVolumes).await?;
     let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
     let is_selected = |owner: Option<&Name>| node.is_none() || owner == node.as_ref();
 
@@ -95,6 +96,7 @@ pub async fn remove(
         }
     }
 
+    volumes.retain(|volume| driver.is_none_or(|driver| driver == volume.driver));
     let volume = find(&volumes, &name, node.as_ref())?.clone();
     let apps = all_app_records(&client.app_sections().await?);
     let members = client.members().await?;

@@ -121,6 +121,10 @@ pub(crate) fn find<'v>(
             ))
         }
         (Some(volume), None) => Ok(volume),
+        (Some(first), Some(second)) if first.node == second.node => Err(CommandError::usage(
+            format!("a Docker volume and a directory are both called {name}"),
+        )
+        .with_hint("choose one with --driver docker or --driver directory")),
         (Some(_), Some(_)) => {
             Err(CommandError::usage(format!("several members have a volume {name}"))
                 .with_hint("choose the member with --node NAME"))

@@ -12,7 +12,7 @@ use raptor_api::snapshots::{
 };
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{Name, NodeId};
+use raptor_model::{Member, Name, NodeId};
 use raptor_planner::services::copies::{VolumeGroup, copy_exclusions_by_name, volume_groups};
 use raptor_store::backup::BackupLocation;
 use raptor_store::document::CONFIG_SECTION;
@@ -29,6 +29,9 @@ use crate::interrupt::Interrupt;
 use crate::journal;
 use crate::machines::throwaway;
 use crate::session::Session;
+use crate::volumes::backed_up::{
+    all_kept_volumes, lost_kept_volumes, restore_latest, snapshot_kept_volumes,
+};
 use crate::volumes::relay::{Relay, RelayAccess};
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
@@ -173,6 +176,7 @@ pub(crate) async fn back_up(
 /// target stores.
 pub(crate) fn has_data_to_back_up(document: &Value) -> bool {
     !replicated_volume_groups(document).is_empty()
+        || !all_kept_volumes(document).is_empty()
         || have_own_files(&deployed_app_records(document))
 }
 
@@ -189,15 +193,24 @@ pub(crate) fn unreplicated_data(document: &Value) -> Vec<String> {
     descriptions.into_iter().collect()
 }
 
-/// Describes the volumes that no backup includes because no deployed app uses them.
-pub(crate) async fn unused_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
+/// Describes the volumes that no deployed app uses, and that none of the `backups` has.
+pub(crate) async fn unused_volumes(client: &ApiClient, backups: &[VolumeBackup]) -> Vec<String> {
+    let volumes = match client.call(&ListVolumes).await {
+        Ok(volumes) => volumes,
+        // The backup is written already, and stays valid.
+        Err(error) => return vec![format!("any unused volumes (cannot list them: {error})")],
+    };
+
     let mut names = BTreeSet::new();
-    for volume in client.call(&ListVolumes).await? {
-        if volume.apps.is_empty() && !volume.is_empty && !volume.is_missing {
+    for volume in volumes {
+        let is_included =
+            backups.iter().any(|backup| backup.result.volumes.contains_key(&volume.name));
+        let has_data = !volume.name.is_empty() && !volume.is_empty && !volume.is_missing;
+        if volume.apps.is_empty() && has_data && !is_included {
             names.insert(format!("{} (no app uses it)", volume.name));
         }
     }
-    Ok(names.into_iter().collect())
+    names.into_iter().collect()
 }
 
 /// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that
@@ -266,12 +279,13 @@ pub(crate) async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, Comm
 }
 
 /// Recovers from the backup target `from` the project directories, local images and volumes that no
-/// member has, except the `skipped` volumes. The volumes go to the member `target`, if one is given.
+/// member has, including kept volumes, except the `skipped` volumes. The volumes go to the member
+/// `target`, if one is given.
 pub(crate) async fn recover_all(
     session: &Session,
     client: &ApiClient,
     from: String,
-    target: Option<NodeId>,
+    target: Option<&Member>,
     skipped: &[String],
     interrupt: &Interrupt,
 ) -> Result<VolumeRecoveryReport, CommandError> {
@@ -287,6 +301,7 @@ pub(crate) async fn recover_all(
         let what = format!("{volume} to be unpacked");
         let from = Some(from.clone());
         let operator = Some(journal::operator_name());
+        let target = target.map(|member| member.id);
         let request =
             RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
         match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
@@ -302,6 +317,21 @@ pub(crate) async fn recover_all(
             Err(error) => all.errors.push(format!("{volume} is not recovered: {error}")),
         }
     }
+
+    let mut restored = BTreeSet::new();
+    for volume in lost_kept_volumes(client, &from).await? {
+        if skipped.contains(&volume) {
+            continue;
+        }
+        let node = target.map(|member| member.name.clone());
+        match restore_latest(session, &volume, &from, node, interrupt).await? {
+            Some(failure) => all.errors.push(failure),
+            None => {
+                restored.insert(volume);
+            }
+        }
+    }
+    session.warn_all(&snapshot_kept_volumes(client, &restored).await?);
     Ok(all)
 }
 
@@ -319,15 +349,15 @@ pub async fn plan_recover_all(
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeRecoveryReport>, CommandError> {
     let members = connection.client.members().await?;
-    let lost = lost_volumes(&connection.client).await?;
-    let target =
-        node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
+    let mut lost = lost_volumes(&connection.client).await?;
+    lost.extend(lost_kept_volumes(&connection.client, &from).await?);
+    let target = node.map(|name| find_member(&members, &name).cloned()).transpose()?;
     let what = [lost.as_slice(), &["missing project directories and images".to_owned()]]
         .concat()
         .join(", ");
     let volume = format!("{what} from {from}");
     Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
         confirm(session, &format!("recover {volume}")).await?;
-        recover_all(session, &connection.client, from, target, &[], &interrupt).await
+        recover_all(session, &connection.client, from, target.as_ref(), &[], &interrupt).await
     }))
 }

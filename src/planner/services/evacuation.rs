@@ -162,6 +162,8 @@ pub struct Departure {
     pub holders: Vec<SnapshotHolder>,
     /// The current time, against which the age of snapshots is measured.
     pub now: Timestamp,
+    /// Whether the leaving members reject new snapshots, so that even the newest can be copied.
+    pub is_final: bool,
     /// The snapshot repositories that the reachable members have listed.
     pub repositories: Vec<RepositoryReport>,
     /// The volumes that each member has reported. The caller must query the reachable leaving

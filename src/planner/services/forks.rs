@@ -331,7 +331,7 @@ pub fn unpacking_remedy<'a>(
     }
 
     format!(
-        "{unpack} unpacks only {volume}, so repeat it for {}. Then run {forget} to delete the fork of all \
+        "{unpack} unpacks only {volume}, so repeat it with another name for {}. Then run {forget} to delete the fork of all \
          these volumes",
         others.join(", ")
     )

@@ -22,10 +22,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::desired::{mounted_data, written_ownership_keys};
 
+pub use continuity::missing_data_after_rollback;
 pub use host::{HostFirewall, PortBinding};
 pub use renaming::{FormerApp, FormerVolume, volumes_under_former_name};
 pub use takeover::{TakeoverError, find_takeover, mount_existing_data};
-pub use writers::{SharedWrites, shared_writes_after_rollback, shared_writes_after_scaling};
+pub use writers::{SharedWrites, shared_writes_after_scaling, shared_writes_of_revision};
 
 /// The request that every member gets before a deploy, as the body of `POST /v1/survey`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,6 +20,9 @@ use crate::services::desired::{mounted_data, owning_service, volume_name};
 /// The maximum length of the readable part of an unnamed volume's generated name.
 const READABLE_LENGTH_MAX: usize = 80;
 
+/// The length of the digest at the end of an unnamed volume's generated name.
+const NAME_DIGEST_BYTES: usize = 6;
+
 /// A volume that an app mounts, on one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
@@ -76,6 +79,19 @@ pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let mounts =
         service.mounts.iter().filter(|mount| mount.is_local_data() || mount.volume().is_some());
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
+}
+
+/// Returns whether a global service of the running or the desired revision uses the data `key`.
+pub fn is_used_globally(record: &AppRecord, key: &str) -> bool {
+    let unnamed = record.ownership.unnamed_volumes.get(key);
+    record.current_specs().any(|spec| {
+        let mut global =
+            spec.services.iter().filter(|(_, service)| service.replicas == Replicas::Global);
+        global.any(|(name, service)| {
+            unnamed.is_some_and(|volume| volume.service == *name)
+                || data_keys(spec, service).iter().any(|used| paths_overlap(used, key))
+        })
+    })
 }
 
 /// Returns the volumes in the running and desired revisions of all apps, with one entry for each
@@ -412,6 +428,15 @@ pub fn unnamed_volume_name(
     generate_name(app, volume, &origin)
 }
 
+/// Returns whether `name` has the form of a name that [`generate_name`] gives to an unnamed volume of
+/// `service`.
+pub(super) fn is_generated_name(name: &str, app: &str, service: &str) -> bool {
+    let Some(rest) = name.strip_prefix(&format!("{app}_{service}_")) else { return false };
+    let Some((_, digest)) = rest.rsplit_once('_') else { return false };
+    rest.starts_with(|letter: char| letter.is_ascii_digit())
+        && HEXLOWER.decode(digest.as_bytes()).is_ok_and(|bytes| bytes.len() == NAME_DIGEST_BYTES)
+}
+
 /// Generates a volume name such as `shop_db_1_data_5f0c9a3e12bd`. `origin` distinguishes apps of
 /// the same name.
 fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
@@ -421,7 +446,7 @@ fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
     let readable = format!("{app}_{service}_{slot}_{last}");
     let readable: String = readable.chars().filter(is_plain).take(READABLE_LENGTH_MAX).collect();
     let digest = Sha256::digest(json!([origin, app, service, slot, target]).to_string().as_bytes());
-    format!("{readable}_{}", HEXLOWER.encode(&digest[..6]))
+    format!("{readable}_{}", HEXLOWER.encode(&digest[..NAME_DIGEST_BYTES]))
 }
 
 #[cfg(test)]

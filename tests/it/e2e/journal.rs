@@ -17,7 +17,7 @@ use crate::support::wait::wait_until;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends an API request to the agent of `member`.
-fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Response, String>
+pub(super) fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Response, String>
 where
     R: Request<Response: DeserializeOwned>,
 {

@@ -8,7 +8,7 @@ use raptor_api::ImageContent;
 use raptor_model::migration::{FormatVersion, convert_snapshots};
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::{AppRecords, NodeId, Timestamp};
-use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use raptor_planner::services::copies::{VolumeGroup, kept_copies, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +135,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    fn reports(&self) -> impl Iterator<Item = &RepositoryReport> {
+    fn reports(&self) -> impl Iterator<Item = &RepositoryReport> + Clone {
         self.repositories.values().map(|mirror| &mirror.report)
     }
 
@@ -182,10 +182,13 @@ impl Catalog {
     }
 
     /// Returns the latest snapshot of each volume with its repository, keyed by volume name. A
-    /// snapshot may be damaged.
+    /// snapshot may be damaged. `apps` includes the removed apps.
     fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&RepositoryReport, &Snapshot)> {
         let mut copies = BTreeMap::new();
         for (app, record) in apps {
+            for kept in kept_copies(app, record, self.reports()) {
+                copies.entry(kept.name).or_insert((kept.repository, kept.snapshot));
+            }
             for volume in volume_groups(app, record).into_iter().flat_map(|group| group.volumes) {
                 if let Some(copy) = latest_copy(record, &volume, self.reports()) {
                     copies.insert(volume.name, copy);

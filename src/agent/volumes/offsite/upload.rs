@@ -14,7 +14,7 @@ use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::recovery_key::recipients;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{AppRecords, EventKind, Timestamp};
-use raptor_planner::services::copies::volume_groups;
+use raptor_planner::services::copies::{kept_copies, volume_groups};
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random_bytes, wall_clock};
@@ -83,7 +83,7 @@ pub(super) async fn upload_all_apps(
         result: VolumeBackupResult::default(),
     };
 
-    let apps = agent.cluster.apps();
+    let apps = agent.cluster.apps_with_removed();
     let mut list = list_all_repositories(agent).await?;
     list.repositories.retain(|repository| !repository.snapshots.is_empty());
     let is_reachable =
@@ -112,6 +112,12 @@ pub(super) async fn upload_all_apps(
         }
         if lacks_volume && standbys.iter().any(|node| !is_reachable(*node)) {
             upload.result.errors.push(format!("{}: its standby is unreachable", group.app));
+        }
+    }
+
+    for kept in apps.iter().flat_map(|(app, record)| kept_copies(app, record, &list.repositories)) {
+        if !repositories.contains(&kept.repository) {
+            repositories.push(kept.repository);
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
-use raptor_model::{AppRecord, NodeId, Timestamp};
+use raptor_model::{AppRecord, NodeId};
 
 use crate::services::copies::{RetentionInput, expire_snapshots, volume_groups};
 
@@ -67,7 +67,7 @@ pub fn merge_history(snapshots: &mut Vec<Snapshot>, copies: &[Snapshot]) {
 pub(crate) fn unique_snapshots<'a>(
     repository: &RepositoryReport,
     others: impl Iterator<Item = &'a RepositoryReport>,
-    now: Timestamp,
+    retention: &RetentionInput,
 ) -> Vec<Snapshot> {
     let mut present = Vec::new();
     for other in others.filter(|other| other.id == repository.id) {
@@ -76,12 +76,13 @@ pub(crate) fn unique_snapshots<'a>(
 
     let mut merged = present.clone();
     merge_history(&mut merged, &repository.snapshots);
-    expire_snapshots(&mut merged, &RetentionInput { now, needed: BTreeSet::new() });
+    expire_snapshots(&mut merged, retention);
     missing_snapshots(&merged, &present).into_iter().cloned().collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Timestamp;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{RepositoryId, SnapshotVolume};
     use serde_json::json;
@@ -140,8 +141,9 @@ mod tests {
     fn snapshot_that_would_expire_on_arrival_is_not_unique() {
         let staying = repository(2, &[70, 71, 72, 73, 74, 75]);
 
+        let retention = RetentionInput { now: snapshot(80).at, ..RetentionInput::default() };
         let unique =
-            unique_snapshots(&repository(1, &[10, 61]), [&staying].into_iter(), snapshot(80).at);
+            unique_snapshots(&repository(1, &[10, 61]), [&staying].into_iter(), &retention);
 
         assert_eq!(unique, [snapshot(10)]);
     }

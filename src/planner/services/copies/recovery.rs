@@ -148,6 +148,18 @@ pub enum RecoveryError {
         /// The name of the volume.
         volume: String,
     },
+    /// The volume has snapshots, but none of its current data.
+    #[error(
+        "no snapshot has the current data of {volume}, but `raptor volume history {volume}` lists snapshots \
+         of earlier data; to continue from one, run {}`raptor volume restore {volume} --at SNAPSHOT`",
+        if *has_owner { String::new() } else { format!("`raptor volume create {volume} --node NAME`, and then ") }
+    )]
+    OnlyEarlierData {
+        /// The name of the volume.
+        volume: String,
+        /// Whether the owner is reachable, which a restore requires.
+        has_owner: bool,
+    },
     /// A reachable owner has lost its project directory, and no snapshot has one of the written
     /// paths.
     #[error(
@@ -233,9 +245,8 @@ pub fn plan_recovery(
     let volumes =
         join_parts(parts.filter_map(|part| plan_volume(apps, &part, repositories, moved(&part))));
 
-    let Some(requested) = volumes.iter().find(|volume| volume.name == name) else {
-        return Err(RecoveryError::NoCopy { volume: name.to_owned() });
-    };
+    let no_copy = || no_copy_error(volume, repositories, reachable_owner.is_some());
+    let requested = volumes.iter().find(|volume| volume.name == name).ok_or_else(no_copy)?;
     // A cache has no copy, so it goes where the app's other volumes go.
     let copy =
         requested.copy.as_ref().or_else(|| volumes.iter().find_map(|volume| volume.copy.as_ref()));
@@ -243,7 +254,7 @@ pub fn plan_recovery(
     let (writer, holder) = match (copy, shared_owner) {
         (Some((repository, holder, _)), _) => (repository.owner, *holder),
         (None, Some(node)) => (node, node),
-        (None, None) => return Err(RecoveryError::NoCopy { volume: name.to_owned() }),
+        (None, None) => return Err(no_copy()),
     };
     if let Some(node) = shared_owner
         && wanted.is_some_and(|wanted| wanted != node)
@@ -305,6 +316,20 @@ pub fn plan_recovery(
         services,
         volumes,
     })
+}
+
+/// Explains why none of the `repositories` has a copy from which `volume` can be recovered.
+fn no_copy_error(
+    volume: &AppVolume,
+    repositories: &[RepositoryReport],
+    has_owner: bool,
+) -> RecoveryError {
+    let own = repositories.iter().filter(|repository| repository.id.app == volume.app);
+    let mut snapshots = own.flat_map(|repository| &repository.snapshots);
+    if snapshots.any(|snapshot| snapshot.volumes.contains_key(&volume.name)) {
+        return RecoveryError::OnlyEarlierData { volume: volume.name.clone(), has_owner };
+    }
+    RecoveryError::NoCopy { volume: volume.name.clone() }
 }
 
 /// Returns whether the placement rules of all `services` allow `member`, whatever its architecture.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind};
 use raptor_model::{AppRecord, Timestamp};
 
-use crate::services::copies::{latest_copy, split_by_path, volume_groups};
+use crate::services::copies::{kept_copies, latest_copy, split_by_path, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -44,7 +44,7 @@ pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
 }
 
 /// Returns the names of the volumes whose copy in the repository `own` is still needed, because no
-/// current standby has a complete newer copy.
+/// current standby has a complete newer copy, or because the volume is kept and gets no new copy.
 ///
 /// `known` are the repositories of the members that have responded.
 pub fn unreplaced_copies(
@@ -52,7 +52,8 @@ pub fn unreplaced_copies(
     own: &RepositoryReport,
     known: &[RepositoryReport],
 ) -> BTreeSet<String> {
-    let mut unreplaced = BTreeSet::new();
+    let mut unreplaced: BTreeSet<String> =
+        kept_copies(&own.id.app, record, [own]).map(|kept| kept.name).collect();
     for group in volume_groups(&own.id.app, record) {
         let standbys = record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let may_replace = |repository: &&RepositoryReport| {

@@ -140,6 +140,43 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
 }
 
 #[test]
+fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
+    let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
+    let generations = &mut record.ownership.data.histories.get_mut("shop_db").unwrap().generations;
+    let id = |epoch| Generation::id_of(epoch, node(1));
+    generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
+    let apps = [("shop".to_owned(), record.into())].into();
+    let repositories = [repository(1, 2, vec![snapshot(5, 0)])];
+    let members = [member(1, Role::Full), member(2, Role::Full)];
+
+    let error = |members| {
+        let plan = plan_recovery((&apps, "shop_db"), (members, None), &repositories, true);
+        plan.unwrap_err().to_string()
+    };
+
+    assert!(error(&members).contains("run `raptor volume restore shop_db --at"));
+    assert!(error(&members[1..]).contains("--node NAME`, and then `raptor volume restore shop_db"));
+}
+
+#[test]
+fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
+    let own = repository(1, 2, vec![snapshot(5, 0)]);
+    let after_a_month = |record: &AppRecord| {
+        let needed = unreplaced_copies(record, &own, &[]);
+        let mut snapshots = own.snapshots.clone();
+        expire_snapshots(&mut snapshots, &RetentionInput { now: at(30 * 24 * 60), needed });
+        snapshots.len()
+    };
+
+    let mut removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };
+    assert_eq!(after_a_month(&removed), 1);
+    assert!(kept_volumes("shop", &shop()).is_empty());
+
+    removed.ownership.volumes.remove("shop_db");
+    assert_eq!(after_a_month(&removed), 0);
+}
+
+#[test]
 fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let is_refused = |record: &AppRecord, name: &str, number| {
         has_volume_moved_away(("shop", record), ("db", &[name.to_owned()]), node(number))
@@ -379,7 +416,10 @@ fn hint_for_a_fork_names_every_volume_that_forgetting_deletes() {
 
     let found = problems(None, vec![fork], 8).concat();
 
-    assert!(found.contains("unpacks only shop_db, so repeat it for shop_up"), "{found}");
+    assert!(
+        found.contains("unpacks only shop_db, so repeat it with another name for shop_up"),
+        "{found}"
+    );
 }
 
 #[test]

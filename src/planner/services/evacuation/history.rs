@@ -6,11 +6,11 @@ use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot, SnapshotK
 use raptor_model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::unique_snapshots;
+use crate::services::copies::{RetentionInput, kept_copies, unique_snapshots};
 use crate::services::evacuation::{Departure, LeavingMember, LossReason};
 
-/// The age up to which a scheduled snapshot does not hold up a removal. A standby receives such
-/// snapshots until it is evicted, so waiting for the newest would never finish.
+/// The age up to which only the final plan waits for a scheduled snapshot. A standby receives such
+/// snapshots until that plan is made, so an earlier wait for the newest would never finish.
 const FRESH_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// What a [`super::Loss`] calls the scheduled snapshots and those from before a deploy.
@@ -27,8 +27,8 @@ pub struct HistoryCopy {
     pub source_name: Name,
     /// The members that may receive the snapshots, best first. There is at least one.
     pub targets: Vec<NodeId>,
-    /// Whether the removal loses data until the copy is made. This is false if only the scheduled
-    /// snapshots of the last minutes are missing.
+    /// Whether the removal must wait for the copy. Before the final plan, this is false if only the
+    /// scheduled snapshots of the last minutes are missing.
     pub is_required: bool,
 }
 
@@ -65,7 +65,7 @@ impl Departure {
         let mut copies = Vec::new();
         for repository in &self.repositories {
             let Some(source_name) = self.leaving.get(&repository.holder) else { continue };
-            let unique = unique_snapshots(repository, self.staying_repositories(), self.now);
+            let unique = self.unique_snapshots(repository);
             let targets = self.history_targets(repository);
             if !unique.is_empty() && !targets.is_empty() {
                 copies.push(HistoryCopy {
@@ -73,11 +73,20 @@ impl Departure {
                     source: repository.holder,
                     source_name: source_name.clone(),
                     targets,
-                    is_required: !unique.iter().all(is_fresh),
+                    is_required: self.is_final || !unique.iter().all(is_fresh),
                 });
             }
         }
         copies
+    }
+
+    fn unique_snapshots(&self, repository: &RepositoryReport) -> Vec<Snapshot> {
+        let app = &repository.id.app;
+        let mut retention = RetentionInput { now: self.now, ..RetentionInput::default() };
+        if let Some(record) = self.apps.get(app) {
+            retention.needed.extend(kept_copies(app, record, [repository]).map(|kept| kept.name));
+        }
+        unique_snapshots(repository, self.staying_repositories(), &retention)
     }
 
     /// Returns the members that may receive the snapshots in `repository`, best first.
@@ -123,8 +132,7 @@ impl LeavingMember<'_> {
         for repository in
             departure.repositories.iter().filter(|repository| repository.holder == node)
         {
-            let unique =
-                unique_snapshots(repository, departure.staying_repositories(), departure.now);
+            let unique = departure.unique_snapshots(repository);
             if unique.iter().any(|snapshot| snapshot.kind.expires())
                 && departure.history_targets(repository).is_empty()
             {

@@ -259,11 +259,13 @@ fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
         intact.shop().intent.desired = desired.into();
         intact.shop().intent.revisions =
             [("b".into(), json!({"name": "shop", "services": {}}).to_string().into())].into();
+        intact.holders = removing_history(&[THIRD]).holders;
         assert_eq!(intact.owners_to_ask(), [node(OWNER)].into());
         assert_eq!(intact.reasons(), []);
+        assert!(intact.plan().awaits_history_copy(), "the last snapshot does not expire");
 
         for fault in faults {
-            let mut departure = intact.clone();
+            let mut departure = Departure { holders: Vec::new(), ..intact.clone() };
             fault(&mut departure);
             assert!(departure.plan().redundant_repositories.is_empty());
             assert_eq!(departure.reasons(), [LossReason::LastCopyOfUnusedVolume]);
@@ -527,10 +529,11 @@ fn history_of_a_standby_is_at_risk_until_a_remaining_member_has_it() {
 }
 
 #[test]
-fn fresh_scheduled_snapshot_is_copied_but_holds_up_no_removal() {
+fn fresh_scheduled_snapshot_holds_up_only_the_final_plan() {
     let mut departure = Departure { now: Timestamp::from_millis(9), ..removing_history(&[OWNER]) };
     let plan = departure.plan();
     assert!(plan.is_complete() && !plan.history_copies.is_empty());
+    assert!(Departure { is_final: true, ..departure.clone() }.plan().awaits_history_copy());
 
     for kind in [SnapshotKind::BeforeDeploy, SnapshotKind::Manual, SnapshotKind::Fork] {
         departure.repositories[0].snapshots[0].kind = kind;

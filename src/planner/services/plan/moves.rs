@@ -12,7 +12,9 @@ use crate::services::desired::owning_service;
 use crate::services::plan::drain::DrainForecast;
 use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
-use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app, volumes_of};
+use crate::services::volumes::{
+    AppVolume, app_volumes, data_name, is_used_globally, occupying_app, volumes_of,
+};
 
 /// A planned move of volumes to another member, with the services of one app that share them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -269,9 +271,7 @@ impl<'a> MovePlanner<'a> {
                 });
             }
         }
-        if let Some(key) =
-            unit.keys.iter().find(|key| record.ownership.global_volumes.contains_key(*key))
-        {
+        if let Some(key) = unit.keys.iter().find(|key| is_used_globally(record, key)) {
             return Err(MoveError::SharedWithGlobalService { key: key.clone() });
         }
 

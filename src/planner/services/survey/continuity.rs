@@ -7,7 +7,7 @@ use crate::services::desired::volume_name;
 use crate::services::survey::{
     DataKind, DataPlan, DataPlanInput, DataUses, FoundContents, data_of, is_container, mounted,
 };
-use crate::services::volumes::driver_change_error;
+use crate::services::volumes::{driver_change_error, is_generated_name};
 
 /// Gives the services that a deploy adds the anonymous volumes which `service rm` has kept for them.
 pub(super) fn reuse_unnamed_volumes(input: &DataPlanInput<'_>, plan: &mut DataPlan) {
@@ -56,7 +56,7 @@ pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &
     check_drivers(record, good, data_uses, plan);
 
     let abandoned = match good {
-        Some(good) => replaced_data(input, good),
+        Some(good) => replaced_data(record, good, input.spec, |key| is_found(input, key)),
         None => unmounted_kept_data(input, data_uses, plan),
     };
     for key in &abandoned {
@@ -65,9 +65,21 @@ pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &
              data stays on its member"
         ));
     }
-    if !abandoned.is_empty() {
-        plan.missing_data.push(format!("start without the data in {}", abandoned.join(", ")));
+    plan.missing_data.extend(missing_data_action(&abandoned));
+}
+
+/// Returns the action that the user must confirm if a return to the stored revision `spec` starts a
+/// service without the data that it has now.
+pub fn missing_data_after_rollback(record: &AppRecord, spec: &AppSpec) -> Option<String> {
+    let good = record.spec(record.observed.last_good.as_ref()?)?;
+    missing_data_action(&replaced_data(record, good, spec, |_| false))
+}
+
+fn missing_data_action(keys: &[String]) -> Option<String> {
+    if keys.is_empty() {
+        return None;
     }
+    Some(format!("start without the data in {}", keys.join(", ")))
 }
 
 /// Rejects a volume that processes and containers share, or that changes between the two.
@@ -100,10 +112,19 @@ fn check_drivers(
     }
 }
 
-/// Returns the keys of the data that a service writes in the last good revision, and lacks in the
-/// new revision.
-fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
-    let DataPlanInput { spec, record, .. } = *input;
+/// Returns the keys of the data that a service writes in the last `good` revision, and lacks in the
+/// new revision `spec`. `is_replacement` says whether the user has provided the data under a key,
+/// for example by restoring a volume.
+fn replaced_data(
+    record: &AppRecord,
+    good: &AppSpec,
+    spec: &AppSpec,
+    is_replacement: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let mounts_replacement = |service: &ServiceSpec, target: &str| {
+        let data = mount_at(service, target).and_then(|mount| data_of(spec, service, mount));
+        data.is_some_and(|(key, _)| is_replacement(&key))
+    };
     let mut keys = Vec::new();
 
     for (name, old) in &good.services {
@@ -111,10 +132,7 @@ fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
             let Some((key, _)) = data_of(good, old, mount) else { continue };
             let Some(new) = successor(spec, good, name, &mount.target) else { continue };
             let is_kept = new.mounts.iter().any(|other| is_same_source(good, mount, spec, other));
-            if has_owner(record, &key)
-                && !is_kept
-                && !mounts_existing_data(input, new, &mount.target)
-            {
+            if has_owner(record, &key) && !is_kept && !mounts_replacement(new, &mount.target) {
                 keys.push(key);
             }
         }
@@ -127,7 +145,7 @@ fn replaced_data(input: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
         let is_renamed = !spec.services.contains_key(&volume.service);
         if !hides_unnamed_volume(old, &volume.target)
             && (is_renamed || hides_unnamed_volume(new, &volume.target))
-            && !mounts_existing_data(input, new, &volume.target)
+            && !mounts_replacement(new, &volume.target)
         {
             keys.push(key.clone());
         }
@@ -150,7 +168,7 @@ fn unmounted_kept_data(
     let starts_empty = data_uses.iter().any(|(key, data_use)| {
         data_use.is_written && !has_owner(record, key) && !is_found(input, key)
     });
-    if !starts_empty && !renames_unnamed_volume(input) {
+    if !starts_empty && !renames_unnamed_volume(input) && !has_unmatched_unnamed_volume(input) {
         return Vec::new();
     }
 
@@ -181,6 +199,22 @@ fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
                 && matches!(service.runtime, Runtime::Docker { .. })
                 && !hides_unnamed_volume(service, &volume.target)
         })
+    })
+}
+
+/// Returns whether a service has a kept anonymous volume whose path the volume histories do not
+/// record, as after a removal by an earlier version. That service would start empty.
+fn has_unmatched_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
+    let ownership = &input.record.ownership;
+    let recorded = &ownership.data.kept_unnamed_volumes;
+    let mut unrecorded = input
+        .spec
+        .services
+        .keys()
+        .filter(|service| recorded.values().all(|volume| volume.service != **service));
+
+    unrecorded.any(|service| {
+        ownership.volumes.keys().any(|name| is_generated_name(name, &input.spec.name, service))
     })
 }
 
@@ -222,14 +256,7 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
     }
 }
 
-/// Returns whether `service` mounts existing data at `target`, such as a volume that the user has
-/// restored.
-fn mounts_existing_data(input: &DataPlanInput<'_>, service: &ServiceSpec, target: &str) -> bool {
-    let data = mount_at(service, target).and_then(|mount| data_of(input.spec, service, mount));
-    data.is_some_and(|(key, _)| is_found(input, &key))
-}
-
-fn hides_unnamed_volume(service: &ServiceSpec, target: &str) -> bool {
+pub(super) fn hides_unnamed_volume(service: &ServiceSpec, target: &str) -> bool {
     mount_at(service, target).is_some_and(
         |mount| !matches!(&mount.source, MountSource::Volume { name, .. } if name.is_empty()),
     )

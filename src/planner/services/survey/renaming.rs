@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::desired::volume_name;
 use crate::services::exposure::label;
-use crate::services::survey::continuity::{has_owner, is_found};
-use crate::services::survey::{DataPlanInput, data_of};
+use crate::services::survey::continuity::{has_owner, hides_unnamed_volume, is_found};
+use crate::services::survey::{DataPlanInput, data_of, is_container};
 use crate::services::volumes::data_name;
 
 /// An app whose data a new app would have used if it had kept the name.
@@ -31,7 +31,8 @@ pub struct FormerApp {
 pub struct FormerVolume {
     /// The name of the existing volume, such as `shop_db` or `shop.project`.
     pub name: String,
-    /// The volume's key in the Compose file, or `None` for the project directory.
+    /// The volume's key in the Compose file, or `None` for the project directory and for an
+    /// anonymous volume.
     pub key: Option<String>,
 }
 
@@ -49,18 +50,49 @@ pub(super) fn find_former_app(input: &DataPlanInput<'_>) -> Option<FormerApp> {
     empty.retain(|data| !has_owner(record, &data.key) && !is_found(input, &data.key));
 
     for (name, other) in input.apps.iter().filter(|(name, _)| **name != spec.name) {
-        let volumes: Vec<FormerVolume> =
+        let mut volumes: Vec<FormerVolume> =
             empty.iter().filter_map(|data| data.counterpart(name, other)).collect();
         let is_match = if other.is_removed() {
             volumes.len() == empty.len()
         } else {
             other.current_specs().any(|old| has_same_services(old, spec))
         };
+        volumes.extend(unnamed_counterparts(spec, record, other));
         if is_match && !volumes.is_empty() {
             return Some(FormerApp { name: name.clone(), is_removed: other.is_removed(), volumes });
         }
     }
     None
+}
+
+/// Returns the anonymous volumes of the app `other` that `spec` would use if it had the name of that
+/// app. The result is empty if `spec` lacks one of their services, or if its own `record` has kept
+/// such volumes.
+fn unnamed_counterparts(
+    spec: &AppSpec,
+    record: &AppRecord,
+    other: &AppRecord,
+) -> Vec<FormerVolume> {
+    if record.ownership.data.kept_unnamed_volumes.keys().any(|name| has_owner(record, name)) {
+        return Vec::new();
+    }
+    let unnamed = if other.is_removed() {
+        &other.ownership.data.kept_unnamed_volumes
+    } else {
+        &other.ownership.unnamed_volumes
+    };
+
+    let mut volumes = Vec::new();
+    for (name, volume) in unnamed.iter().filter(|(name, _)| has_owner(other, name)) {
+        let Some(service) = spec.services.get(&volume.service) else { return Vec::new() };
+        // A container may get the volume from its image, but a process has to mount it.
+        let may_use = is_container(service)
+            || service.mounts.iter().any(|mount| mount.target == volume.target);
+        if may_use && !hides_unnamed_volume(service, &volume.target) {
+            volumes.push(FormerVolume { name: name.clone(), key: None });
+        }
+    }
+    volumes
 }
 
 /// Returns the data of the app `name` that `spec` would mount if it had that name.

@@ -584,6 +584,39 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
 }
 
 #[test]
+fn kept_anonymous_volume_without_a_recorded_path_is_not_abandoned_unasked() {
+    let missing_data = |name: &str| {
+        let mut data = removed_after_recovery().ownership.data;
+        let history = data.histories.remove("shop_db").unwrap();
+        data.histories.insert(name.to_owned(), history);
+        let mut case = Case::new(&[]);
+        case.record = AppRecord::default().with_volume_histories(data);
+        case.plan().missing_data
+    };
+
+    let name = "shop_db_1_data_5f0c9a3e12bd";
+    assert_eq!(missing_data(name), [format!("start without the data in {name}")]);
+    assert!(missing_data("shop_db_2024_backup").is_empty());
+}
+
+#[test]
+fn renamed_app_is_recognised_by_its_anonymous_volume() {
+    let former_app = |mounts: &[&str], service: &str| {
+        let mut former = removed_after_recovery();
+        let kept = UnnamedVolume { service: service.to_owned(), slot: 1, target: "/db".to_owned() };
+        former.ownership.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept);
+        let mut case = Case::new(mounts);
+        case.apps.insert("store".to_owned(), former.into());
+        case.plan().former_app.map(|former| former.name)
+    };
+
+    assert_eq!(former_app(&[":/db"], "db").as_deref(), Some("store"));
+    assert_eq!(former_app(&[], "db").as_deref(), Some("store"));
+    assert_eq!(former_app(&[":/db"], "cache"), None);
+    assert_eq!(former_app(&["other:/db"], "db"), None);
+}
+
+#[test]
 fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.apps.insert("store".to_owned(), removed_after_recovery().into());
@@ -799,7 +832,7 @@ fn deploy_and_rollback_report_a_second_writer_of_existing_data() {
     case.db().replicas = Replicas::Count(1);
     let mut case = case.has(1, "shop_db", DATA);
     case.accept();
-    assert_eq!(shared_writes_after_rollback(&case.record, &with_two).len(), 1);
+    assert_eq!(shared_writes_of_revision(&case.record, &with_two, &BTreeMap::new()).len(), 1);
 
     case.db().replicas = Replicas::Count(2);
     let action = case.plan().shared_writes[0].to_string();

@@ -44,12 +44,6 @@ pub fn shared_writes_after_scaling(
     record.current_specs().find_map(|spec| new_shared_writes(record, spec, service, replicas))
 }
 
-/// Returns the existing data that gets a second writer if the app is rolled back to `spec`.
-pub fn shared_writes_after_rollback(record: &AppRecord, spec: &AppSpec) -> Vec<SharedWrites> {
-    let scale = record.scale_of_last_good();
-    shared_writes_of_revision(record, spec, &scale)
-}
-
 /// Returns the existing data that gets a second writer if `spec` is deployed.
 ///
 /// Data that the deploy creates is left out, because the file says how it is used from the start.
@@ -62,7 +56,9 @@ pub(super) fn shared_writes_after_deploy(record: &AppRecord, spec: &AppSpec) -> 
     shared_writes_of_revision(record, spec, &scale)
 }
 
-fn shared_writes_of_revision(
+/// Returns the existing data that gets a second writer if the app runs `spec`. `scale` has the
+/// numbers of replicas that replace those in `spec`.
+pub fn shared_writes_of_revision(
     record: &AppRecord,
     spec: &AppSpec,
     scale: &BTreeMap<String, u32>,

@@ -2,9 +2,12 @@
 
 use std::fs;
 
+use raptor_api::request::ListMembers;
+use raptor_api::snapshots::PlanEvacuation;
 use serde_json::Value;
 
 use crate::e2e::copies::{Counter, LIMIT, VOLUME, count};
+use crate::e2e::journal::call;
 use crate::e2e::services::Shop;
 use crate::e2e::text;
 use crate::support::wait::wait_until;
@@ -41,6 +44,24 @@ fn history_survives_a_move_onto_the_standby_and_the_removal_of_every_holder() {
     app.volume("check", &[]).success();
     app.volume("restore", &["--at", "early", "--as", "old"]).success();
     assert_eq!(count(&app.directory(&holders[0]).with_file_name("old"), "a"), early);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn final_check_of_a_removal_copies_the_newest_snapshot_and_admits_no_later_one() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let scheduled = app.history()[0]["at"].clone();
+    let members = call(sandbox, &app.owner, &ListMembers).unwrap();
+    let standby = members.into_iter().find(|member| member.name.as_str() == app.standby).unwrap();
+
+    let mut removal = PlanEvacuation::of_member(standby.id, standby.name, false);
+    removal.is_final = true;
+    assert!(call(sandbox, &app.owner, &removal).unwrap().is_complete());
+
+    assert!(app.holders_of(&scheduled).contains(&app.owner), "{:?}", app.history());
+    let late = app.volume("snapshot", &["late"]).success();
+    late.stdout_contains(&format!("the snapshot late is on {}", app.owner));
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Tests a restore into a running cluster that has deleted an app's data.
+//! Tests backups and restores of the data of removed apps.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use crate::e2e::copies::LIMIT;
 use crate::e2e::services::Shop;
+use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
 const COMPOSE: &str = "services:
@@ -15,24 +16,35 @@ const COMPOSE: &str = "services:
 volumes: {data: {}}
 ";
 
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn removed_app_comes_back_with_its_volumes_and_files() {
+fn in_task(shop: &Shop, script: &str) -> Invocation {
+    shop.sandbox.raptor(["service", "exec", "-T", "shop/db", "sh", "-c", script])
+}
+
+/// Deploys [`COMPOSE`] on two members, and writes to the volume and to the project directory.
+fn shop_with_data() -> Shop {
     let shop = Shop::new(2);
-    let sandbox = &shop.sandbox;
-    let uploads = sandbox.path().join("shop/uploads");
+    let uploads = shop.sandbox.path().join("shop/uploads");
     fs::create_dir(&uploads).unwrap();
     fs::set_permissions(&uploads, fs::Permissions::from_mode(0o777)).unwrap();
     shop.write("motto", "hello\n");
     shop.write("compose.yaml", COMPOSE);
     shop.deploy(&[]).success();
-    let in_task = |script| sandbox.raptor(["service", "exec", "-T", "shop/db", "sh", "-c", script]);
-    in_task("echo row >data/db; echo photo >uploads/a").success();
+    in_task(&shop, "echo row >data/db; echo photo >uploads/a").success();
+    shop
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn removed_app_comes_back_with_its_volumes_and_files() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
 
     let whole = sandbox.path().join("whole");
     let configuration = sandbox.path().join("configuration");
     sandbox.raptor(["backup"]).arg(&whole).success();
     sandbox.raptor(["backup", "--config-only"]).arg(&configuration).success();
+    let doctor = sandbox.raptor(["doctor"]).run();
+    assert!(!doctor.stdout.contains("no backup"), "{}", doctor.stdout);
     sandbox.raptor(["service", "rm", "shop", "--volumes", "--yes"]).success();
     fs::remove_dir_all(sandbox.path().join("shop")).unwrap();
 
@@ -43,7 +55,7 @@ fn removed_app_comes_back_with_its_volumes_and_files() {
 
     restore().arg(&whole).success();
     wait_until(LIMIT, "the restored data", || {
-        let read = in_task("cat data/db uploads/a motto").run();
+        let read = in_task(&shop, "cat data/db uploads/a motto").run();
         if read.stdout == "row\nphoto\nhello\n" { Ok(()) } else { Err(read.stdout + &read.stderr) }
     });
 
@@ -51,4 +63,40 @@ fn removed_app_comes_back_with_its_volumes_and_files() {
     sandbox.raptor(copy).success();
     let backup = sandbox.raptor(["backup"]).arg(&whole).success();
     backup.stderr_contains("the backup does not include spare (no app uses it)");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn kept_volumes_of_a_removed_app_survive_the_loss_of_the_cluster() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+
+    let target = sandbox.path().join("target");
+    let backup = sandbox.raptor(["backup"]).arg(&target).success();
+    assert!(!backup.stderr.contains("does not include"), "{}", backup.stderr);
+    backup.stdout_contains("shop_data of ").stdout_contains("shop.project of ");
+    sandbox.raptor(["destroy", "--all", "--yes"]).success();
+
+    sandbox.raptor(["restore", "--yes"]).arg(&target).limit(2 * LIMIT).success();
+    let next = sandbox.raptor(["backup"]).arg(sandbox.path().join("next")).success();
+    next.stdout_contains("shop_data of ").stdout_contains("shop.project of ");
+    shop.deploy(&[]).success();
+
+    assert_eq!(in_task(&shop, "cat data/db uploads/a").success().stdout, "row\nphoto\n");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restore_of_a_backup_whose_volumes_were_not_written_is_no_success() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
+    let target = sandbox.path().join("target");
+    sandbox.raptor(["backup"]).arg(&target).success();
+    fs::remove_dir_all(target.join("volumes")).unwrap();
+    sandbox.raptor(["destroy", "--all", "--yes"]).success();
+
+    let restored = sandbox.raptor(["restore", "--yes"]).arg(&target).limit(2 * LIMIT).run();
+
+    restored.status(3).stderr_contains("has no volumes, so the apps have no data");
 }

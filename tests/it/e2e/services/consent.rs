@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use crate::e2e::services::{LIMIT, Shop};
+use crate::e2e::text;
 use crate::support::wait::wait_until;
 
 /// Writes a Compose file whose service `db` has the `mount`. `more` has further keys of `db`.
@@ -47,8 +48,67 @@ fn yes_neither_starts_a_second_writer_nor_an_empty_volume() {
     assert!(!volume(&shop, "shop_other").exists());
 
     shop.deploy(&["--allow-missing-data"]).success();
+    let rollback = shop.sandbox.raptor(["service", "rollback", "shop", "--yes"]).run().status(1);
+    rollback.stderr_contains("start without the data in shop_other");
+
     scale("--allow-shared-writes").success();
     assert_eq!(shop.tasks("db").len(), 2);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restore_into_a_running_cluster_asks_and_saves_like_a_deploy_and_a_removal() {
+    let shop = Shop::new(1);
+    let raptor = |words: &[&str]| shop.sandbox.raptor(words).limit(LIMIT);
+    let backup = |name: &str| {
+        let target = shop.sandbox.path().join(name);
+        raptor(&["backup"]).arg(&target).success();
+        target
+    };
+    let restore = |target| raptor(&["restore", "--yes", "--allow-overwrite"]).arg(target);
+    let saved = |volume: &str, snapshot: &str| {
+        let copy = format!("copy_of_{volume}");
+        raptor(&["volume", "restore", volume, "--at", snapshot, "--as", &copy, "--yes"]).success();
+        fs::read_to_string(self::volume(&shop, &copy).join("row")).unwrap()
+    };
+
+    write_db(&shop, "other:data", "");
+    shop.deploy(&[]).success();
+    let with_other_volume = backup("first");
+    write_db(&shop, "data:data", "");
+    shop.deploy(&["--allow-missing-data"]).success();
+    let earlier = backup("second");
+    write_db(&shop, "data:data", "stop_grace_period: 2s");
+    shop.deploy(&[]).success();
+    shop.deploy(&["--app", "blog"]).success();
+    fs::write(volume(&shop, "shop_data/row"), "shop").unwrap();
+    fs::write(volume(&shop, "blog_data/row"), "blog").unwrap();
+
+    restore(&with_other_volume).run().status(1).stderr_contains("without the data in shop_data");
+    restore(&earlier).success();
+
+    let history = raptor(&["volume", "history", "shop_data", "-o", "json"]).success().stdout_json();
+    let mut rows = history.as_array().unwrap().iter().rev();
+    let update = rows.find(|row| text(&row["name"]).starts_with("before-deploy-")).unwrap();
+    assert_eq!(saved("shop_data", &text(&update["id"])), "shop");
+    assert_eq!(saved("blog_data", "before-removal"), "blog");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn volume_that_a_global_service_once_used_leaves_with_its_member() {
+    let shop = Shop::new(2);
+    for mode in ["replicated", "global", "replicated"] {
+        write_db(&shop, "data:data", &format!("deploy: {{mode: {mode}}}"));
+        shop.deploy(&[]).success();
+    }
+    let owner = text(&shop.service("db")["nodes"][0]);
+    fs::write(shop.sandbox.machine(&owner).join("volumes/shop_data/row"), "one").unwrap();
+
+    shop.sandbox.raptor(["destroy", &owner, "--yes"]).limit(2 * LIMIT).success();
+
+    let read = ["service", "exec", "-T", "shop/db", "cat", "data/row"];
+    shop.sandbox.raptor(read).success().stdout_is("one");
 }
 
 #[test]

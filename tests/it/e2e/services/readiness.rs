@@ -131,3 +131,44 @@ fn post_start_that_an_agent_has_not_finished_runs_again() {
     wait_for_runs("run\nrun\n");
     shop.deploy(&[]).success();
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stopped_service_is_scaled_without_waiting_for_tasks() {
+    let shop = Shop::new(1);
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    shop.sandbox.raptor(["service", "stop", "shop/web"]).success();
+
+    let scaled = shop.sandbox.raptor(["service", "scale", "shop/web=2"]).success();
+
+    scaled.stderr_contains("shop/web stays stopped");
+    shop.sandbox.raptor(["service", "start", "shop/web"]).success();
+    assert_eq!(shop.tasks("web").len(), 2);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn dry_run_fails_for_each_secret_that_a_task_would_not_get() {
+    let shop = Shop::new(2);
+    let set = |name: &str| shop.sandbox.raptor(["secret", "set", name]);
+    set("good").stdin("text").success();
+    set("binary").stdin([0xff, 0, 1]).success();
+    set("elsewhere").args(["--select", "name=local-2"]).stdin("text").success();
+    let dry_run = |secrets: &[&str]| {
+        let variables = secrets.iter().map(|name| format!("{name}: 'secret://{name}'"));
+        let variables = variables.collect::<Vec<_>>().join(", ");
+        let provider = "{type: process, options: {command: sleep 1000}}";
+        let service = format!("provider: {provider}, x-machines: [local-1]");
+        let file = format!("services: {{db: {{{service}, environment: {{{variables}}}}}}}");
+        shop.write("compose.yaml", &file);
+        shop.deploy(&["--dry-run"]).run()
+    };
+
+    dry_run(&["good"]).success();
+    dry_run(&["typo", "binary", "elsewhere"])
+        .status(1)
+        .stderr_contains("the secret typo does not exist")
+        .stderr_contains("the secret binary is binary")
+        .stderr_contains("the secret elsewhere excludes local-1");
+}

@@ -1,0 +1,102 @@
+//! Restores volumes that no service mounts from a backup target. A recovery cannot do that, because
+//! it follows the services of a deployed app.
+
+use std::collections::BTreeSet;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::all_app_records;
+use raptor_api::snapshots::ListBackedUpSnapshots;
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{Name, NodeId};
+use raptor_planner::services::copies::{kept_copies, kept_volume_groups, kept_volumes};
+use raptor_planner::services::volumes::AppVolume;
+use raptor_sys::wait::announce_if_slow;
+use serde_json::Value;
+
+use crate::apps::copies::{omitted_volume_warnings, snapshot_request};
+use crate::connect::agent;
+use crate::error::{CommandError, ExitStatus};
+use crate::interrupt::Interrupt;
+use crate::session::Session;
+use crate::volumes::history::LATEST;
+use crate::volumes::restore_options::RestoreOptions;
+
+/// Returns the volumes that the apps in `document` have kept, and no longer mount.
+pub(crate) fn all_kept_volumes(document: &Value) -> Vec<AppVolume> {
+    all_app_records(document).iter().flat_map(|(app, record)| kept_volumes(app, record)).collect()
+}
+
+/// Returns the names of the kept volumes whose owner has left the cluster, and that the backup
+/// target `from` has.
+pub(crate) async fn lost_kept_volumes(
+    client: &ApiClient,
+    from: &str,
+) -> Result<BTreeSet<String>, CommandError> {
+    let members: BTreeSet<NodeId> =
+        client.members().await?.iter().map(|member| member.id).collect();
+    let apps = all_app_records(&client.app_sections().await?);
+    let list = client.call(&ListBackedUpSnapshots { target: from.to_owned() }).await?;
+
+    let copies = apps.iter().flat_map(|(app, record)| kept_copies(app, record, &list.repositories));
+    Ok(copies.filter(|kept| !members.contains(&kept.owner)).map(|kept| kept.name).collect())
+}
+
+/// Snapshots the kept volumes `names`, so that the backups of the cluster that has restored them
+/// include them too. Returns a message for each failure.
+pub(crate) async fn snapshot_kept_volumes(
+    client: &ApiClient,
+    names: &BTreeSet<String>,
+) -> Result<Vec<String>, CommandError> {
+    let mut failures = Vec::new();
+    for (app, record) in all_app_records(&client.app_sections().await?) {
+        for group in kept_volume_groups(&app, &record, |volume| names.contains(&volume.name)) {
+            let request = snapshot_request(&group, SnapshotKind::Scheduled, "");
+            match announce_if_slow("a snapshot", client.call(&request)).await {
+                Ok(receipt) => failures.extend(omitted_volume_warnings(&group, &receipt)),
+                Err(error) => {
+                    failures.push(format!("the kept data of {app} has no snapshot: {error}"))
+                }
+            }
+        }
+    }
+    Ok(failures)
+}
+
+/// Restores the latest snapshot of `volume` at the backup target `from` without asking, on `node` if
+/// that is given. Returns a message if that has failed.
+///
+/// # Errors
+///
+/// Fails if the user interrupts.
+pub(crate) async fn restore_latest(
+    session: &Session,
+    volume: &str,
+    from: &str,
+    node: Option<Name>,
+    interrupt: &Interrupt,
+) -> Result<Option<String>, CommandError> {
+    let options = RestoreOptions {
+        volume: volume.to_owned(),
+        at: LATEST.to_owned(),
+        new_name: None,
+        driver: None,
+        all: false,
+        node,
+        from: Some(from.to_owned()),
+    };
+    let session = Session { yes: true, ..session.clone() };
+    let restored = async {
+        let connection = agent::open(&session).await?;
+        options.plan(&session, connection, interrupt.clone()).await?.perform.await
+    };
+
+    match Box::pin(restored).await {
+        Ok(restored) => {
+            let time = restored.at.format_date_time();
+            session.note(&format!("{volume} gets the data of {time} UTC on {}", restored.node));
+            Ok(None)
+        }
+        Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => Err(error),
+        Err(error) => Ok(Some(format!("{volume} is not restored: {}", error.on_one_line()))),
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds the last snapshots of kept volumes, which no service mounts any more. They get no scheduled
+//! snapshots, so these stay on their members and in backups until the volumes are deleted.
+
+use std::collections::BTreeMap;
+
+use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
+use raptor_model::{AppRecord, NodeId};
+
+use crate::services::copies::{VolumeGroup, latest_copy};
+use crate::services::volumes::{AppVolume, can_have_copies, data_name, volumes_of};
+
+/// The last snapshot of a kept volume, or of one path of a kept project directory.
+#[derive(Debug, Clone)]
+pub struct KeptCopy<'a> {
+    /// The name of the volume.
+    pub name: String,
+    /// The member that has the volume.
+    pub owner: NodeId,
+    /// The repository that has the snapshot.
+    pub repository: &'a RepositoryReport,
+    /// The snapshot, which may be damaged.
+    pub snapshot: &'a Snapshot,
+}
+
+/// Returns the volumes that `app` still owns although it was removed, or has stopped mounting them.
+/// A project directory has an entry for each path. The driver of a kept volume is not recorded, so
+/// [`AppVolume::is_docker_volume`] is always false.
+pub fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
+    if record.ownership.volumes.is_empty() {
+        return Vec::new();
+    }
+    let mounted = volumes_of(app, record);
+
+    let mut kept = Vec::new();
+    for (key, owner) in &record.ownership.volumes {
+        let name = data_name(app, key);
+        if can_have_copies(record, key) && mounted.iter().all(|volume| volume.name != name) {
+            kept.push(AppVolume {
+                app: app.to_owned(),
+                services: Vec::new(),
+                key: String::new(),
+                name,
+                is_docker_volume: false,
+                is_external: false,
+                node: Some(*owner),
+                ownership_keys: [key.clone()].into(),
+            });
+        }
+    }
+    kept
+}
+
+/// Returns the latest snapshot in `repositories` of each of the [`kept_volumes`] that has any.
+pub fn kept_copies<'a>(
+    app: &str,
+    record: &AppRecord,
+    repositories: impl IntoIterator<Item = &'a RepositoryReport> + Clone,
+) -> impl Iterator<Item = KeptCopy<'a>> {
+    kept_volumes(app, record).into_iter().filter_map(move |volume| {
+        let (repository, snapshot) = latest_copy(record, &volume, repositories.clone())?;
+        Some(KeptCopy { owner: volume.node?, name: volume.name, repository, snapshot })
+    })
+}
+
+/// Groups the [`kept_volumes`] that `is_selected` accepts by their owner, for a requested snapshot.
+pub fn kept_volume_groups(
+    app: &str,
+    record: &AppRecord,
+    is_selected: impl Fn(&AppVolume) -> bool,
+) -> Vec<VolumeGroup> {
+    let mut groups = BTreeMap::new();
+    for volume in kept_volumes(app, record).into_iter().filter(is_selected) {
+        let Some(owner) = volume.node else { continue };
+        let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
+            app: app.to_owned(),
+            owner,
+            volumes: Vec::new(),
+            policies: Vec::new(),
+        });
+
+        if let Some(project) = group.volumes.iter_mut().find(|known| known.name == volume.name) {
+            project.ownership_keys.extend(volume.ownership_keys);
+        } else {
+            group.volumes.push(volume);
+            group.policies.push(SnapshotPolicy::default());
+        }
+    }
+    groups.into_values().collect()
+}
