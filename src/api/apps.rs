@@ -263,6 +263,20 @@ impl ServiceReport {
             |task: &&TaskReport| task.state == TaskStateSummary::Ready && !task.id.is_one_off();
         self.tasks.iter().filter(is_serving).count()
     }
+
+    /// Returns true if a task may be running that raptor cannot observe. Tasks outlive their agent
+    /// and their Docker engine, and keep accepting writes.
+    pub fn has_unobservable_tasks(&self) -> bool {
+        let lacks_engine = |member: &Name| {
+            self.engine_problems.iter().any(|problem| problem.is_about_member(member.as_str()))
+        };
+        let is_unobservable = |task: &TaskReport| {
+            let was_running = task.started_at.is_some() && task.state != TaskStateSummary::Ended;
+            task.state == TaskStateSummary::Unknown
+                || (task.is_container && was_running && task.node.iter().any(lacks_engine))
+        };
+        !self.unreachable_nodes.is_empty() || self.tasks.iter().any(is_unobservable)
+    }
 }
 
 /// How many tasks of a service are ready, and how many it must have.

@@ -4,6 +4,7 @@
 mod causes;
 mod jobs;
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use raptor_model::gateway::ListenerError;
@@ -50,7 +51,19 @@ pub fn cluster_problems(
 
     problems.sort();
     problems.dedup();
-    group_by_cause(&problems, &dependencies(apps.unwrap_or_default()))
+    let apps = apps.unwrap_or_default();
+    group_by_cause(&problems, &dependencies(apps), &unobservable_services(apps))
+}
+
+/// Returns the services that may be running, even if none of their tasks is known to be ready.
+fn unobservable_services(apps: &[AppStatus]) -> BTreeSet<Subject> {
+    let mut subjects = BTreeSet::new();
+    for app in apps {
+        for service in app.services.iter().filter(|service| service.has_unobservable_tasks()) {
+            subjects.insert(Subject::service(&app.app, &service.service));
+        }
+    }
+    subjects
 }
 
 fn dependencies(apps: &[AppStatus]) -> Dependencies {
@@ -367,8 +380,7 @@ fn readiness_problem(
 
     let name = &subject.name;
     let why = if note.is_empty() { "its tasks are not ready yet" } else { note };
-    let (reason, message) = if serving == 0 && !service.unreachable_nodes.is_empty() {
-        // Tasks outlive their agent, so the service may still run and accept writes.
+    let (reason, message) = if serving == 0 && service.has_unobservable_tasks() {
         (Reason::ServiceDown, format!("the state of {name} is unknown: {why}"))
     } else if serving == 0 {
         (Reason::ServiceDown, format!("{name} is down: {why}"))

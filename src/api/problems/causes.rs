@@ -21,8 +21,13 @@ const CHECK_BEFORE_RECOVERY: &str = "before you recover a volume, check that its
 
 /// Moves each problem that another problem explains into the `consequences` of its root cause.
 ///
-/// The result and each list of consequences are sorted with the worst problem first.
-pub(super) fn group_by_cause(problems: &[Problem], dependencies: &Dependencies) -> Vec<Problem> {
+/// The result and each list of consequences are sorted with the worst problem first. The services
+/// in `unobservable` may still be running, so they are never said to be down.
+pub(super) fn group_by_cause(
+    problems: &[Problem],
+    dependencies: &Dependencies,
+    unobservable: &BTreeSet<Subject>,
+) -> Vec<Problem> {
     let direct_cause = |effect: &Problem| {
         let is_cause =
             |cause: &Problem| !cause.is_warning() && explains(cause, effect, dependencies);
@@ -41,7 +46,9 @@ pub(super) fn group_by_cause(problems: &[Problem], dependencies: &Dependencies) 
 
     let mut grouped: Vec<Problem> = groups
         .into_iter()
-        .map(|(root, consequences)| with_consequences(problems[root].clone(), consequences))
+        .map(|(root, consequences)| {
+            with_consequences(problems[root].clone(), consequences, unobservable)
+        })
         .collect();
     grouped.sort_by_key(|problem| (problem.severity, impact(problem)));
     grouped
@@ -150,13 +157,17 @@ fn impact(problem: &Problem) -> Impact {
 }
 
 /// Attaches `consequences` to `cause`, worst first, and mentions them in its message and remedy.
-fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Problem {
+fn with_consequences(
+    mut cause: Problem,
+    mut consequences: Vec<Problem>,
+    unobservable: &BTreeSet<Subject>,
+) -> Problem {
     // A service that has lost its data comes before the services that only wait for that service.
     let is_indirect = |problem: &Problem| !share_subject(&cause, problem, SubjectKind::Member);
     consequences.sort_by_key(|problem| (problem.severity, impact(problem), is_indirect(problem)));
 
     if cause.kind != ProblemKind::Service
-        && let Some(headline) = headline(&cause, &consequences)
+        && let Some(headline) = headline(&cause, &consequences, unobservable)
     {
         cause.message = format!("{headline}: {}", cause.message);
     }
@@ -167,11 +178,15 @@ fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Prob
 }
 
 /// Describes the worst consequence if it concerns a service, as in "shop/db is down".
-fn headline(cause: &Problem, consequences: &[Problem]) -> Option<String> {
+fn headline(
+    cause: &Problem,
+    consequences: &[Problem],
+    unobservable: &BTreeSet<Subject>,
+) -> Option<String> {
     let worst = consequences.first().filter(|worst| !worst.is_warning())?;
     let service = worst.subject_names(SubjectKind::Service).next()?;
-    let may_still_run =
-        cause.reason.is_outage() && share_subject(cause, worst, SubjectKind::Member);
+    let may_still_run = !worst.subjects.is_disjoint(unobservable)
+        || (cause.reason.is_outage() && share_subject(cause, worst, SubjectKind::Member));
     match worst.reason {
         Reason::ServiceDown if may_still_run => Some(format!("the state of {service} is unknown")),
         Reason::ServiceDown => Some(format!("{service} is down")),

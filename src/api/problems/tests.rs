@@ -168,13 +168,35 @@ fn silent_engine_is_named_once_and_before_its_services() {
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
     assert_eq!(kinds(&problems), ["Problem Engine"]);
-    assert_eq!(problems[0].message, "blog/db is down: Docker is not responding on c: it hangs");
+    assert_eq!(
+        problems[0].message,
+        "the state of blog/db is unknown: Docker is not responding on c: it hangs"
+    );
     assert_eq!(problems[0].remedy, "restart it there");
     assert_eq!(kinds(&problems[0].consequences), ["Problem Service"; 2]);
     assert_eq!(
         problems[0].consequences[1].message,
-        "shop/db is down: Docker is not responding on c"
+        "the state of shop/db is unknown: Docker is not responding on c"
     );
+}
+
+#[test]
+fn service_behind_a_hung_engine_is_down_only_if_no_container_was_running() {
+    let engine = crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap());
+    let started_at = json!("2026-11-21T07:30:00Z");
+
+    for (state, started_at, expected) in [
+        ("starting", &started_at, "the state of shop/db is unknown: Docker is not"),
+        ("stopping", &started_at, "the state of shop/db is unknown: Docker is not"),
+        ("starting", &Value::Null, "shop/db is down: Docker is not"),
+        ("ended", &started_at, "shop/db is down: Docker is not"),
+    ] {
+        let mut task = task(state);
+        task["started_at"] = started_at.clone();
+        let changes = json!({"ready": 0, "tasks": [task], "engine_problems": [engine]});
+        let problems = of_apps(&[app("degraded", &changes)]);
+        assert!(problems[0].message.starts_with(expected), "{state}: {}", problems[0]);
+    }
 }
 
 /// Returns the problems of a cluster whose members `b` and `c` are dead. The service `db` has lost

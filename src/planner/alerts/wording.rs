@@ -69,6 +69,9 @@ pub(super) fn ended_episode_summary(episode: &Episode, end: &EpisodeEnd) -> Stri
         Reason::ServiceDown if cause.is_outage() => {
             format!("{name} was unreachable for {duration}")
         }
+        Reason::ServiceDown if *cause == Reason::EngineUnreachable => {
+            format!("the state of {name} was unknown for {duration}")
+        }
         Reason::ServiceDown => format!("{name} was down for {duration}"),
         Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
         reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),

@@ -3,10 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
-use raptor_model::service::Replicas;
+use raptor_model::identity::testing::key;
+use raptor_model::service::{Replicas, UpdateOrder};
 use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
 use serde_json::json;
 
+use crate::ingress::fence_notice::FenceNotice;
+use crate::ingress::ownership::volume_owners;
 use crate::scheduler::jobs::skips_two_runs;
 use crate::scheduler::testing::{Call, Cluster, exited, pass};
 use crate::scheduler::tests::{NONE, db, running, web};
@@ -34,6 +37,78 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
     member.docker.hang(&[]);
     pass(1).await;
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
+    let mut stop_first = web("one");
+    stop_first.update.order = Some(UpdateOrder::StopFirst);
+
+    for service in [db("one"), ServiceSpec { exclusive: true, ..web("one") }, stop_first] {
+        let cluster = Cluster::start(2).await;
+        cluster.deploy("shop", service);
+        pass(40).await;
+        let (host, other) = match &cluster.members[..] {
+            [first, second] if first.states().is_empty() => (second, first),
+            [first, second] => (first, second),
+            _ => unreachable!(),
+        };
+        let owners = cluster.record("shop").ownership.volumes.clone();
+
+        host.docker.hang(&Call::ALL);
+        // This is longer than the deadline of a change.
+        pass(6 * 60).await;
+        assert_eq!(host.states(), ["shop.main.1.1 unknown"]);
+        assert!(report(&cluster).services[0].has_unobservable_tasks());
+        assert!(host.gateway.ready().contains("shop.main.1.1"));
+        assert_eq!(other.docker.started(), NONE);
+        assert_eq!(cluster.record("shop").ownership.volumes, owners);
+
+        host.docker.hang(&[]);
+        pass(30).await;
+        assert_eq!(host.states(), ["shop.main.1.1 ready"]);
+        assert_eq!(host.docker.count(Call::Stop), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stateless_task_leaves_a_hung_engine_only_when_its_successor_is_ready() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(40).await;
+    let host = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
+    let other = cluster.members.iter().find(|member| member.id != host.id).unwrap();
+
+    host.docker.hang(&Call::ALL);
+    other.docker.hang(&[Call::Start]);
+    pass(40).await;
+    assert!(host.gateway.ready().contains("shop.main.1.1"));
+
+    other.docker.hang(&[]);
+    pass(5).await;
+    assert_eq!(report(&cluster).services[0].serving_count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_is_cut_off_does_not_replace_a_fenced_task() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    let mut volumes = volume_owners("shop", &cluster.record("shop"));
+    for owner in volumes.values_mut() {
+        owner.epoch += 1;
+        owner.member = key(9).node_id();
+    }
+    let cluster_id = member.apps().local.get().unwrap().cluster;
+    let notice = json!({
+        "cluster": cluster_id, "member": member.id, "volumes": volumes, "services": ["shop/main"],
+    });
+    let notice: FenceNotice = serde_json::from_value(notice).unwrap();
+    notice.deliver(&member.home()).await.unwrap();
+
+    member.docker.change_tasks(std::collections::BTreeMap::clear);
+    cluster.deploy("blog", web("other"));
+    pass(120).await;
+    assert_eq!(member.docker.started(), ["one", "other"]);
 }
 
 #[tokio::test(start_paused = true)]

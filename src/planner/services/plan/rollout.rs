@@ -160,7 +160,8 @@ impl<'a> Rollout<'a> {
         }
 
         let serving = tasks.current.iter().filter(|task| task.is_serving());
-        let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
+        let movable = serving.filter(|task| !self.would_block_its_successor(task));
+        let crowded = movable.max_by_key(|task| (self.crowding(task), task.slot));
         let Some(task) = crowded.filter(|task| self.crowding(task).on_host > 0) else { return };
         let Some(node) = placer.rebalance_destination((self.name, task.slot), target, task.node)
         else {
@@ -394,6 +395,9 @@ impl<'a> Rollout<'a> {
             // The places of a global service already follow the members.
             return false;
         }
+        if self.would_block_its_successor(task) {
+            return false;
+        }
 
         // If the same revision has worked before, the member may be at fault. During an update, the
         // revision is blamed.
@@ -405,6 +409,15 @@ impl<'a> Rollout<'a> {
         // A task in a bad place is better than none.
         (fails_here || !may_stay)
             && self.members.keys().any(|node| self.is_alternative(*node, task))
+    }
+
+    /// Returns whether `task` still serves and must stop first, while its Docker engine cannot stop
+    /// it. Moving it would cut off its traffic, and its successor could never start.
+    fn would_block_its_successor(&self, task: &TaskView) -> bool {
+        let member = self.members.get(&task.node);
+        self.target.is_stop_first
+            && task.is_serving()
+            && member.is_some_and(|member| member.lack_of_docker(self.target).is_some())
     }
 
     /// Returns whether `node` could run the successor of `task` if it had the capacity.
