@@ -72,6 +72,23 @@ impl AppStatus {
         self.state != AppState::Unreachable
     }
 
+    /// Returns what keeps an app that has never been ready from starting now, if that differs from
+    /// the reason for which its deploy has failed. raptor keeps trying, so the cause can change.
+    pub fn later_failure(&self) -> Option<String> {
+        if self.state != AppState::Failed {
+            return None;
+        }
+        let service = self.blamed_service().filter(|service| !service.is_ready())?;
+        let task_notes = service.tasks.iter().map(|task| &task.note);
+        let note =
+            std::iter::once(&service.note).chain(task_notes).find(|note| !note.is_empty())?;
+
+        if self.error.as_ref()?.contains(note.as_str()) {
+            return None;
+        }
+        Some(format!("{}: {note}", service.service))
+    }
+
     /// Returns the service that caused the last deploy to fail, if one is known.
     pub fn blamed_service(&self) -> Option<&ServiceReport> {
         // Without a response from the coordinator, the app's error is about the coordinator and not

@@ -184,10 +184,9 @@ fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
 fn app_problems(app: &AppStatus) -> Vec<Problem> {
     let name = &app.app;
     let why = app.error.as_deref().unwrap_or_default();
-    let deploy = |reason, message: String| {
-        let command = format!("logs {name} --previous");
+    let deploy = |reason, message: String, command: &str| {
         let effect = "shows more; then deploy again";
-        Problem::with_command(reason, [Subject::app(name)], message, &command, effect)
+        Problem::with_command(reason, [Subject::app(name)], message, command, effect)
     };
 
     let mut problems = app.problems.clone();
@@ -202,12 +201,14 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             return problems;
         }
         AppState::Failed => {
-            problems
-                .push(deploy(Reason::NeverReady, format!("{name} has never been ready: {why}")));
+            let why = app.later_failure().unwrap_or_else(|| why.to_owned());
+            let message = format!("{name} has never been ready: {why}");
+            problems.push(deploy(Reason::NeverReady, message, &format!("logs {name}")));
         }
         AppState::RollingBack | AppState::RolledBack => {
             let message = format!("the last deploy of {name} failed: {why}");
-            let mut warning = deploy(Reason::RolledBack, message).into_warning();
+            let command = format!("logs {name} --previous");
+            let mut warning = deploy(Reason::RolledBack, message, &command).into_warning();
 
             // This warning replaces the problem of the failed job. Naming the job as a subject
             // keeps an earlier failure of that job from being reported as resolved.

@@ -381,3 +381,15 @@ fn stalled_restart_is_a_problem_although_the_old_task_serves() {
     let stalled = AppStatus { pace: Pace::Stalled, ..restarting };
     assert_eq!(kinds(&of_apps(&[stalled])), ["Problem Service"]);
 }
+
+#[test]
+fn app_that_was_never_ready_is_reported_with_its_present_cause() {
+    let problem = |note: &str| {
+        let service = json!({"ready": 0, "note": note, "tasks": [task("starting")]});
+        of_apps(&[app("failed", &service)]).remove(0).to_string()
+    };
+
+    assert!(problem("exited 1").contains("never been ready: db: exited 1"));
+    assert!(problem("its port is taken").contains("never been ready: db: its port is taken"));
+    assert!(problem("").contains("`raptor logs shop`"), "{}", problem(""));
+}

@@ -166,7 +166,8 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let is_blamed = blamed.is_some_and(|blamed| blamed.service == service.service);
     // After a rollback, a healthy service is not to blame for the failed deploy. `raptor status`
     // still warns of it.
-    let is_over = app.state == AppState::RolledBack && service.is_ready();
+    let has_recovered = app.state == AppState::RolledBack && service.is_ready();
+    let is_over = has_recovered || app.later_failure().is_some();
     let error = if is_blamed && !is_over { app.error.as_ref() } else { None };
 
     let engines: Vec<String> = service.engine_problems.iter().map(ToString::to_string).collect();
