@@ -50,6 +50,19 @@ pub struct ImageReport {
     /// Whether the image has no digest of a registry, because it was built or loaded locally.
     #[serde(default)]
     pub is_unpublished: bool,
+    /// The paths in the image's `VOLUME` instructions, or `None` if the member does not know them.
+    #[serde(default)]
+    pub volumes: Option<Vec<String>>,
+}
+
+/// Asks for the paths in the `VOLUME` instructions of an image. The response is `None` if no member
+/// knows them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetImageVolumes {
+    /// The reference of the image.
+    pub image: String,
+    /// The member that downloads the image if necessary, or `None` if nothing may be downloaded.
+    pub download_on: Option<NodeId>,
 }
 
 /// Resolves an image reference to a digest, so that all members run the same image.

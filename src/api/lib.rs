@@ -61,8 +61,8 @@ pub use client::{ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
 pub use images::{
-    AppImage, CopyImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
-    ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
+    AppImage, CopyImage, ExportImage, FindImages, FindLayers, GetImageVolumes, ImageContent,
+    ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
 };
 pub use mesh_view::{ClockReadings, LinkView, MemberDetails, MeshView, MeshViewInput, RouteView};
 pub use metrics::{MetricFamily, MetricKind};

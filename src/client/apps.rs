@@ -12,6 +12,7 @@ mod effects;
 mod exposure;
 mod failover;
 pub mod history;
+mod image_volumes;
 pub mod images;
 mod jobs;
 mod last_snapshot;

@@ -410,7 +410,7 @@ impl TaskRuntime for DockerRuntime {
     async fn image_volumes(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
         let request = image_request(spec).map_err(TaskError::new(spec.id.clone(), START_STEP))?;
         let image = self.shared.images.find_after_fetch(request.image).await;
-        image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START_STEP))
+        image.map(|image| image.volumes()).map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn volume_labels(&self, name: &str) -> Result<Option<Labels>, TaskError> {

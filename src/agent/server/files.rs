@@ -14,7 +14,7 @@ use raptor_api::compression::{compressed_body, decompressed};
 use raptor_api::error::format_error_chain;
 use raptor_api::request::{HasSecondCopy, ListImages, ListProjectFiles};
 use raptor_api::transport::file_body;
-use raptor_api::{AgentError, ExportImage, FindImages, PrefetchImage};
+use raptor_api::{AgentError, ExportImage, FindImages, GetImageVolumes, PrefetchImage};
 use raptor_machines::config::ArtefactError;
 use raptor_model::Status;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -42,6 +42,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             images.retain(|image| may_have_image(&agent, image));
             Ok(agent.images().find(&images).await)
         })
+        .json(image_volumes)
         .json(|agent, pin| async move { agent.images().resolve_digest(&pin).await })
         .json(|agent, find| async move { agent.images().count_layers_in_engine(&find).await })
         .json(|agent, PrefetchImage { image }| {
@@ -61,6 +62,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, bring| {
             run_detached(async move { agent.images().load_from_member(&bring).await })
         })
+}
+
+async fn image_volumes(
+    agent: AgentContext,
+    GetImageVolumes { image, download_on }: GetImageVolumes,
+) -> Result<Option<Vec<String>>, AgentError> {
+    let known = agent.images().find_on_members(&image).await.and_then(|report| report.volumes);
+    let Some(node) = download_on.filter(|_| known.is_none()) else { return Ok(known) };
+
+    agent.api().call_member(node, &PrefetchImage { image: image.clone() }).await?;
+    let reports = agent.api().call_member(node, &FindImages { images: vec![image] }).await?;
+    Ok(reports.into_iter().find_map(|report| report.volumes))
 }
 
 async fn has_second_copy(agent: AgentContext, manifest: String) -> Result<bool, AgentError> {

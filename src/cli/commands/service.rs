@@ -438,7 +438,7 @@ impl ChangeRunner {
         app: String,
         prefix: Option<String>,
     ) -> CommandResult<'_> {
-        let rollback = Rollback::prepare(&self.client, app, prefix).await?;
+        let rollback = Rollback::prepare(globals, &self.client, app, prefix).await?;
         let plan = PlanWithRisks { plan: rollback.request.clone(), risks: rollback.risks.clone() };
         Ok(Outcome::change(plan, async move {
             Ok(rollback.perform(globals, &self.client, &self.interrupt).await?.into())

@@ -251,7 +251,7 @@ async fn recover(context: &ActionContext, volume: String) -> ActionResult {
 async fn roll_back(context: &ActionContext, app: String, revision: Option<String>) -> ActionResult {
     let ActionContext { session, connection, .. } = context;
     check_app_exists(&connection.client.apps().await?, &app)?;
-    let rollback = Rollback::prepare(&connection.client, app, revision).await?;
+    let rollback = Rollback::prepare(session, &connection.client, app, revision).await?;
     let question = risk_question(session, &rollback.risks);
     if let Some(plan) = context.show_or_check_plan(vec![rollback.request.note.clone()], question)? {
         return Ok(plan);

@@ -535,6 +535,7 @@ impl Rollback {
     /// Fails if the app was removed, if there is not exactly one such revision, or if another app
     /// now uses one of its ports.
     pub async fn prepare(
+        session: &Session,
         client: &ApiClient,
         app: String,
         prefix: Option<String>,
@@ -564,7 +565,8 @@ impl Rollback {
         let mut reversion = Reversion::default();
         if let Some(spec) = record.spec(&revision) {
             exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
-            reversion = Reversion::plan(record, spec, &record.scale_of_last_good());
+            let scale = record.scale_of_last_good();
+            reversion = Reversion::plan(session, client, record, spec, &scale).await;
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);

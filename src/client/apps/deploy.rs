@@ -39,6 +39,7 @@ use crate::apps::deploy::write_size::check_write_size;
 use crate::apps::effects::ObservedEffects;
 use crate::apps::exposure::{self, MemberNetworks};
 use crate::apps::failover::require_witness;
+use crate::apps::image_volumes::abandoned_volume_risks;
 use crate::apps::images::{LocalImage, pin_images, push_image};
 use crate::apps::jobs::{RequestedJobs, unknown_outcome_warnings, wait_for_jobs};
 use crate::apps::project_directory::{FileChanges, MountedFiles};
@@ -47,6 +48,7 @@ use crate::apps::secret_forecast::SecretForecast;
 use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
 use crate::apps::unreachable::UnconfirmedMembers;
 use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_for_app, wait_while_advancing};
+use crate::confirm::Risk;
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, to_user_error};
 use crate::interrupt::Interrupt;
@@ -63,6 +65,8 @@ pub struct PreparedDeploy {
     started: Instant,
     /// The app's record before this deploy. `None` if the app is new or was removed.
     record: Option<AppRecord>,
+    /// The app's record with the data that this deploy has found, even if the app was removed.
+    surveyed: AppRecord,
     spec: AppSpec,
     attempt: Attempt,
     /// The member on which the app's host directories are. See [`home_member`].
@@ -287,6 +291,7 @@ impl PreparedDeploy {
             connection,
             started,
             record,
+            surveyed,
             secrets: secrets.user_visible_names(&spec),
             provided_secrets: secrets.provided_names(),
             spec,
@@ -441,6 +446,12 @@ impl PreparedDeploy {
         };
         let steps = self.connection.client.call(&plan).await?;
         Ok(DeployPlan { steps, ..self.plan_without_steps() })
+    }
+
+    /// Returns a risk for each anonymous volume that the new images no longer declare.
+    pub(super) async fn abandoned_volume_risks(&self, session: &Session) -> Vec<Risk> {
+        let client = &self.connection.client;
+        abandoned_volume_risks(session, client, &self.surveyed, &self.spec, &self.images).await
     }
 
     /// Returns the reasons why the tasks that `plan` starts could not get their secrets.

@@ -31,7 +31,7 @@ use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 use crate::transfer::Transfer;
 
-const DOCKER: &str = "docker";
+pub(super) const DOCKER: &str = "docker";
 
 /// An image in this host's Docker, which the cluster may not have yet.
 #[derive(Debug, Clone)]
@@ -633,7 +633,7 @@ mod tests {
         let built = pinned(PullPolicy::Never);
         let policies: Vec<_> = built.images_with_policy().collect();
         assert_eq!(policies, [("web", PullPolicy::Never), ("tool", PullPolicy::Missing)]);
-        assert_eq!(pinned(PullPolicy::Missing).pre_start, [command.clone()]);
+        assert_eq!(pinned(PullPolicy::Missing).pre_start, std::slice::from_ref(&command));
     }
 
     #[test]

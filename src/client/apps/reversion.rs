@@ -11,6 +11,7 @@ use raptor_planner::services::copies::{VolumeGroup, volume_groups};
 use raptor_planner::services::survey::{missing_data_after_rollback, shared_writes_of_revision};
 
 use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name};
+use crate::apps::image_volumes::abandoned_volume_risks;
 use crate::confirm::{Consent, Risk};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
@@ -29,8 +30,14 @@ pub(crate) struct Reversion {
 impl Reversion {
     /// Compares the deployed `record` with `spec`. `scale` has the numbers of replicas that replace
     /// those in `spec`.
-    pub(crate) fn plan(record: &AppRecord, spec: &AppSpec, scale: &BTreeMap<String, u32>) -> Self {
-        let mut risks = Vec::new();
+    pub(crate) async fn plan(
+        session: &Session,
+        client: &ApiClient,
+        record: &AppRecord,
+        spec: &AppSpec,
+        scale: &BTreeMap<String, u32>,
+    ) -> Self {
+        let mut risks = abandoned_volume_risks(session, client, record, spec, &[]).await;
         if let Some(action) = missing_data_after_rollback(record, spec) {
             risks.push(Risk::new(Consent::MissingData, action));
         }

@@ -104,6 +104,7 @@ pub async fn prepare(
     session.warn_all(&deployment.warnings);
     let Some(deployed) = deployment.result_if_unchanged().await? else {
         let mut risks = find_risks(&client, &directory, &selected, &deployment).await?;
+        risks.extend(deployment.abandoned_volume_risks(session).await);
         if !is_named && let Some(former) = &deployment.data.former_app {
             session.alert(&format!("warning: {}", renaming_advice(&selected.name, former)));
             let action = format!("start {} without the data of {}", selected.name, former.name);

@@ -617,7 +617,7 @@ async fn find_destination(
     }
     if let Ok(Some(connection)) = known {
         return Ok(RestoreDestination {
-            overwrite: Some(Overwrite::plan(&connection, &backup.archive).await?),
+            overwrite: Some(Overwrite::plan(session, &connection, &backup.archive).await?),
             running_cluster: Some(connection),
             ..RestoreDestination::default()
         });
@@ -711,7 +711,11 @@ impl Overwrite {
     }
 
     /// Compares the cluster of `connection` with `archive`. Fails if the two are unrelated.
-    async fn plan(connection: &Connection, archive: &Archive) -> Result<Self, CommandError> {
+    async fn plan(
+        session: &Session,
+        connection: &Connection,
+        archive: &Archive,
+    ) -> Result<Self, CommandError> {
         let Archive { head, content } = archive;
         let status = &connection.status;
         let document = connection.client.document().await?;
@@ -739,7 +743,8 @@ impl Overwrite {
             content.document_updates,
         );
         let restored = overwrite::restorable_part(&content.document, &document);
-        let reversions = reversions(&content.document, &document);
+        let reversions =
+            reversions(session, &connection.client, &content.document, &document).await;
         let action =
             format!("replace the apps and settings of the running cluster {}", status.cluster);
         Ok(Self {

@@ -368,6 +368,12 @@ pub fn describe_data_by_member(
     data.into_iter().map(|(node, names)| (node, list(names))).collect()
 }
 
+/// Returns the mount target for the `path` in a `VOLUME` instruction, which may be relative.
+pub fn image_volume_target(path: &str) -> String {
+    let parts: Vec<&str> = path.split('/').filter(|part| !["", "."].contains(part)).collect();
+    format!("/{}", parts.join("/"))
+}
+
 /// Gives a name to each unnamed volume of a task, so that the volume outlives the task.
 ///
 /// `image_volumes` are the paths in the `VOLUME` lines of the task's image. A one-off task keeps
@@ -378,8 +384,7 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volum
     }
 
     for path in image_volumes {
-        let parts: Vec<&str> = path.split('/').filter(|part| !["", "."].contains(part)).collect();
-        let target = format!("/{}", parts.join("/"));
+        let target = image_volume_target(path);
         if spec.service.mounts.iter().all(|mount| mount.target != target) {
             let source = MountSource::Volume { name: String::new(), subpath: None };
             spec.service.mounts.push(Mount {

@@ -593,8 +593,9 @@ impl Image {
     }
 
     /// Returns the paths from the image's `VOLUME` instructions, without normalising them.
-    pub(super) fn volumes(self) -> Vec<String> {
-        self.config.and_then(|config| config.volumes).unwrap_or_default().into_keys().collect()
+    pub fn volumes(&self) -> Vec<String> {
+        let volumes = self.config.as_ref().and_then(|config| config.volumes.as_ref());
+        volumes.into_iter().flat_map(|volumes| volumes.keys().cloned()).collect()
     }
 
     pub(super) fn healthcheck(&self) -> Option<Healthcheck> {

@@ -4,6 +4,7 @@ use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap
 use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
+use crate::services::survey::renaming::program;
 use crate::services::survey::{
     DataKind, DataPlan, DataPlanInput, DataUses, FoundContents, data_of, is_container, mounted,
 };
@@ -235,7 +236,10 @@ fn successor<'a>(
     let old = good.services.get(name)?;
     let added = spec.services.iter().filter(|(other, _)| !good.services.contains_key(*other));
     added.map(|(_, service)| service).find(|service| {
-        (is_container(old) && service.runtime == old.runtime) || mount_at(service, target).is_some()
+        // The new image is not pinned yet, so only the repositories can be compared.
+        let has_same_image =
+            is_container(old) && program(&spec.name, service) == program(&good.name, old);
+        has_same_image || mount_at(service, target).is_some()
     })
 }
 

@@ -159,7 +159,7 @@ fn addresses(service: &ServiceSpec) -> Vec<String> {
 
 /// Returns the repository of the service's image, or `None` for a process. An image that a deploy
 /// builds is named after its `app`, so that prefix is left out.
-fn program(app: &str, service: &ServiceSpec) -> Option<String> {
+pub(super) fn program(app: &str, service: &ServiceSpec) -> Option<String> {
     let Runtime::Docker { image, .. } = &service.runtime else { return None };
     let repository = ImageReference::parse(image).repository;
     let name = repository.rsplit('/').next().unwrap_or(repository);

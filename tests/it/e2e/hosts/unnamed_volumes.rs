@@ -1,6 +1,8 @@
 //! Tests that anonymous volumes live as long as named volumes do, and that a missing volume is
 //! never silently recreated empty.
 
+use std::fs;
+
 use crate::e2e::services::Shop;
 use crate::e2e::text;
 use crate::support::docker::{LABEL, docker, image_with, run_name, try_docker};
@@ -97,6 +99,17 @@ fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
     sandbox.raptor(["service", "rm", &app.name]).success();
     app.deploy("two");
     assert_eq!(app.shell("cat /var/lib/db/f /cache/f"), "c\nb");
+
+    let file = fs::read_to_string(sandbox.path().join("shop/compose.yaml")).unwrap();
+    let is_refused = |file: &str, volume: &str| {
+        app.shop.write("compose.yaml", file);
+        let refused = app.shop.deploy(&["--yes"]).run().status(1);
+        refused.stderr_contains("--allow-missing-data").stderr_contains(volume);
+    };
+    is_refused(&file.replace("[/cache]", "[/other]"), "_db_1_cache_");
+    is_refused(&file.replace("  db:", "  store:").replace("[/cache]", "[]"), "_db_1_db_");
+    docker(&["tag", &image_with("VOLUME /var/lib"), &app.name]);
+    is_refused(&file, "_db_1_db_");
 
     sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
     let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
