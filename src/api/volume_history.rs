@@ -10,7 +10,7 @@ use raptor_model::volume_history::{
 use raptor_model::{
     AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
 };
-use raptor_planner::services::copies::snapshot_origin;
+use raptor_planner::services::copies::{snapshot_origin, volume_group};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};
@@ -129,8 +129,13 @@ impl HistoryChangeBuilder<'_> {
             holders.entry(*holder).or_default().has_named = true;
         }
         for (owner, standbys) in &self.record.ownership.standbys {
+            let volumes = volume_group(self.app, self.record, *owner).map(|group| group.volumes);
+            let names: Vec<String> =
+                volumes.into_iter().flatten().map(|volume| volume.name).collect();
             for standby in standbys {
-                holders.entry(*standby).or_default().owners.insert(*owner);
+                let kept = holders.entry(*standby).or_default();
+                kept.owners.insert(*owner);
+                kept.volumes.extend(names.iter().cloned());
             }
         }
         holders.iter().map(|(holder, kept)| self.set_kept_snapshots(*holder, kept)).collect()

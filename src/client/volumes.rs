@@ -27,7 +27,7 @@ use raptor_model::display::abridged_list;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
-use raptor_planner::services::copies::VolumeGroup;
+use raptor_planner::services::copies::{VolumeGroup, holders_of_kept_volume, kept_volume_groups};
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
@@ -327,6 +327,14 @@ pub struct VolumePlan {
 fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = replicated_volume_groups(document);
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
+    if groups.is_empty() {
+        for (app, record) in all_app_records(document) {
+            let is_replicated = holders_of_kept_volume(&record, volume).next().is_some();
+            groups.extend(kept_volume_groups(&app, &record, |kept| {
+                is_replicated && kept.name == volume
+            }));
+        }
+    }
     if groups.is_empty() {
         return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
             "raptor copies the volumes of deployed apps, unless they are external, have a driver, belong \

@@ -60,8 +60,8 @@ pub struct PendingDeletion {
     pub is_container: bool,
 }
 
-/// The snapshots that one member keeps of a removed app. The removal records them, and the member
-/// keeps the record up to date.
+/// The snapshots that one member keeps of a removed app, or of volumes that the app no longer mounts.
+/// The removal records them, and the member keeps the record up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptSnapshots {
@@ -69,6 +69,10 @@ pub struct KeptSnapshots {
     pub has_named: bool,
     /// The owners whose volumes the member has snapshots of.
     pub owners: BTreeSet<NodeId>,
+    /// The names of the kept volumes that the member has snapshots of. If the member is lost, this
+    /// still tells that the user has not excluded them from replication.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub volumes: BTreeSet<String>,
 }
 
 /// Reads a map, and skips the entries that are malformed.

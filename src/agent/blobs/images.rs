@@ -428,7 +428,7 @@ impl Images {
     }
 
     /// Returns the report of `image` from this member, or else from another member that has it.
-    async fn find_on_members(&self, image: &str) -> Option<ImageReport> {
+    pub(crate) async fn find_on_members(&self, image: &str) -> Option<ImageReport> {
         let images = [image.to_owned()];
         if let Some(found) = self.find(&images).await.into_iter().next() {
             return Some(found);
@@ -703,6 +703,7 @@ fn report(image: &str, local: &Image) -> ImageReport {
         layers: local.layers(),
         is_archived: false,
         is_unpublished: local.registry_digest(&ImageReference::parse(image)).is_none(),
+        volumes: Some(local.volumes()),
     }
 }
 
@@ -749,22 +750,37 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
 
 /// Returns the images in use that are never pulled from a registry.
 pub fn never_pulled_images(apps: &AppRecords) -> BTreeSet<String> {
-    let images = image_policies(apps, false).filter(|(_, policy)| *policy == PullPolicy::Never);
-    images.map(|(image, _)| image.to_owned()).collect()
+    let mut specs = Vec::new();
+    for record in apps.values() {
+        // A failed revision no longer runs once there is one to return to.
+        let is_rolled_back = record.observed.failed.contains_key(&record.intent.desired)
+            && record.current_specs().count() > 1;
+        specs.extend(record.current_specs().skip(usize::from(is_rolled_back)));
+    }
+    never_pulled_by(specs)
+}
+
+/// Returns the images that are never pulled from a registry, and that only a rollback would need.
+pub(crate) fn rollback_images(apps: &AppRecords) -> BTreeSet<String> {
+    let all = never_pulled_by(apps.values().flat_map(|record| record.all_specs()));
+    &all - &never_pulled_images(apps)
+}
+
+fn never_pulled_by<'a>(specs: impl IntoIterator<Item = &'a AppSpec>) -> BTreeSet<String> {
+    let services = specs.into_iter().flat_map(|spec| spec.services.values());
+    let images = services.flat_map(ServiceSpec::images_with_policy);
+    let local = images.filter(|(_, policy)| *policy == PullPolicy::Never);
+    local.map(|(image, _)| image.to_owned()).collect()
 }
 
 /// Returns the pull policy of the first service that uses `image`, or the default policy if no
 /// service uses it. The current revisions come first.
 fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
-    let mut uses = image_policies(apps, false).chain(image_policies(apps, true));
+    let current = apps.values().flat_map(|record| record.current_specs());
+    let specs = current.chain(apps.values().flat_map(|record| record.all_specs()));
+    let services = specs.flat_map(|spec| spec.services.values());
+    let mut uses = services.flat_map(ServiceSpec::images_with_policy);
     uses.find(|(used, _)| *used == image).map(|(_, policy)| policy).unwrap_or_default()
-}
-
-/// Returns each use of an image with its pull policy. `with_old` includes the revisions that are
-/// kept for a rollback.
-fn image_policies(apps: &AppRecords, with_old: bool) -> impl Iterator<Item = (&str, PullPolicy)> {
-    let specs = apps.values().flat_map(move |record| specs(record, with_old));
-    specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::images_with_policy)
 }
 
 /// How long an image is kept after the last app needed it.
@@ -1262,6 +1278,16 @@ mod tests {
         );
         assert_eq!(pull_policy_of(&apps, "old"), PullPolicy::Never);
         assert_eq!(pull_policy_of(&apps, "other"), PullPolicy::Missing);
+
+        // A rollback to the local image has failed.
+        let mut record = AppRecord::clone(&apps["shop"]);
+        record.intent.desired = "old".into();
+        record.observed.last_good = Some("new".into());
+        record.observed.failed.entry("old".into()).or_default();
+        for apps in [apps.clone(), AppRecords::from([("shop".to_owned(), record.into())])] {
+            assert_eq!(never_pulled_images(&apps), BTreeSet::new());
+            assert_eq!(rollback_images(&apps), ["old".to_owned()].into());
+        }
 
         // An earlier revision has taken the same image for one of a registry.
         let revisions = [("a", PullPolicy::Missing), ("b", PullPolicy::Never)];

@@ -12,6 +12,8 @@ use raptor_model::data_note::DataMarker;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldChange, NodeId};
+use raptor_planner::services::copies::kept_volumes;
+use raptor_planner::services::volumes::AppVolume;
 
 use crate::volumes::{VolumeContext, run_blocking_io};
 
@@ -115,8 +117,9 @@ fn changed_snapshots(
     let mut changes = Vec::new();
     for (app, record) in apps {
         let recorded = record.ownership.data.kept_snapshots.get(&me);
-        if (record.is_removed() || recorded.is_some())
-            && let Some(kept) = kept_snapshots(app, repositories)
+        let volumes = kept_volumes(app, record);
+        if (record.is_removed() || recorded.is_some() || !volumes.is_empty())
+            && let Some(kept) = kept_snapshots(app, &volumes, repositories)
             && kept != recorded.cloned().unwrap_or_default()
         {
             changes.push(HistoryChangeBuilder { app, record }.set_kept_snapshots(me, &kept));
@@ -125,9 +128,13 @@ fn changed_snapshots(
     changes
 }
 
-/// Summarises the snapshots of `app` in `repositories`. Returns `None` if a repository may only
-/// look empty, because its catalog cannot be read.
-fn kept_snapshots(app: &str, repositories: &[RepositoryReport]) -> Option<KeptSnapshots> {
+/// Summarises the snapshots of `app`, which has these kept `volumes`, in `repositories`. Returns
+/// `None` if a repository may only look empty, because its catalog cannot be read.
+fn kept_snapshots(
+    app: &str,
+    volumes: &[AppVolume],
+    repositories: &[RepositoryReport],
+) -> Option<KeptSnapshots> {
     let mut kept = KeptSnapshots::default();
     for repository in repositories.iter().filter(|repository| repository.id.app == app) {
         if repository.snapshots.is_empty() && repository.notice.is_some() {
@@ -136,6 +143,8 @@ fn kept_snapshots(app: &str, repositories: &[RepositoryReport]) -> Option<KeptSn
         for snapshot in &repository.snapshots {
             kept.has_named |= !snapshot.kind.expires();
             kept.owners.insert(repository.id.owner);
+            let names = volumes.iter().map(|volume| &volume.name);
+            kept.volumes.extend(names.filter(|name| snapshot.volumes.contains_key(*name)).cloned());
         }
     }
     Some(kept)

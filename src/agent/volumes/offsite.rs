@@ -7,6 +7,7 @@
 mod catalog;
 mod directory;
 pub mod download;
+mod kept;
 pub(crate) mod relay;
 mod upload;
 

@@ -435,7 +435,7 @@ fn table(volumes: &[VolumeRow]) -> String {
         "Off-site",
         "Path",
     ]);
-    for VolumeRow { volume, copy, unused } in volumes {
+    for VolumeRow { volume, copy, unused, kept_copies } in volumes {
         let driver = match volume.driver {
             VolumeDriver::Docker => "docker",
             VolumeDriver::Directory => "directory",
@@ -453,7 +453,10 @@ fn table(volumes: &[VolumeRow]) -> String {
                 None if apps.is_empty() => "(no app)",
                 None => apps.as_str(),
             };
-            let cells = copy.as_ref().map(copy_cells).unwrap_or_default();
+            let mut cells = copy.as_ref().map(copy_cells).unwrap_or_default();
+            if !kept_copies.is_empty() {
+                cells.standbys = kept_copies.iter().map(Name::as_str).collect::<Vec<_>>().join(",");
+            }
             table.push([
                 &volume.name,
                 &node,

@@ -8,7 +8,8 @@ use raptor_api::deploy::{all_app_records, deployed_app_records, running_spec};
 use raptor_api::request::ListImages;
 use raptor_api::{ApiClient, AppImage};
 use raptor_model::AppRecord;
-use raptor_planner::services::volumes::app_data_locations;
+use raptor_planner::services::copies::holders_of_kept_volume;
+use raptor_planner::services::volumes::{AppVolume, app_data_locations};
 use raptor_store::backup::BackupLocation;
 use serde_json::Value;
 
@@ -27,7 +28,12 @@ use crate::volumes::offsite::{
 use crate::volumes::relay::{Relay, RelayAccess};
 
 /// Returns what the return to the revisions in `saved` means for each app that `running` has too.
-pub(super) fn reversions(saved: &Value, running: &Value) -> Vec<Reversion> {
+pub(super) async fn reversions(
+    session: &Session,
+    client: &ApiClient,
+    saved: &Value,
+    running: &Value,
+) -> Vec<Reversion> {
     let running = deployed_app_records(running);
     let mut reversions = Vec::new();
     for (app, restored) in deployed_app_records(saved) {
@@ -39,7 +45,8 @@ pub(super) fn reversions(saved: &Value, running: &Value) -> Vec<Reversion> {
         }
         specs.dedup();
         for spec in specs {
-            reversions.push(Reversion::plan(record, spec, &restored.intent.scale));
+            reversions
+                .push(Reversion::plan(session, client, record, spec, &restored.intent.scale).await);
         }
     }
     reversions
@@ -54,7 +61,7 @@ async fn save_current_data(
     interrupt: &Interrupt,
 ) -> Result<(), CommandError> {
     let running = client.app_sections().await?;
-    for reversion in reversions(saved, &running) {
+    for reversion in reversions(session, client, saved, &running).await {
         reversion.save_data(session, client, interrupt).await?;
     }
 
@@ -105,7 +112,8 @@ pub(super) async fn write_with_data(
 
         // An app would start on an empty volume as soon as it is written.
         let mut risks = Vec::new();
-        for volume in deleted_volumes(saved, &running) {
+        let mounted = replicated_volume_groups(saved).into_iter().flat_map(|group| group.volumes);
+        for volume in deleted_volumes(mounted, &running) {
             if has_data {
                 match restore_latest(session, &volume, &target, None, interrupt).await? {
                     Some(failure) => session.alert(&format!("warning: {failure}")),
@@ -118,9 +126,21 @@ pub(super) async fn write_with_data(
         confirm_risks(session, &risks).await?;
         write.await?;
 
+        let deleted = deleted_volumes(replicated_kept_volumes(saved), &running);
         if has_data {
-            return recover_all(session, client, target.clone(), None, &already_lost, interrupt)
-                .await;
+            let recovering =
+                recover_all(session, client, target.clone(), None, &already_lost, interrupt);
+            let mut report = recovering.await?;
+            for volume in deleted {
+                report
+                    .errors
+                    .extend(restore_latest(session, &volume, &target, None, interrupt).await?);
+            }
+            return Ok(report);
+        }
+
+        for volume in deleted {
+            session.note(&format!("warning: the backup lacks the deleted volume {volume}"));
         }
         let describe =
             |app| format!("the backup lacks the project files of {app}; deploy it again");
@@ -132,11 +152,23 @@ pub(super) async fn write_with_data(
     Box::pin(relay.serve_during(work)).await
 }
 
-/// Returns the volumes that the apps of `saved` have, and that were deleted from `running` since.
-fn deleted_volumes(saved: &Value, running: &Value) -> BTreeSet<String> {
+/// Returns the kept volumes in `document` that have had snapshots.
+fn replicated_kept_volumes(document: &Value) -> Vec<AppVolume> {
+    let apps = all_app_records(document);
+    let mut volumes = all_kept_volumes(document);
+    volumes
+        .retain(|volume| holders_of_kept_volume(&apps[&volume.app], &volume.name).next().is_some());
+    volumes
+}
+
+/// Returns the names of those `saved` volumes that were deleted from `running` since.
+fn deleted_volumes(
+    saved: impl IntoIterator<Item = AppVolume>,
+    running: &Value,
+) -> BTreeSet<String> {
     let apps = all_app_records(running);
     let mut deleted = BTreeSet::new();
-    for volume in replicated_volume_groups(saved).into_iter().flat_map(|group| group.volumes) {
+    for volume in saved {
         let Some(record) = apps.get(&volume.app) else { continue };
         let histories = &record.ownership.data.histories;
         let mut own = volume.ownership_keys.iter().filter_map(|key| histories.get(key)).peekable();

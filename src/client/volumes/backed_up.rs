@@ -54,7 +54,7 @@ pub(crate) async fn snapshot_kept_volumes(
             match announce_if_slow("a snapshot", client.call(&request)).await {
                 Ok(receipt) => failures.extend(omitted_volume_warnings(&group, &receipt)),
                 Err(error) => {
-                    failures.push(format!("the kept data of {app} has no snapshot: {error}"))
+                    failures.push(format!("the kept data of {app} has no snapshot: {error}"));
                 }
             }
         }

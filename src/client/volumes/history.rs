@@ -20,6 +20,7 @@ use crate::connect::agent::Connection;
 use crate::display::parse_duration;
 use crate::error::CommandError;
 use crate::session::Session;
+use crate::volumes::backed_up::all_kept_volumes;
 
 /// The name of the snapshot that `service rm` takes.
 pub(crate) const BEFORE_REMOVAL: &str = "before-removal";
@@ -140,7 +141,9 @@ pub(crate) async fn read_history(
         session.note(&format!("warning: {member} is unreachable, and may have more snapshots"));
     }
     if rows.is_empty() {
-        let used = app_volumes(&deployed_app_records(&client.app_sections().await?));
+        let document = client.app_sections().await?;
+        let mut used = app_volumes(&deployed_app_records(&document));
+        used.extend(all_kept_volumes(&document));
         let stored = list
             .repositories
             .iter()

@@ -7,6 +7,7 @@ use raptor_api::deploy::all_app_records;
 use raptor_api::request::ListVolumes;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecords, Member, Name, NodeId};
+use raptor_planner::services::copies::holders_of_kept_volume;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
 use serde::Serialize;
@@ -25,6 +26,9 @@ pub struct VolumeRow {
     /// The kind of leftover data in a volume that no app uses. `None` for any other volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unused: Option<UnusedData>,
+    /// The other members that have snapshots of a kept volume.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept_copies: Vec<Name>,
 }
 
 /// Returns the volumes of all members. A row without a name stands for a member whose volumes are
@@ -55,9 +59,22 @@ pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandErro
             apps.iter().filter(|app| volume.apps.contains(&app.app)).flat_map(|app| &app.volumes);
         let copy =
             copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
-        VolumeRow { volume, copy, unused }
+        let mut kept_copies = Vec::new();
+        if unused == Some(UnusedData::Kept) {
+            kept_copies = holders_of(&all_apps, &members, &volume);
+        }
+        VolumeRow { volume, copy, unused, kept_copies }
     };
     Ok(volumes.into_iter().map(row).collect())
+}
+
+/// Returns the names of the other `members` that have snapshots of the kept `volume`.
+fn holders_of(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> Vec<Name> {
+    let holders: BTreeSet<NodeId> =
+        apps.values().flat_map(|record| holders_of_kept_volume(record, &volume.name)).collect();
+    let names = members.iter().filter(|member| holders.contains(&member.id));
+    let names = names.map(|member| member.name.clone());
+    names.filter(|name| volume.node.as_ref() != Some(name)).collect()
 }
 
 fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {

@@ -31,7 +31,7 @@ pub use failover::{
 };
 pub(crate) use handover::unique_snapshots;
 pub use handover::{history_destinations, merge_history, missing_snapshots};
-pub use kept::{KeptCopy, kept_copies, kept_volume_groups, kept_volumes};
+pub use kept::{KeptCopy, holders_of_kept_volume, kept_copies, kept_volume_groups, kept_volumes};
 pub(crate) use project_paths::split_by_path;
 pub use project_paths::{paths_owned_by_author, written_paths_on};
 pub use protection::{

@@ -134,6 +134,7 @@ mod tests {
             layers: blobs.keys().cloned().collect(),
             is_archived: false,
             is_unpublished: true,
+            volumes: None,
         };
         let content = ImageContent::new("web", blob("cfg"), report.layers.clone(), &blobs);
         ImageArchive::open(files.clone()).insert(&report, content.clone()).unwrap();

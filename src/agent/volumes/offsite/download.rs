@@ -10,7 +10,7 @@ use raptor_model::snapshot::RepositoryReport;
 use serde_json::{Value, json};
 
 use crate::backups::ancestor_clusters;
-use crate::blobs::images::never_pulled_images;
+use crate::blobs::images::{never_pulled_images, rollback_images};
 use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
 use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
@@ -159,22 +159,35 @@ pub(crate) async fn fetch_app_files(
     let local = never_pulled_images(&apps);
     let lost = images.list().await?.into_iter().filter(|listed| listed.nodes.is_empty());
     for image in lost.map(|listed| listed.image).filter(|image| local.contains(image)) {
-        let load = async {
-            let content = backups.iter().find_map(|backup| backup.catalog.images.get(&image));
-            let content = content.ok_or_else(missing_at_target)?;
-            for blob in content.blobs() {
-                fetch(&backups, images.artefacts(), &blob.sha256).await?;
-            }
-            images.load(content).await
-        };
         let name = image.split('@').next().unwrap_or_default();
-        if let Err(error) = load.await {
+        if let Err(error) = load_image(agent, &backups, &image).await {
             warnings.push(format!("the image {name} is missing: {error}"));
+        }
+    }
+    for image in rollback_images(&apps) {
+        // The backup has the image of an old revision only if a member still had it.
+        if images.find_on_members(&image).await.is_none()
+            && let Err(error) = load_image(agent, &backups, &image).await
+        {
+            tracing::debug!(image, %error, "the image of an earlier revision is not restored");
         }
     }
 
     warnings.dedup();
     Ok(warnings)
+}
+
+async fn load_image(
+    agent: &VolumeContext,
+    backups: &[Backup],
+    image: &str,
+) -> Result<(), AgentError> {
+    let content = backups.iter().find_map(|backup| backup.catalog.images.get(image));
+    let content = content.ok_or_else(missing_at_target)?;
+    for blob in content.blobs() {
+        fetch(backups, agent.images.artefacts(), &blob.sha256).await?;
+    }
+    agent.images.load(content).await.map(drop)
 }
 
 fn missing_at_target() -> AgentError {

@@ -23,13 +23,13 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
-use crate::blobs::images::never_pulled_images;
+use crate::blobs::images::{never_pulled_images, rollback_images};
 use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
 use crate::volumes::offsite::catalog::{
     Catalog, Mirror, MirrorFile, file_name, password_file_name,
 };
-use crate::volumes::offsite::check_responsible;
 use crate::volumes::offsite::directory::{BackupDirectory, PIECE_SIZE};
+use crate::volumes::offsite::{check_responsible, kept};
 use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable};
@@ -85,6 +85,19 @@ pub(super) async fn upload_all_apps(
 
     let apps = agent.cluster.apps_with_removed();
     let mut list = list_all_repositories(agent).await?;
+    let uncopied = kept::uncopied_volumes(&apps, &seen, &list.repositories);
+    for group in &uncopied {
+        let taken = kept::take_snapshot(agent, &seen, group).await;
+        // The target may still have the last snapshot.
+        let saved = upload.catalog.latest_by_volume(&apps);
+        if let Some(volume) = group.volumes.iter().find(|volume| !saved.contains_key(&volume.name))
+        {
+            upload.record_error(&volume.name, taken);
+        }
+    }
+    if !uncopied.is_empty() {
+        list = list_all_repositories(agent).await?;
+    }
     list.repositories.retain(|repository| !repository.snapshots.is_empty());
     let is_reachable =
         |node| seen.members.get(&node).is_some_and(|member| !list.silent.contains(&member.name));
@@ -138,6 +151,12 @@ pub(super) async fn upload_all_apps(
             &format!("the image {}", image.split('@').next().unwrap_or_default()),
             sent,
         );
+    }
+    for image in rollback_images(&apps) {
+        // No member need have the image of an old revision.
+        if let Err(error) = upload.send_image(&image).await {
+            tracing::debug!(image, %error, "the image of an earlier revision is not backed up");
+        }
     }
 
     for (digest, size) in upload.catalog.expire(&apps, upload.now) {

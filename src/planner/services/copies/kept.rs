@@ -62,6 +62,16 @@ pub fn kept_copies<'a>(
     })
 }
 
+/// Returns the members that have recorded snapshots of the kept volume `name`, including members that
+/// are gone. The result is empty if the volume was never replicated.
+pub fn holders_of_kept_volume<'a>(
+    record: &'a AppRecord,
+    name: &'a str,
+) -> impl Iterator<Item = NodeId> + 'a {
+    let holders = record.ownership.data.kept_snapshots.iter();
+    holders.filter(move |(_, kept)| kept.volumes.contains(name)).map(|(holder, _)| *holder)
+}
+
 /// Groups the [`kept_volumes`] that `is_selected` accepts by their owner, for a requested snapshot.
 pub fn kept_volume_groups(
     app: &str,

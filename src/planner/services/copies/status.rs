@@ -17,7 +17,7 @@ use raptor_model::{
 use self::failover::FailoverOutlook;
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::forks::{has_leftover, is_fork_restored, unpacking_remedy};
-use crate::services::volumes::{AppVolume, project_volume_name};
+use crate::services::volumes::{AppVolume, project_volume_name, volumes_of};
 
 /// The most names that one message lists.
 const NAMES_MAX: usize = 3;
@@ -58,6 +58,7 @@ pub fn assess_replication(
     let mut assessment = Assessment { app, record, members, now, problems: Vec::new() };
     let groups = volume_groups(app, record);
     let statuses = groups.iter().flat_map(|group| assessment.assess_group(group)).collect();
+    assessment.check_uncopied_volumes(&groups);
     assessment.check_repositories();
     (statuses, assessment.problems)
 }
@@ -91,6 +92,31 @@ impl<'a> Assessment<'a> {
 
     fn member_subject(&self, node: NodeId) -> Option<Subject> {
         self.members.get(&node).map(|member| Subject::member(member.name))
+    }
+
+    /// Records a problem for each volume that has left the cluster with its member, and that the
+    /// recovery of none of the replicated `groups` would replace.
+    fn check_uncopied_volumes(&mut self, groups: &[VolumeGroup]) {
+        for volume in volumes_of(self.app, self.record) {
+            let Some(owner) = volume.node else { continue };
+            if self.members.contains_key(&owner)
+                || volume.ownership_keys.is_empty()
+                || groups.iter().any(|group| group.owner == owner)
+            {
+                continue;
+            }
+
+            let message = format!(
+                "{}: its member has left the cluster, and it is not replicated",
+                volume.name
+            );
+            let remedy = format!(
+                "run `raptor volume create {} --node NAME` to start with an empty volume",
+                volume.name
+            );
+            let subjects = self.subjects([&volume], owner);
+            self.problems.push(Problem::new(Reason::OwnerUnreachable, subjects, message, remedy));
+        }
     }
 
     /// Records the problems of `group`, and returns the status of each of its volumes.

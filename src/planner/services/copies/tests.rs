@@ -159,6 +159,17 @@ fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
 }
 
 #[test]
+fn uncopied_volume_whose_member_has_left_has_a_remedy() {
+    let mut record = shop();
+    record.ownership.volumes.retain(|key, _| key == "shop_cache");
+
+    let (_, problems) = assess_replication(("shop", &record), &BTreeMap::new(), at(1));
+
+    let [problem] = &problems[..] else { panic!("{problems:?}") };
+    assert!(problem.remedy.contains("`raptor volume create shop_cache --node NAME`"), "{problem}");
+}
+
+#[test]
 fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
     let own = repository(1, 2, vec![snapshot(5, 0)]);
     let after_a_month = |record: &AppRecord| {

@@ -3,8 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use serde_json::json;
+
 use crate::e2e::copies::LIMIT;
 use crate::e2e::services::Shop;
+use crate::e2e::text;
 use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
@@ -99,4 +102,28 @@ fn restore_of_a_backup_whose_volumes_were_not_written_is_no_success() {
     let restored = sandbox.raptor(["restore", "--yes"]).arg(&target).limit(2 * LIMIT).run();
 
     restored.status(3).stderr_contains("has no volumes, so the apps have no data");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn kept_volume_is_backed_up_without_its_standby_and_returns_after_a_deletion() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
+    let owner = text(&shop.service("db")["nodes"][0]);
+    let standby = if owner == "local-1" { "local-2" } else { "local-1" };
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+    let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+    assert_eq!(rows[0]["kept_copies"], json!([standby]), "{rows}");
+
+    sandbox.kill_machine(standby);
+    sandbox.wait_for_status(&owner, standby, "failed");
+    let target = sandbox.path().join("target");
+    let backup = sandbox.raptor(["backup"]).arg(&target).limit(LIMIT).success();
+    backup.stdout_contains("shop_data of ").stdout_contains("shop.project of ");
+
+    sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).success();
+    let restore = sandbox.raptor(["restore", "--yes", "--allow-overwrite"]).arg(&target);
+    restore.limit(2 * LIMIT).success();
+    let restored = sandbox.machine(&owner).join("volumes/shop_data/db");
+    assert_eq!(fs::read_to_string(restored).unwrap(), "row\n");
 }
