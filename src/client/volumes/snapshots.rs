@@ -7,7 +7,7 @@ use raptor_api::snapshots::{
     CheckRepository, ForgetSnapshot, GetHosts, RepositoryCheck, TakeSnapshot,
 };
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
-use raptor_model::{EventKind, Name, NodeId};
+use raptor_model::{EventKind, Name, NodeId, Timestamp};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
@@ -38,6 +38,19 @@ pub struct SnapshotTaken {
     pub holders: Vec<Name>,
 }
 
+/// Returns the name of a snapshot that is taken `now`. A snapshot has all volumes of an app, so a
+/// script that names each volume can need several names within one second.
+fn default_name(now: Timestamp, is_taken: impl Fn(&str) -> bool) -> String {
+    let first = format!("manual-{}", now.format_compact());
+    let mut name = first.clone();
+    let mut number = 1;
+    while is_taken(&name) {
+        number += 1;
+        name = format!("{first}-{number}");
+    }
+    name
+}
+
 /// Plans to take a snapshot of `volume`. Without a `name`, the snapshot is called `manual-` plus
 /// the current time.
 ///
@@ -50,7 +63,9 @@ pub async fn take(
     volume: String,
     name: Option<String>,
 ) -> Result<PlannedChange<'_, VolumePlan, SnapshotTaken>, CommandError> {
-    let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().format_compact()));
+    let rows = history(session, &connection, &volume, None).await?;
+    let is_taken = |name: &str| rows.iter().any(|row| row.name == name);
+    let name = name.unwrap_or_else(|| default_name(wall_clock(), is_taken));
     let is_reserved = name == LATEST
         || RESERVED_PREFIXES.iter().any(|own| name.starts_with(own))
         || parse_time(&name, wall_clock()).is_some();
@@ -62,7 +77,7 @@ pub async fn take(
         )));
     }
 
-    if history(session, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
+    if is_taken(&name) {
         return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
             .with_hint(format!("run `raptor volume forget {volume} {name}` to delete it")));
     }
@@ -231,4 +246,21 @@ pub async fn verify_repositories(
             Ok(RepositoriesChecked { volume, repositories, is_for_restic: only_locates })
         },
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_within_one_second_get_different_names() {
+        let mut names: Vec<String> = Vec::new();
+        for _ in 0..3 {
+            let is_taken = |name: &str| names.iter().any(|taken| taken == name);
+            names.push(default_name(Timestamp::from_millis(0), is_taken));
+        }
+
+        let expected = ["", "-2", "-3"].map(|suffix| format!("manual-19700101-000000{suffix}"));
+        assert_eq!(names, expected);
+    }
 }
