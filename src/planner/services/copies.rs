@@ -72,6 +72,10 @@ pub struct VolumeGroup {
 }
 
 impl VolumeGroup {
+    fn empty(app: &str, owner: NodeId) -> Self {
+        Self { app: app.to_owned(), owner, volumes: Vec::new(), policies: Vec::new() }
+    }
+
     /// Returns the number of standbys that the group needs: the highest `copies` among its volumes,
     /// or 1 by default.
     pub fn required_standbys(&self) -> usize {
@@ -193,12 +197,7 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
     let mut groups = BTreeMap::new();
     for volume in volumes_of(app, record).into_iter().filter(|volume| is_copied(record, volume)) {
         let Some(owner) = volume.node else { continue };
-        let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
-            app: app.to_owned(),
-            owner,
-            volumes: Vec::new(),
-            policies: Vec::new(),
-        });
+        let group = groups.entry(owner).or_insert_with(|| VolumeGroup::empty(app, owner));
         group.policies.push(copy_policy(record, &volume));
         group.volumes.push(volume);
     }

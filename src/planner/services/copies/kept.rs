@@ -81,12 +81,7 @@ pub fn kept_volume_groups(
     let mut groups = BTreeMap::new();
     for volume in kept_volumes(app, record).into_iter().filter(is_selected) {
         let Some(owner) = volume.node else { continue };
-        let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
-            app: app.to_owned(),
-            owner,
-            volumes: Vec::new(),
-            policies: Vec::new(),
-        });
+        let group = groups.entry(owner).or_insert_with(|| VolumeGroup::empty(app, owner));
 
         if let Some(project) = group.volumes.iter_mut().find(|known| known.name == volume.name) {
             project.ownership_keys.extend(volume.ownership_keys);

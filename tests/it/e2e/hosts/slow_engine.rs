@@ -156,7 +156,7 @@ fn processes_are_deployed_while_the_engine_hangs_and_status_names_it() {
         assert!(get(shop.port).unwrap().starts_with(word));
     }
     app.wait_for_state("unknown");
-    let problem = "/db is down: Docker is not responding on local-1";
+    let problem = "/db is unknown: Docker is not responding on local-1";
     shop.sandbox.raptor(["status"]).run().status(1).stdout_contains(problem);
     wait_until(LIMIT, "the change in the watch", || {
         watch.printed(problem).then_some(()).ok_or("no")

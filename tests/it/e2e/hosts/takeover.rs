@@ -189,7 +189,8 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     assert_eq!(project.state(), "false no");
     docker(&["rm", "--volumes", &project.container]);
     project.write(SERVE, "'./data:/data'");
-    shop.deploy(&["--yes"]).success();
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("which was mounted at /unnamed");
+    shop.deploy(&["--yes", "--allow-missing-data"]).success();
     assert_eq!(project.files("/db /data"), "kept\nkept\n");
     shop.sandbox.raptor(["service", "rm", name, "--volumes", "--yes"]).success();
     assert_eq!(fs::read_to_string(data.join("file")).unwrap(), "kept\n");
