@@ -134,6 +134,12 @@ impl Grant {
         secrets
     }
 
+    /// Returns whether the worker may connect to the published ports of `service`, which is given
+    /// as `APP/SERVICE`.
+    pub fn may_reach(&self, service: &str) -> bool {
+        self.services.contains(service) || self.access.services.contains(service)
+    }
+
     /// Returns whether the worker may run the tasks of `service`, which may also name one of a
     /// service's hooks.
     pub fn runs(&self, app: &str, service: &str) -> bool {

@@ -9,6 +9,7 @@ use raptor_model::{AppRecords, Name, NodeId, SchedulingStamp};
 use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
+use crate::ingress::nearby_workers::NearbyWorkers;
 
 /// The number of recent stamps in a [`StampHistory`]. If a member reports an older stamp, the
 /// coordinator syncs the document with that member once.
@@ -32,6 +33,7 @@ pub(crate) struct ClusterView {
     /// This member's addresses, which decide who reaches a published port.
     pub(crate) network: MemberNetwork,
     pub(crate) machine: GatewayNetwork,
+    pub(crate) nearby_workers: NearbyWorkers,
 }
 
 /// The recent stamps of this member's document. A stamp is a hash of the document's
@@ -75,6 +77,7 @@ impl ViewWriter {
             dead_members: BTreeSet::new(),
             network: MemberNetwork::default(),
             machine: GatewayNetwork::default(),
+            nearby_workers: NearbyWorkers::default(),
         };
         Self { sender: watch::Sender::new(Arc::new(view)) }
     }

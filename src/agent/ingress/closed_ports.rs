@@ -1,11 +1,12 @@
-//! Closes this member's published ports to the clients that `DOCKER-USER` rules reject. This module
-//! does no I/O.
+//! Closes this member's published ports to the clients that `DOCKER-USER` rules reject, and to the
+//! workers in its LAN that were not granted them. This module does no I/O.
 //!
 //! Under Compose, a port is open only on the host of its container. raptor opens it on every
 //! member. A member therefore applies its own rules, and those of each member that runs the service
 //! or has run it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use raptor_api::BlockedPort;
 use raptor_model::address_set::AddressSet;
@@ -14,17 +15,21 @@ use raptor_model::gateway::Listener;
 use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppSpec, NodeId};
 use raptor_planner::docker_user::PortRules;
+use raptor_planner::workers::Grants;
 
 use crate::cluster::document::DocumentMembers;
 use crate::ingress::docker_user::RecordedRules;
+use crate::ingress::nearby_workers::NearbyWorkers;
 use crate::ingress::publish::ListenerKey;
 
-/// The `DOCKER-USER` rules that may concern this member's ports.
+/// The `DOCKER-USER` rules and the workers that may concern this member's ports.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedPorts {
     pub(crate) own: PortRules,
     /// The rules of the other members, including evicted members.
     others: BTreeMap<NodeId, RecordedRules>,
+    pub(crate) nearby_workers: NearbyWorkers,
+    pub(crate) grants: Arc<Grants>,
 }
 
 impl ClosedPorts {
@@ -48,7 +53,7 @@ impl ClosedPorts {
         has_mesh_interface: bool,
     ) -> Vec<BlockedPort> {
         let mut blocked = Vec::new();
-        if self.own.is_empty() && self.others.is_empty() {
+        if self.own.is_empty() && self.others.is_empty() && self.nearby_workers.is_empty() {
             return blocked;
         }
 
@@ -57,6 +62,7 @@ impl ClosedPorts {
         for (service, spec) in &app.services {
             let full_name = format!("{}/{service}", app.name);
             let inherited = self.inherited_rules(&full_name, record, service);
+            let workers = self.nearby_workers.excluded_from(&full_name, &self.grants);
 
             for port in &spec.ports {
                 let name = ListenerKey::Published { app: &app.name, service, port }.to_string();
@@ -67,7 +73,10 @@ impl ClosedPorts {
                 }
 
                 let inherited = if is_meant_for_all_members(port) { &[] } else { &inherited[..] };
-                let mut rejected = AddressSet::default();
+                let is_for_everyone =
+                    route.access.scope == Scope::Public && is_meant_for_all_members(port);
+                let mut rejected =
+                    if is_for_everyone { AddressSet::default() } else { workers.clone() };
                 for rules in inherited.iter().copied().chain([&self.own]) {
                     let verdict = rules.judge(port);
                     rejected = rejected.union(&verdict.rejected);

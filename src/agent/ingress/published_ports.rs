@@ -139,9 +139,7 @@ pub(crate) fn ports_of_workers(
 }
 
 fn may_use_routes(grant: &Grant, routes: &[&Route]) -> bool {
-    let is_granted = |route: &&Route| {
-        grant.services.contains(&route.service) || grant.access.services.contains(&route.service)
-    };
+    let is_granted = |route: &&Route| grant.may_reach(&route.service);
     routes.iter().any(is_granted)
         && routes.iter().all(|route| is_granted(route) || route.access.is_unlimited())
 }

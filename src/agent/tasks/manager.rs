@@ -45,6 +45,7 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::logins::add_basic_auth_digests;
+use crate::ingress::nearby_workers::NearbyWorkers;
 use crate::ingress::ownership;
 use crate::ingress::protected_paths::ProtectedPaths;
 use crate::ingress::publish::{
@@ -105,6 +106,7 @@ pub(crate) struct ManagerInput {
     admissions: Arc<DocumentMembers>,
     network: MemberNetwork,
     machine: GatewayNetwork,
+    nearby_workers: NearbyWorkers,
 }
 
 /// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next
@@ -212,6 +214,7 @@ impl Controller for TaskManager {
             admissions: Arc::clone(&view.document.admissions),
             network: view.network.clone(),
             machine: view.machine.clone(),
+            nearby_workers: view.nearby_workers.clone(),
         }
     }
 
@@ -397,6 +400,8 @@ impl TaskManager {
         if previous.stamp != input.stamp || previous.apps != input.apps {
             self.read_apps();
         }
+        self.closed_ports.nearby_workers.clone_from(&input.nearby_workers);
+        self.closed_ports.grants = Arc::clone(&input.grants);
         if previous.admissions != input.admissions {
             self.closed_ports.read_members(&input.admissions, self.me);
         }
@@ -446,7 +451,15 @@ impl TaskManager {
         let runtime = Arc::clone(&runtime.watch.runtime);
         let statuses = match &*listing {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
-            Listing::Failed { reason, .. } => {
+            Listing::Failed { reason, inherited, .. } => {
+                // Containers outlive their engine, so they keep their traffic and their volumes.
+                if matches!(*before, Listing::Pending) {
+                    for status in inherited {
+                        if self.tasks.get(&status.id).is_none_or(|task| task.is_premature) {
+                            self.adopt(kind, status);
+                        }
+                    }
+                }
                 if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
                     tracing::warn!(error = %reason, "a runtime is not responding");
                 }

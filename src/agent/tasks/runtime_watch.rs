@@ -57,7 +57,12 @@ pub(crate) enum Listing {
         requested_at: Instant,
     },
     /// The runtime is not installed or has failed to respond. Its tasks may still be running.
-    Failed { reason: ErrorWithAdvice, request: u64 },
+    Failed {
+        reason: ErrorWithAdvice,
+        request: u64,
+        /// The tasks that the previous agent saw since the last boot.
+        inherited: Vec<TaskStatus>,
+    },
 }
 
 impl Listing {
@@ -199,7 +204,8 @@ impl RuntimeWatch {
             wake.notify_one();
         };
 
-        let mut remembered = load_listing(&file);
+        let (boot, mut remembered) = read_listing(&file);
+        let inherited = if boot == boot_id() { remembered.clone() } else { Vec::new() };
         let mut is_repetition = false;
         loop {
             events.mark_unchanged();
@@ -242,7 +248,10 @@ impl RuntimeWatch {
                     }
                     publish(Listing::Listed { tasks, request, requested_at });
                 }
-                Err(error) => publish(Listing::Failed { reason: failure(&error), request }),
+                Err(error) => {
+                    let inherited = inherited.clone();
+                    publish(Listing::Failed { reason: failure(&error), request, inherited });
+                }
             }
 
             let listed_at = Instant::now();
@@ -292,6 +301,11 @@ pub(super) fn had_tasks(file: &Path) -> bool {
 /// volumes, but they are not known to be ready, and the runtime may have given their addresses to
 /// other tasks.
 pub(super) fn load_listing(file: &Path) -> Vec<TaskStatus> {
+    read_listing(file).1
+}
+
+/// Returns the id of the boot during which the listing was saved, and [`load_listing`]'s result.
+fn read_listing(file: &Path) -> (String, Vec<TaskStatus>) {
     let (boot, mut tasks): (String, Vec<TaskStatus>) =
         serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
     if boot != boot_id() {
@@ -300,7 +314,7 @@ pub(super) fn load_listing(file: &Path) -> Vec<TaskStatus> {
             task.addresses.clear();
         }
     }
-    tasks
+    (boot, tasks)
 }
 
 /// Saves a listing for the next agent. The file is not synced, because no task survives a power

@@ -40,6 +40,25 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn agent_that_starts_beside_a_dead_engine_remembers_its_tasks() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    pass(40).await;
+
+    member.docker.set_down(true);
+    cluster.kill_agent(0);
+    cluster.start_agent(0);
+    pass(60).await;
+    assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
+    assert!(report(&cluster).services[0].has_unobservable_tasks());
+
+    member.docker.set_down(false);
+    pass(30).await;
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+    assert_eq!(member.docker.started(), ["one"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
     let mut stop_first = web("one");
     stop_first.update.order = Some(UpdateOrder::StopFirst);

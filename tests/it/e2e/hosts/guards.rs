@@ -103,7 +103,7 @@ fn port_that_docker_user_closes_stays_closed_on_every_member() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn worker_reaches_only_the_granted_ports_on_the_mesh() {
+fn worker_reaches_only_the_granted_ports_on_the_mesh_and_in_the_lan() {
     let site = Site::new();
     let [full, other, worker] = ["full", "other", "worker"].map(|name| start_host(&site, name));
     site.slave(&[&site.destination(&full), &site.destination(&other)]).success();
@@ -131,14 +131,21 @@ fn worker_reaches_only_the_granted_ports_on_the_mesh() {
   vault:
     provider: PROVIDER
     x-machines: [full]
-    ports: [{published: 8083, target: 8000, x-scope: mesh}]
+    ports:
+      - {published: 8083, target: 8000, x-scope: mesh}
+      - {published: 8084, target: 8000, x-scope: public}
     networks: [back]
 networks: {back: }",
     );
 
-    // In the LAN, a worker is a host like any other. Only the scope of a port keeps it out.
     let lan = full.address(&site.network);
-    wait_for_access(&worker, &format!("{lan}:8082"), true);
+    wait_for_access(&worker, &format!("{lan}:8081"), true);
+    wait_for_access(&worker, &format!("{lan}:8084"), true);
+    wait_for_access(&other, &format!("{lan}:8082"), true);
+    wait_for_access(&full, &format!("{}:8082", other.address(&site.network)), true);
+    for member in [&full, &other] {
+        assert!(!reaches(&worker, &format!("{}:8082", member.address(&site.network))));
+    }
     wait_for_access(&other, &format!("{}:8083", addresses(0)[0]), true);
     assert!(!reaches(&worker, &format!("{lan}:8083")));
     assert!(!reaches(&worker, &format!("{}:8083", addresses(0)[0])));
