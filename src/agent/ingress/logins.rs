@@ -5,9 +5,12 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::running_spec;
 use raptor_model::gateway::Listener;
 use raptor_model::route_options::BasicAuth;
+use raptor_model::service::PublishedPort;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppRecords, AppSpec, Problem, Reason, Subject};
+use raptor_model::{AppSpec, Name, Problem, Reason, SecretRecord, Subject};
 
+use crate::cluster::document::{DocumentMembers, DocumentView};
+use crate::cluster::faults::abridged_names;
 use crate::secrets::{SecretReadError, Vault};
 
 /// Adds the digests of the allowed logins to each route with `basic_auth`.
@@ -29,17 +32,21 @@ pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) 
 }
 
 /// Returns a problem for each secret with which a route rejects every client.
-pub(crate) fn problems(apps: &AppRecords, vault: &Vault) -> Vec<Problem> {
+pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     let records = vault.records();
     let mut problems = Vec::new();
-    for (app, record) in apps {
-        let names: BTreeSet<&str> =
-            running_spec(record).into_iter().flat_map(AppSpec::login_secrets).collect();
-        for name in names {
+    for (app, record) in document.apps.iter() {
+        let Some(spec) = running_spec(record) else { continue };
+        for name in spec.login_secrets().collect::<BTreeSet<_>>() {
+            if let Some(secret) = records.get(name) {
+                let excluded = excluded_publishers(spec, name, secret, &document.admissions);
+                problems.extend(exclusion_problem(app, name, &excluded));
+            }
+
             let cause = match vault.decrypt_bytes(&records, name) {
                 Ok(value) => BasicAuth::decode_logins(&value).err().map(|error| error.to_string()),
                 Err(SecretReadError::Unknown) => Some("it does not exist".to_owned()),
-                // This member may not publish the route.
+                // Only the members that may read the secret can judge its value.
                 Err(_) => None,
             };
             let Some(cause) = cause else { continue };
@@ -60,4 +67,54 @@ pub(crate) fn problems(apps: &AppRecords, vault: &Vault) -> Vec<Problem> {
         }
     }
     problems
+}
+
+/// Returns the full members that publish a route of `spec` with the logins in the secret `name`, but
+/// that the secret's selector excludes.
+fn excluded_publishers(
+    spec: &AppSpec,
+    name: &str,
+    secret: &SecretRecord,
+    admissions: &DocumentMembers,
+) -> Vec<Name> {
+    let Some((_, value)) = secret.current() else { return Vec::new() };
+    if secret.select.is_empty() {
+        return Vec::new();
+    }
+
+    let uses_secret = |port: &&PublishedPort| {
+        let auth = port.http.as_ref().and_then(|http| http.options.basic_auth.as_ref());
+        // With `mode: host`, only the members with a task publish the port.
+        auth.is_some_and(|auth| auth.secret == name) && !port.limits.is_host_mode
+    };
+    let ports = spec.services.values().flat_map(|service| &service.ports);
+    let limits: Vec<&BTreeSet<String>> =
+        ports.filter(uses_secret).map(|port| &port.limits.members).collect();
+
+    let mut excluded = Vec::new();
+    for (node, member) in &admissions.members {
+        let is_publisher =
+            limits.iter().any(|names| names.is_empty() || names.contains(member.name.as_str()));
+        if is_publisher && !member.role.is_worker() && !value.keys.contains_key(node) {
+            excluded.push(member.name.clone());
+        }
+    }
+    excluded
+}
+
+fn exclusion_problem(app: &str, secret: &str, excluded: &[Name]) -> Option<Problem> {
+    if excluded.is_empty() {
+        return None;
+    }
+
+    let members = abridged_names(excluded);
+    let message = format!(
+        "{app} rejects all visitors on {members}, which the selector of the secret {secret} excludes"
+    );
+    let remedy = format!(
+        "run `raptor secret set {} --select SELECTOR` with a selector that includes them, or limit the \
+         route with x-machines",
+        quote_for_hint(secret)
+    );
+    Some(Problem::new(Reason::LoginsUnusable, [Subject::app(app)], message, remedy))
 }

@@ -238,7 +238,7 @@ impl Core {
         problems.extend(self.theft_problems());
         problems.extend(self.upgrade_view().problems());
         problems.extend(certificates::problems(&self.committed, &features.vault));
-        problems.extend(logins::problems(&self.committed.apps, &features.vault));
+        problems.extend(logins::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;
         problems

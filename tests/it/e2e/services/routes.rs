@@ -274,3 +274,29 @@ secrets: {{staff: {{external: true}}}}
     let status = shop.sandbox.raptor(["status"]).run().status(1);
     status.stdout_contains("the secret staff cannot be used for basic_auth");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn selector_that_keeps_the_logins_from_a_publishing_member_is_a_problem() {
+    let shop = Shop::new(2);
+    let set_logins = |selector: &str| {
+        let set = shop.sandbox.raptor(["secret", "set", "staff", "--yes", "--select", selector]);
+        set.stdin("ann:first\n").success();
+    };
+    let route = format!(
+        "    x-ports: [{{route: 'shop.test:{}:8000/http', basic_auth: staff}}]
+secrets: {{staff: {{external: true}}}}
+",
+        free_port()
+    );
+    set_logins("compute_type=local");
+    shop.write_web("hello", 1, &route);
+    shop.deploy(&[]).success();
+
+    set_logins("name=local-1");
+    let status = shop.sandbox.raptor(["status"]).run().status(1);
+    status.stdout_contains("shop rejects all visitors on local-2");
+
+    set_logins("compute_type=local");
+    shop.sandbox.raptor(["status"]).success();
+}
