@@ -69,7 +69,10 @@ async fn image_volumes(
     GetImageVolumes { image, download_on }: GetImageVolumes,
 ) -> Result<Option<Vec<String>>, AgentError> {
     let known = agent.images().find_on_members(&image).await.and_then(|report| report.volumes);
-    let Some(node) = download_on.filter(|_| known.is_none()) else { return Ok(known) };
+    if known.is_some() {
+        return Ok(known);
+    }
+    let Some(node) = download_on else { return Ok(None) };
 
     agent.api().call_member(node, &PrefetchImage { image: image.clone() }).await?;
     let reports = agent.api().call_member(node, &FindImages { images: vec![image] }).await?;

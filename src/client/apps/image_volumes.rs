@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raptor_api::deploy::running_spec;
-use raptor_api::{ApiClient, GetImageVolumes};
+use raptor_api::{ApiClient, ClientError, GetImageVolumes};
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, UnnamedVolume};
 use raptor_planner::services::volumes::image_volume_target;
@@ -27,6 +27,31 @@ struct DoubtfulVolume<'a> {
     owner: NodeId,
 }
 
+/// Whether an image has a `VOLUME` instruction for a path.
+#[derive(Debug, PartialEq, Eq)]
+enum Declaration {
+    Present,
+    Absent,
+    /// No member has the image, and none was asked to download it.
+    NotDownloaded,
+    /// The image could not be inspected, for this reason. It may still start later.
+    Unreadable(String),
+}
+
+impl Declaration {
+    /// Describes what a service with this image does to the volume `name`, if it may abandon it.
+    fn describe_loss(&self, name: &str, target: &str) -> Option<String> {
+        let loss = format!("start without the data in {name}, which was mounted at {target}");
+        match self {
+            Self::Present | Self::NotDownloaded => None,
+            Self::Absent => Some(loss),
+            Self::Unreadable(reason) => {
+                Some(format!("possibly {loss}, because the new image cannot be checked ({reason})"))
+            }
+        }
+    }
+}
+
 /// Returns a risk for each anonymous volume in `record` that its service no longer mounts under
 /// `spec`. `local` are the images that this host has yet to send.
 ///
@@ -43,20 +68,18 @@ pub(crate) async fn abandoned_volume_risks(
     for DoubtfulVolume { name, target, image, old_image, owner } in doubtful_volumes(record, spec) {
         // The volume of a replica that no longer runs stays recorded after its path has gone.
         if let Some(old) = old_image
-            && images.declares(old, target, None).await == Some(false)
+            && images.declares(old, target, None).await == Declaration::Absent
         {
             continue;
         }
-        // An image that no member can get does not start either.
         let download_on = if session.dry_run { None } else { Some(owner) };
-        if let Some(new) = image
-            && images.declares(new, target, download_on).await != Some(false)
-        {
-            continue;
+        let declaration = match image {
+            Some(new) => images.declares(new, target, download_on).await,
+            None => Declaration::Absent,
+        };
+        if let Some(action) = declaration.describe_loss(name, target) {
+            risks.push(Risk::new(Consent::MissingData, action));
         }
-
-        let action = format!("start without the data in {name}, which was mounted at {target}");
-        risks.push(Risk::new(Consent::MissingData, action));
     }
     risks
 }
@@ -96,35 +119,45 @@ fn image_of(service: &ServiceSpec) -> Option<&str> {
 struct ImageVolumes<'a> {
     client: &'a ApiClient,
     local: &'a [LocalImage],
-    paths: BTreeMap<&'a str, Option<Vec<String>>>,
+    paths: BTreeMap<&'a str, Result<Option<Vec<String>>, ClientError>>,
 }
 
 impl<'a> ImageVolumes<'a> {
-    /// Returns whether `image` has a `VOLUME` at `target`, or `None` if that is unknown.
+    /// Looks for a `VOLUME` at `target` in `image`.
     async fn declares(
         &mut self,
         image: &'a str,
         target: &str,
         download_on: Option<NodeId>,
-    ) -> Option<bool> {
+    ) -> Declaration {
         if !self.paths.contains_key(image) {
             self.paths.insert(image, self.read(image, download_on).await);
         }
-        let paths = self.paths[image].as_ref()?;
-        Some(paths.iter().any(|path| image_volume_target(path) == target))
+        match &self.paths[image] {
+            Ok(Some(paths)) if paths.iter().any(|path| image_volume_target(path) == target) => {
+                Declaration::Present
+            }
+            Ok(Some(_)) => Declaration::Absent,
+            Ok(None) => Declaration::NotDownloaded,
+            Err(error) => Declaration::Unreadable(error.to_string()),
+        }
     }
 
-    async fn read(&self, image: &str, download_on: Option<NodeId>) -> Option<Vec<String>> {
+    async fn read(
+        &self,
+        image: &str,
+        download_on: Option<NodeId>,
+    ) -> Result<Option<Vec<String>>, ClientError> {
         if let Some(local) = self.local.iter().find(|local| local.reference == image) {
-            return Some(local.image.volumes());
+            return Ok(Some(local.image.volumes()));
         }
         // A dry run has not looked at the images on this host.
         if let Ok(Some(here)) = DockerImages::new(DOCKER).inspect_with_cli(image).await {
-            return Some(here.volumes());
+            return Ok(Some(here.volumes()));
         }
 
         let request = GetImageVolumes { image: image.to_owned(), download_on };
-        announce_if_slow("the new image", self.client.call(&request)).await.ok()?
+        announce_if_slow("the new image", self.client.call(&request)).await
     }
 }
 
@@ -142,6 +175,13 @@ mod tests {
         let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
         let db = ServiceSpec { runtime, mounts, ..ServiceSpec::default() };
         AppSpec { services: [("db".to_owned(), db)].into(), ..AppSpec::default() }
+    }
+
+    #[test]
+    fn image_that_cannot_be_checked_needs_consent() {
+        let loss = Declaration::Unreadable("timeout".to_owned()).describe_loss("v", "/data");
+        assert!(loss.unwrap().ends_with("the new image cannot be checked (timeout)"));
+        assert_eq!(Declaration::Present.describe_loss("v", "/data"), None);
     }
 
     #[test]
