@@ -100,7 +100,8 @@ pub(crate) async fn wait_and_report_unready(
 ) -> Result<Vec<String>, CommandError> {
     let is_settled = |report: &ServiceReport| {
         let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
-        report.desired_replicas() == Some(0)
+        // No task starts on `node` for the volume of a replica that was scaled away.
+        report.counts.is_some_and(|counts| counts.ready >= counts.replicas)
             || report.job.is_some()
             || here.any(|task| task.state == TaskStateSummary::Ready || keeps_crashing(task))
     };

@@ -51,6 +51,7 @@ mod uninstall;
 mod unnamed_volumes;
 mod upgrade;
 mod vagrant;
+mod volume_drivers;
 mod walkthroughs;
 
 use std::time::Duration;

@@ -119,3 +119,33 @@ fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
     app.deploy("two");
     assert_eq!(app.shell("ls /cache"), "");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn recovery_of_a_replica_that_was_scaled_away_waits_for_no_task() {
+    let app = Database { shop: Shop::new(2), name: format!("scaled{}", std::process::id()) };
+    docker(&["tag", &image_with("VOLUME /var/lib/db"), &app.name]);
+    let sandbox = &app.shop.sandbox;
+    let scale = |count: u32| {
+        let replicas = format!("{}/db={count}", app.name);
+        sandbox.raptor(["service", "scale", &replicas, "--yes"]).success();
+    };
+    app.deploy("one");
+    scale(2);
+    let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+    let second =
+        rows.as_array().unwrap().iter().find(|row| text(&row["name"]).contains("_db_2_db_"));
+    let volume = text(&second.unwrap()["name"]);
+    let owner = text(&second.unwrap()["node"]);
+    let survivor = if owner == "local-1" { "local-2" } else { "local-1" };
+    sandbox.raptor(["volume", "snapshot", &volume, "last"]).success();
+    scale(1);
+
+    // A third member gets the volume, because the survivor runs the remaining replica.
+    sandbox.raptor(["spawn", "--name", "third"]).success();
+    sandbox.kill_machine(&owner);
+    sandbox.wait_for_status(survivor, &owner, "failed");
+    let recover = sandbox.raptor(["volume", "recover", &volume, "--node", "third", "--yes"]);
+
+    recover.limit(CONVERGENCE_LIMIT).success().stdout_contains("is recovered on third");
+}
