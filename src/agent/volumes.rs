@@ -9,6 +9,7 @@ pub mod failover;
 mod forks;
 pub mod guard;
 mod holdings;
+mod kept;
 pub(crate) mod local;
 mod memory_limit;
 pub(crate) mod moves;
@@ -148,6 +149,7 @@ pub(crate) async fn run(agent: &VolumeContext) {
         repositories::rekey::run(agent),
         agent.driver.run(repositories::RepositoryUpkeep::new(agent)),
         agent.driver.run(repositories::handover::HistoryHandover { agent: agent.clone() }),
+        agent.driver.run(kept::KeptCopies::new(agent)),
         failover::run(agent),
         agent.driver.run(offsite::VolumeBackups { agent: agent.clone() })
     );

@@ -12,7 +12,7 @@ use raptor_model::snapshot::{
     SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
-use raptor_planner::services::copies::RecoveryPlan;
+use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::plan::DataMove;
@@ -72,6 +72,15 @@ impl TakeSnapshot {
             required: None,
             holder: None,
             kept: BTreeSet::new(),
+        }
+    }
+
+    /// Creates a request like [`Self::new`] for `group`, whose volumes may be kept volumes.
+    pub fn of(group: &VolumeGroup, kind: SnapshotKind, name: &str) -> Self {
+        let kept = group.volumes.iter().filter(|volume| volume.services.is_empty());
+        Self {
+            kept: kept.map(|volume| volume.name.clone()).collect(),
+            ..Self::new(group.owner, &group.app, kind, name)
         }
     }
 }

@@ -27,7 +27,7 @@ use raptor_model::display::abridged_list;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
-use raptor_planner::services::copies::{VolumeGroup, holders_of_kept_volume, kept_volume_groups};
+use raptor_planner::services::copies::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
@@ -329,7 +329,7 @@ fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, Comma
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
     if groups.is_empty() {
         for (app, record) in all_app_records(document) {
-            let is_replicated = holders_of_kept_volume(&record, volume).next().is_some();
+            let is_replicated = is_kept_with_copies(&record, volume);
             groups.extend(kept_volume_groups(&app, &record, |kept| {
                 is_replicated && kept.name == volume
             }));

@@ -427,6 +427,14 @@ impl AppRecord {
         self.current_revisions().filter_map(|revision| self.spec(revision))
     }
 
+    /// Returns the [current specifications](Self::current_specs), without a failed revision from
+    /// which the app has returned to its last good revision.
+    pub fn active_specs(&self) -> impl Iterator<Item = &AppSpec> {
+        let is_rolled_back = self.observed.failed.contains_key(&self.intent.desired)
+            && self.current_specs().count() > 1;
+        self.current_specs().skip(usize::from(is_rolled_back))
+    }
+
     /// Returns the takeover of a Compose project, as long as no revision of the app has become
     /// ready. Until then, Compose's own containers may be started again.
     pub fn pending_takeover(&self) -> Option<&Takeover> {

@@ -750,14 +750,7 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
 
 /// Returns the images in use that are never pulled from a registry.
 pub fn never_pulled_images(apps: &AppRecords) -> BTreeSet<String> {
-    let mut specs = Vec::new();
-    for record in apps.values() {
-        // A failed revision no longer runs once there is one to return to.
-        let is_rolled_back = record.observed.failed.contains_key(&record.intent.desired)
-            && record.current_specs().count() > 1;
-        specs.extend(record.current_specs().skip(usize::from(is_rolled_back)));
-    }
-    never_pulled_by(specs)
+    never_pulled_by(apps.values().flat_map(|record| record.active_specs()))
 }
 
 /// Returns the images that are never pulled from a registry, and that only a rollback would need.
@@ -984,6 +977,11 @@ impl Images {
 
         self.ensure_space(&content).await?;
         self.download_all(*node, content, known).await
+    }
+
+    /// Returns whether [`Self::gather_files`] would find a member with `image`.
+    pub(crate) async fn has_holder(&self, image: &str) -> bool {
+        !self.holders(image).await.is_empty()
     }
 
     /// Returns the full members that have `image`, with their reports. This member is first if it

@@ -60,6 +60,8 @@ pub enum Subsystem {
     Takeover,
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
+    /// The member has a kept volume that no other member has a copy of.
+    KeptVolumes,
     /// The member lacks its copy of an image that exists only in the cluster.
     Images,
     /// The directory with the snapshot repositories cannot be read.
@@ -183,6 +185,11 @@ pub enum Fault {
     ForkOfRemovedApp {
         fork: String,
         volumes: Vec<String>,
+    },
+    /// Kept volumes have lost their standby. `cause` is `None` if no member could replace it.
+    KeptVolumesNotCopied {
+        volumes: Vec<String>,
+        cause: Option<String>,
     },
     RepositoriesUnreadable {
         cause: String,

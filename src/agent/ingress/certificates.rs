@@ -162,16 +162,10 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
 /// raptor orders no certificates for these hosts.
 fn own_certificates(apps: &AppRecords) -> BTreeMap<String, UserCertificate> {
     let mut hosts = BTreeMap::new();
-    for app in apps.values() {
-        let is_rolled_back = app.observed.failed.contains_key(&app.intent.desired)
-            && app.current_specs().count() > 1;
-        let specs = app.current_specs().skip(usize::from(is_rolled_back));
-        for route in
-            specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes)
-        {
-            if let Some(own) = &route.certificate {
-                hosts.entry(route.host.clone()).or_insert_with(|| own.clone());
-            }
+    let specs = apps.values().flat_map(|app| app.active_specs());
+    for route in specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes) {
+        if let Some(own) = &route.certificate {
+            hosts.entry(route.host.clone()).or_insert_with(|| own.clone());
         }
     }
     hosts

@@ -17,9 +17,6 @@ use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standb
 use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::membership::{ClusterMember, Membership};
 
-/// How long a standby may be unreachable before it is replaced.
-const ABSENCE_MAX: Duration = Duration::from_secs(600);
-
 /// How long after a boot an owner that reaches no other member keeps its tasks stopped. Another
 /// member may have become the owner of its volumes meanwhile.
 const BOOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +39,7 @@ pub(super) fn standby_changes(
 
     let mut absent = BTreeSet::new();
     for (node, member) in &seen.members {
-        if !member.is_reachable() && member.status_for >= ABSENCE_MAX {
+        if !member.is_reachable() && member.status_for >= copies::STANDBY_ABSENCE_MAX {
             absent.insert(*node);
         }
     }

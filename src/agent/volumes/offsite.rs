@@ -7,7 +7,6 @@
 mod catalog;
 mod directory;
 pub mod download;
-mod kept;
 pub(crate) mod relay;
 mod upload;
 
@@ -147,4 +146,9 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumeBackupResu
         tracing::warn!(%error, "the result of a backup could not be recorded");
     }
     result
+}
+
+/// Names `image` in a message, without its digest.
+fn image_subject(image: &str) -> String {
+    format!("the image {}", image.split('@').next().unwrap_or_default())
 }

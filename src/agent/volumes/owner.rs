@@ -435,7 +435,10 @@ pub(crate) async fn take_requested_snapshot(
     let no_volume =
         || AgentError::Conflict(format!("this member has no replicated volume of {app}"));
     let apps = agent.cluster.apps_with_removed();
-    let record = apps.get(app).filter(|_| kind.is_of_live_data()).ok_or_else(no_volume)?;
+    let record = apps.get(app).ok_or_else(no_volume)?;
+    if !kind.is_of_live_data() {
+        return Err(no_volume());
+    }
     let group = if kept.is_empty() {
         volume_group(app, record, agent.cluster.me())
     } else {

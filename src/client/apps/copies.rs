@@ -220,7 +220,7 @@ async fn snapshot_groups(
     let mut failures = Vec::new();
 
     for group in groups {
-        let request = snapshot_request(group, SnapshotKind::BeforeDeploy, &name);
+        let request = TakeSnapshot::of(group, SnapshotKind::BeforeDeploy, &name);
         let mut names: Vec<String> =
             group.volumes.iter().map(|volume| volume.name.clone()).collect();
         let receipt = match take_snapshot_within(client, &request, limit).await {
@@ -249,19 +249,6 @@ async fn snapshot_groups(
     let snapshot =
         if volumes.is_empty() { None } else { Some(PreDeploySnapshot { name, volumes, commands }) };
     SnapshotAttempt { snapshot, uncopied, failures }
-}
-
-/// Returns the request for a snapshot of `group`, whose volumes are either all mounted or all kept.
-pub(crate) fn snapshot_request(
-    group: &VolumeGroup,
-    kind: SnapshotKind,
-    name: &str,
-) -> TakeSnapshot {
-    let kept = group.volumes.iter().filter(|volume| volume.services.is_empty());
-    TakeSnapshot {
-        kept: kept.map(|volume| volume.name.clone()).collect(),
-        ..TakeSnapshot::new(group.owner, &group.app, kind, name)
-    }
 }
 
 /// Returns whether a snapshot has left out data that is normally copied.

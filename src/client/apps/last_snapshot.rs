@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::all_app_records;
-use raptor_api::snapshots::ListSnapshots;
 use raptor_api::{ApiClient, AppStatus, TaskReport, TaskStateSummary, WriteRequest};
 use raptor_model::{AppRecord, FieldChange, Status};
 use raptor_planner::services::copies::{
-    VolumeGroup, kept_volume_groups, latest_copy, volume_groups,
+    VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
 };
 
 use crate::apps::copies::{accept_missing_snapshots, require_snapshot};
@@ -125,11 +124,10 @@ async fn groups_to_save(
     let mut groups = volume_groups(app, &record);
 
     if record.is_removed() {
-        let repositories = client.call(&ListSnapshots).await?.repositories;
         let pending = &record.ownership.data.pending_deletions;
         groups = kept_volume_groups(app, &record, |volume| {
             pending.iter().any(|deletion| deletion.name == volume.name)
-                && latest_copy(&record, volume, &repositories).is_some()
+                && is_kept_with_copies(&record, &volume.name)
         });
     }
     Ok((record, reachable_groups(session, client, groups).await?))

@@ -8,7 +8,7 @@ use raptor_api::deploy::{all_app_records, deployed_app_records, running_spec};
 use raptor_api::request::ListImages;
 use raptor_api::{ApiClient, AppImage};
 use raptor_model::AppRecord;
-use raptor_planner::services::copies::holders_of_kept_volume;
+use raptor_planner::services::copies::is_kept_with_copies;
 use raptor_planner::services::volumes::{AppVolume, app_data_locations};
 use raptor_store::backup::BackupLocation;
 use serde_json::Value;
@@ -156,8 +156,7 @@ pub(super) async fn write_with_data(
 fn replicated_kept_volumes(document: &Value) -> Vec<AppVolume> {
     let apps = all_app_records(document);
     let mut volumes = all_kept_volumes(document);
-    volumes
-        .retain(|volume| holders_of_kept_volume(&apps[&volume.app], &volume.name).next().is_some());
+    volumes.retain(|volume| is_kept_with_copies(&apps[&volume.app], &volume.name));
     volumes
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::all_app_records;
-use raptor_api::snapshots::ListBackedUpSnapshots;
+use raptor_api::snapshots::{ListBackedUpSnapshots, TakeSnapshot};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, NodeId};
 use raptor_planner::services::copies::{kept_copies, kept_volume_groups, kept_volumes};
@@ -13,7 +13,7 @@ use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 
-use crate::apps::copies::{omitted_volume_warnings, snapshot_request};
+use crate::apps::copies::omitted_volume_warnings;
 use crate::connect::agent;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
@@ -50,7 +50,7 @@ pub(crate) async fn snapshot_kept_volumes(
     let mut failures = Vec::new();
     for (app, record) in all_app_records(&client.app_sections().await?) {
         for group in kept_volume_groups(&app, &record, |volume| names.contains(&volume.name)) {
-            let request = snapshot_request(&group, SnapshotKind::Scheduled, "");
+            let request = TakeSnapshot::of(&group, SnapshotKind::Scheduled, "");
             match announce_if_slow("a snapshot", client.call(&request)).await {
                 Ok(receipt) => failures.extend(omitted_volume_warnings(&group, &receipt)),
                 Err(error) => {

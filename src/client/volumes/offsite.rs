@@ -20,7 +20,7 @@ use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::apps::copies::{omitted_volume_warnings, snapshot_request, take_snapshot};
+use crate::apps::copies::{omitted_volume_warnings, take_snapshot};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -104,7 +104,7 @@ impl<'a> FreshSnapshots<'a> {
         for group in groups {
             let request = TakeSnapshot {
                 required: required.map(str::to_owned),
-                ..snapshot_request(group, SnapshotKind::Scheduled, "")
+                ..TakeSnapshot::of(group, SnapshotKind::Scheduled, "")
             };
             match take_snapshot(client, &request).await {
                 Ok(receipt) => unsaved.extend(omitted_volume_warnings(group, &receipt)),

@@ -12,7 +12,7 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
-use crate::apps::copies::{omitted_volume_warnings, snapshot_request};
+use crate::apps::copies::omitted_volume_warnings;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -93,7 +93,7 @@ pub async fn take(
             for group in groups {
                 let request = TakeSnapshot {
                     required: Some(volume.clone()),
-                    ..snapshot_request(&group, SnapshotKind::Manual, &name)
+                    ..TakeSnapshot::of(&group, SnapshotKind::Manual, &name)
                 };
                 let receipt =
                     announce_if_slow("the snapshot", connection.client.call(&request)).await?;

@@ -31,7 +31,10 @@ pub use failover::{
 };
 pub(crate) use handover::unique_snapshots;
 pub use handover::{history_destinations, merge_history, missing_snapshots};
-pub use kept::{KeptCopy, holders_of_kept_volume, kept_copies, kept_volume_groups, kept_volumes};
+pub use kept::{
+    KeptCopy, KeptProtection, StorageMembers, assess_kept_group, choose_kept_holder,
+    holders_of_kept_volume, is_kept_with_copies, kept_copies, kept_volume_groups, kept_volumes,
+};
 pub(crate) use project_paths::split_by_path;
 pub use project_paths::{paths_owned_by_author, written_paths_on};
 pub use protection::{
@@ -44,6 +47,9 @@ pub use recovery::{
 pub use retention::{RetentionInput, expire_snapshots, is_past_grace, unreplaced_copies};
 pub use status::{MemberWithCopyReport, assess_replication};
 pub use workers::{UploadError, WorkerUpload, destinations_for_workers};
+
+/// How long a standby may be unreachable before it is replaced.
+pub const STANDBY_ABSENCE_MAX: Duration = Duration::from_secs(600);
 
 /// The time between two snapshots, unless the Compose file sets `every`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);

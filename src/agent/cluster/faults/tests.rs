@@ -37,6 +37,7 @@ fn faults_with_text(text: &str) -> Vec<Fault> {
         {"compose_not_restored": {"app": text, "cause": text}},
         {"compose_still_runs": {"app": text, "containers": [text]}},
         {"fork_of_removed_app": {"fork": text, "volumes": [text]}},
+        {"kept_volumes_not_copied": {"volumes": [text], "cause": text}},
         {"parent_unusable": {"cause": text}},
         {"repositories_unreadable": {"cause": text}},
         {"panicked": {"at": Timestamp::default(), "location": text, "is_repeated": false}},

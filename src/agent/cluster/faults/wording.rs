@@ -28,6 +28,9 @@ const FREE_SPACE: &str = "free up disk space there; `docker system df` shows how
 const REPORT_PANIC: &str =
     "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
 
+const COPY_KEPT_VOLUMES: &str = "add a full member or bring one back, or delete the data with \
+     `raptor volume rm`";
+
 const KEEP_IMAGE: &str = "no registry has this image; `raptor image ls` shows which members have it, \
     and a deploy uploads it again if none has";
 
@@ -308,6 +311,14 @@ impl Fault {
                     .about(SubjectKind::Snapshot, fork);
                 wording.subjects.extend(volumes.iter().map(Subject::volume));
                 wording
+            }
+            Self::KeptVolumesNotCopied { volumes, cause } => {
+                let cause = cause.as_deref().unwrap_or("no other full member is reachable");
+                let text = format!("the kept data in {} has no copy: {cause}", volumes.join(", "));
+                let mut wording =
+                    Wording::on_members(Reason::TooFewStandbys, text).remedy(COPY_KEPT_VOLUMES);
+                wording.subjects.extend(volumes.iter().map(Subject::volume));
+                wording.warning_if(true)
             }
             Self::RepositoriesUnreadable { cause } => {
                 Wording::on_members(Reason::RepositoriesUnreadable, cause.clone())

@@ -15,6 +15,7 @@ use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
 use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::volumes::offsite::directory::BackupDirectory;
+use crate::volumes::offsite::image_subject;
 use crate::volumes::{VolumeContext, run_blocking_io, unavailable};
 
 /// The volume backups of one cluster at a backup target.
@@ -159,17 +160,17 @@ pub(crate) async fn fetch_app_files(
     let local = never_pulled_images(&apps);
     let lost = images.list().await?.into_iter().filter(|listed| listed.nodes.is_empty());
     for image in lost.map(|listed| listed.image).filter(|image| local.contains(image)) {
-        let name = image.split('@').next().unwrap_or_default();
         if let Err(error) = load_image(agent, &backups, &image).await {
-            warnings.push(format!("the image {name} is missing: {error}"));
+            warnings.push(format!("{} is missing: {error}", image_subject(&image)));
         }
     }
     for image in rollback_images(&apps) {
         // The backup has the image of an old revision only if a member still had it.
-        if images.find_on_members(&image).await.is_none()
+        if backups.iter().any(|backup| backup.catalog.images.contains_key(&image))
+            && images.find_on_members(&image).await.is_none()
             && let Err(error) = load_image(agent, &backups, &image).await
         {
-            tracing::debug!(image, %error, "the image of an earlier revision is not restored");
+            warnings.push(format!("{} is missing for a rollback: {error}", image_subject(&image)));
         }
     }
 

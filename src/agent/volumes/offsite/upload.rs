@@ -29,10 +29,10 @@ use crate::volumes::offsite::catalog::{
     Catalog, Mirror, MirrorFile, file_name, password_file_name,
 };
 use crate::volumes::offsite::directory::{BackupDirectory, PIECE_SIZE};
-use crate::volumes::offsite::{check_responsible, kept};
+use crate::volumes::offsite::{check_responsible, image_subject};
 use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::session::Session;
-use crate::volumes::{VolumeContext, unavailable};
+use crate::volumes::{VolumeContext, kept, unavailable};
 
 /// How often the catalog is saved during an upload. An interrupted upload continues from the last
 /// saved catalog.
@@ -86,12 +86,11 @@ pub(super) async fn upload_all_apps(
     let apps = agent.cluster.apps_with_removed();
     let mut list = list_all_repositories(agent).await?;
     let uncopied = kept::uncopied_volumes(&apps, &seen, &list.repositories);
+    let saved: BTreeSet<String> = upload.catalog.latest_by_volume(&apps).into_keys().collect();
     for group in &uncopied {
         let taken = kept::take_snapshot(agent, &seen, group).await;
         // The target may still have the last snapshot.
-        let saved = upload.catalog.latest_by_volume(&apps);
-        if let Some(volume) = group.volumes.iter().find(|volume| !saved.contains_key(&volume.name))
-        {
+        if let Some(volume) = group.volumes.iter().find(|volume| !saved.contains(&volume.name)) {
             upload.record_error(&volume.name, taken);
         }
     }
@@ -147,15 +146,13 @@ pub(super) async fn upload_all_apps(
     }
     for image in never_pulled_images(&apps) {
         let sent = upload.send_image(&image).await;
-        upload.record_error(
-            &format!("the image {}", image.split('@').next().unwrap_or_default()),
-            sent,
-        );
+        upload.record_error(&image_subject(&image), sent);
     }
     for image in rollback_images(&apps) {
         // No member need have the image of an old revision.
-        if let Err(error) = upload.send_image(&image).await {
-            tracing::debug!(image, %error, "the image of an earlier revision is not backed up");
+        if upload.catalog.images.contains_key(&image) || agent.images.has_holder(&image).await {
+            let sent = upload.send_image(&image).await;
+            upload.record_error(&image_subject(&image), sent);
         }
     }
 

@@ -1,11 +1,13 @@
-//! Finds the last snapshots of kept volumes, which no service mounts any more. They get no scheduled
-//! snapshots, so these stay on their members and in backups until the volumes are deleted.
+//! Finds the last snapshots of kept volumes, which no service mounts any more, and decides when a lost
+//! snapshot is replaced. These snapshots stay on their members and in backups until the volumes are
+//! deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::{AppRecord, NodeId};
 
+use crate::host_groups::HostGroups;
 use crate::services::copies::{VolumeGroup, latest_copy};
 use crate::services::volumes::{AppVolume, can_have_copies, data_name, volumes_of};
 
@@ -70,6 +72,79 @@ pub fn holders_of_kept_volume<'a>(
 ) -> impl Iterator<Item = NodeId> + 'a {
     let holders = record.ownership.data.kept_snapshots.iter();
     holders.filter(move |(_, kept)| kept.volumes.contains(name)).map(|(holder, _)| *holder)
+}
+
+/// Returns whether the kept volume `name` was replicated while it was in use.
+pub fn is_kept_with_copies(record: &AppRecord, name: &str) -> bool {
+    holders_of_kept_volume(record, name).next().is_some()
+}
+
+/// The full members that may store snapshots.
+pub struct StorageMembers<'a> {
+    /// The members that are reachable.
+    pub available: BTreeSet<NodeId>,
+    /// The members that are unreachable, but not yet for so long that they are replaced.
+    pub awaited: BTreeSet<NodeId>,
+    /// Which members share a host.
+    pub host_groups: &'a HostGroups,
+}
+
+/// What a group of kept volumes needs in order to have a copy on another member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeptProtection {
+    /// The best available member has a copy, and no copy was lost.
+    Complete,
+    /// A member with a copy is unreachable, and may return soon.
+    AwaitsHolder,
+    /// The copy is lost, and no other member could store a new one.
+    NoHolder,
+    /// A new snapshot is needed.
+    NeedsSnapshot {
+        /// The member that should store the snapshot.
+        holder: NodeId,
+        /// The members whose copies are lost. The remaining copies may be older than those.
+        lost: BTreeSet<NodeId>,
+    },
+}
+
+/// Chooses the member that stores a snapshot of the kept volumes on `owner`. Another host is best,
+/// and then a member in `holders`, which needs only the differences.
+pub fn choose_kept_holder(
+    owner: NodeId,
+    holders: &BTreeSet<NodeId>,
+    members: &StorageMembers<'_>,
+) -> Option<NodeId> {
+    members.available.iter().copied().min_by_key(|node| {
+        let is_beside = members.host_groups.are_on_same_host(*node, owner);
+        (is_beside, *node == owner, !holders.contains(node))
+    })
+}
+
+/// Decides what the kept volumes in `group` need in order to have a copy on another member.
+pub fn assess_kept_group(
+    record: &AppRecord,
+    group: &VolumeGroup,
+    members: &StorageMembers<'_>,
+) -> KeptProtection {
+    let names = || group.volumes.iter().map(|volume| volume.name.as_str());
+    let holders: BTreeSet<NodeId> =
+        names().flat_map(|name| holders_of_kept_volume(record, name)).collect();
+    if !holders.is_disjoint(&members.awaited) {
+        return KeptProtection::AwaitsHolder;
+    }
+
+    let lost = &holders - &members.available;
+    let chosen = choose_kept_holder(group.owner, &holders, members);
+    let Some(holder) = chosen.filter(|node| *node != group.owner) else {
+        return if lost.is_empty() { KeptProtection::Complete } else { KeptProtection::NoHolder };
+    };
+
+    let has_all =
+        names().all(|name| holders_of_kept_volume(record, name).any(|node| node == holder));
+    if has_all && lost.is_empty() {
+        return KeptProtection::Complete;
+    }
+    KeptProtection::NeedsSnapshot { holder, lost }
 }
 
 /// Groups the [`kept_volumes`] that `is_selected` accepts by their owner, for a requested snapshot.

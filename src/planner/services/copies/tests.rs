@@ -188,6 +188,38 @@ fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
 }
 
 #[test]
+fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
+    let assess = |holders: &[u64], available: &[u64], awaited: &[u64]| {
+        let mut removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };
+        for holder in holders {
+            let kept = removed.ownership.data.kept_snapshots.entry(node(*holder)).or_default();
+            kept.volumes.insert("shop_db".to_owned());
+        }
+        let members = StorageMembers {
+            available: available.iter().copied().map(node).collect(),
+            awaited: awaited.iter().copied().map(node).collect(),
+            host_groups: &HostGroups::default(),
+        };
+        let groups = kept_volume_groups("shop", &removed, |volume| volume.name == "shop_db");
+        assess_kept_group(&removed, &groups[0], &members)
+    };
+    let snapshot_on = |holder, lost: &[u64]| KeptProtection::NeedsSnapshot {
+        holder: node(holder),
+        lost: lost.iter().copied().map(node).collect(),
+    };
+
+    assert_eq!(assess(&[2], &[1, 2, 3], &[]), KeptProtection::Complete);
+    assert_eq!(assess(&[2], &[1, 3], &[2]), KeptProtection::AwaitsHolder);
+    assert_eq!(assess(&[2], &[1, 3], &[]), snapshot_on(3, &[2]));
+    assert_eq!(assess(&[2], &[1], &[]), KeptProtection::NoHolder);
+    // An earlier standby may have only old snapshots.
+    assert_eq!(assess(&[2, 4], &[1, 3, 4, 5], &[]), snapshot_on(4, &[2]));
+    // A cluster of one member has grown.
+    assert_eq!(assess(&[1], &[1], &[]), KeptProtection::Complete);
+    assert_eq!(assess(&[1], &[1, 2], &[]), snapshot_on(2, &[]));
+}
+
+#[test]
 fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let is_refused = |record: &AppRecord, name: &str, number| {
         has_volume_moved_away(("shop", record), ("db", &[name.to_owned()]), node(number))

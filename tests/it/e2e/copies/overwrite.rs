@@ -25,7 +25,11 @@ fn in_task(shop: &Shop, script: &str) -> Invocation {
 
 /// Deploys [`COMPOSE`] on two members, and writes to the volume and to the project directory.
 fn shop_with_data() -> Shop {
-    let shop = Shop::new(2);
+    shop_with_data_on(2)
+}
+
+fn shop_with_data_on(members: usize) -> Shop {
+    let shop = Shop::new(members);
     let uploads = shop.sandbox.path().join("shop/uploads");
     fs::create_dir(&uploads).unwrap();
     fs::set_permissions(&uploads, fs::Permissions::from_mode(0o777)).unwrap();
@@ -77,7 +81,7 @@ fn kept_volumes_of_a_removed_app_survive_the_loss_of_the_cluster() {
 
     let target = sandbox.path().join("target");
     let backup = sandbox.raptor(["backup"]).arg(&target).success();
-    assert!(!backup.stderr.contains("does not include"), "{}", backup.stderr);
+    assert!(!backup.stderr.contains("shop_data ("), "{}", backup.stderr);
     backup.stdout_contains("shop_data of ").stdout_contains("shop.project of ");
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
 
@@ -126,4 +130,54 @@ fn kept_volume_is_backed_up_without_its_standby_and_returns_after_a_deletion() {
     restore.limit(2 * LIMIT).success();
     let restored = sandbox.machine(&owner).join("volumes/shop_data/db");
     assert_eq!(fs::read_to_string(restored).unwrap(), "row\n");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn kept_volume_gets_a_new_standby_and_outlives_its_owner() {
+    let shop = shop_with_data_on(3);
+    let sandbox = &shop.sandbox;
+    let owner = text(&shop.service("db")["nodes"][0]);
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+    let copies = || {
+        let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+        rows[0]["kept_copies"].clone()
+    };
+    let standby = text(&copies()[0]);
+    let names = ["local-1", "local-2", "local-3"];
+    let third = names.into_iter().find(|name| *name != owner && *name != standby).unwrap();
+
+    sandbox.kill_machine(&standby);
+    sandbox.wait_for_status(&owner, &standby, "failed");
+    sandbox.raptor(["evict", &standby, "--force", "--yes"]).success();
+    wait_until(LIMIT, "the third member has a copy", || {
+        let found = copies();
+        if found == json!([third]) { Ok(()) } else { Err(found.to_string()) }
+    });
+
+    sandbox.kill_machine(&owner);
+    sandbox.wait_for_status(third, &owner, "failed");
+    let restore = ["volume", "restore", "shop_data", "--at", "latest", "--node", third, "--yes"];
+    sandbox.raptor(restore).limit(LIMIT).success();
+    let restored = sandbox.machine(third).join("volumes/shop_data/db");
+    assert_eq!(fs::read_to_string(restored).unwrap(), "row\n");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn kept_volume_that_loses_its_last_copy_is_reported() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
+    let owner = text(&shop.service("db")["nodes"][0]);
+    let standby = if owner == "local-1" { "local-2" } else { "local-1" };
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+
+    sandbox.kill_machine(standby);
+    sandbox.wait_for_status(&owner, standby, "failed");
+    sandbox.raptor(["evict", standby, "--force", "--yes"]).success();
+
+    wait_until(LIMIT, "status names the volume", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        if status.contains("shop_data has no copy") { Ok(()) } else { Err(status) }
+    });
 }
