@@ -59,10 +59,10 @@ pub use records::{MalformedRecordError, Records};
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTOR_CLUSTERS_SECTION, APPS_SECTION, BACKUPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION,
-    DRAINED_MEMBERS_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord,
-    RECOVERY_KEYS_SECTION, RESTORING_SECTION, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
-    SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord,
-    UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+    DRAINED_MEMBERS_SECTION, FORMER_PORT_RULES_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION,
+    MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION, RESTORING_SECTION,
+    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION,
+    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 
 /// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected,
@@ -99,8 +99,9 @@ pub struct ReceiveResult {
     /// author keeps them, and the caller should notify the sender.
     pub ahead: usize,
     /// The members that wrote a batch without knowing one of their own earlier batches. Either
-    /// their disk was reset to an older state, or two machines use the same key.
-    pub reverted: BTreeSet<NodeId>,
+    /// their disk was reset to an older state, or two machines use the same key. Each member
+    /// comes with the time of a batch that it has forgotten.
+    pub reverted: BTreeMap<NodeId, Timestamp>,
     /// The commands that earlier writes have hidden. Pass each to [`Document::reinstate`].
     pub hidden: Vec<HiddenCommand>,
 }
@@ -415,8 +416,10 @@ impl Document {
             && !self.authors.0.is_empty()
             && batch.time() > self.authors.newest(author.as_bytes());
 
-        if self.authors.record_and_detect_fork(&batch) || is_own_and_unknown {
-            received.reverted.insert(author);
+        let forked_at = self.authors.record_and_detect_fork(&batch);
+        let forgotten = if is_own_and_unknown { Some(batch.time()) } else { forked_at };
+        if let Some(time) = forgotten {
+            received.reverted.insert(author, time.timestamp());
         }
         self.newest = self.newest.max(batch.time());
         // A batch whose changes have all been replaced need not be saved.

@@ -2,7 +2,7 @@
 //!
 //! A change is on disk before it is acknowledged or passed on.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -399,11 +399,21 @@ impl Core {
         }
     }
 
-    fn report_reverted(&mut self, nodes: &BTreeSet<NodeId>) {
-        for node in nodes {
+    fn report_reverted(&mut self, nodes: &BTreeMap<NodeId, Timestamp>) {
+        for (node, forgotten_at) in nodes {
+            let is_me = *node == self.me();
+            if is_me {
+                self.renew_session_keys();
+            }
+
+            // A member that is admitted again has deleted its document on purpose.
+            let admission = self.document_members().members.get(node);
+            if admission.is_some_and(|admission| *forgotten_at < admission.added_at) {
+                continue;
+            }
+
             let name = self.name_of(*node);
             tracing::warn!(%name, "a member's state went back in time");
-            let is_me = *node == self.me();
             let message = if is_me {
                 format!(
                     "{name} was reverted to an earlier state; it fetched the missing changes from the \
@@ -416,9 +426,6 @@ impl Core {
                 )
             };
             self.notice(Reason::MemberReverted, Subject::member(name), message);
-            if is_me {
-                self.renew_session_keys();
-            }
         }
     }
 

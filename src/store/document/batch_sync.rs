@@ -407,20 +407,21 @@ pub(super) struct LatestBatchTimes {
 pub(super) struct VersionVector(pub(super) BTreeMap<[u8; 32], LatestBatchTimes>);
 
 impl VersionVector {
-    /// Records a batch. Returns true if its author has forked its own history, by writing a batch
-    /// without knowing one of its earlier batches.
+    /// Records a batch. If its author has forked its own history, by writing a batch without knowing
+    /// one of its earlier batches, returns the time of that earlier batch.
     ///
     /// Each batch names the time of its author's previous batch. An author with an intact disk
     /// therefore never causes this, even if its batches arrive out of order or with gaps.
-    pub(super) fn record_and_detect_fork(&mut self, batch: &Batch) -> bool {
+    pub(super) fn record_and_detect_fork(&mut self, batch: &Batch) -> Option<Hlc> {
         let new = LatestBatchTimes { time: batch.time(), previous: batch.previous_batch_time() };
         let Some(known) = self.0.get_mut(batch.author()) else {
             self.0.insert(*batch.author(), new);
-            return false;
+            return None;
         };
         let (older, newer) = if new.time < known.time { (new, *known) } else { (*known, new) };
         *known = newer;
-        newer.previous < older.time && older.time < newer.time
+        let is_forked = newer.previous < older.time && older.time < newer.time;
+        is_forked.then_some(older.time)
     }
 
     /// Records `latest` for `author`, unless a newer batch of that author is already known.
@@ -553,14 +554,14 @@ mod tests {
             let batches = chain(&times);
             let mut authors = VersionVector::default();
             for index in order.iter().take(kept) {
-                prop_assert!(!authors.record_and_detect_fork(&batches[*index]));
+                prop_assert!(authors.record_and_detect_fork(&batches[*index]).is_none());
             }
             // The author's disk is reset to the batch `fork`, and the author continues from there.
             let forked = draft(&key(1), Hlc(times[fork]), Hlc(other));
             for pair in [[&batches[fork + 1], &forked], [&forked, &batches[fork + 1]]] {
                 let mut authors = VersionVector::default();
-                prop_assert!(!authors.record_and_detect_fork(pair[0]));
-                prop_assert!(authors.record_and_detect_fork(pair[1]));
+                prop_assert!(authors.record_and_detect_fork(pair[0]).is_none());
+                prop_assert!(authors.record_and_detect_fork(pair[1]).is_some());
             }
         }
     }

@@ -298,12 +298,12 @@ fn a_member_that_went_back_in_time_is_noticed_and_splits_nothing() {
     let mut reverted = empty(&key_a);
     reverted.load(image);
     let batch = write_at(&mut reverted, &key_a, 20, &[set("config.more", "four")]).unwrap();
-    assert_eq!(b.receive(vec![batch], at(30)).reverted, BTreeSet::from([key_a.node_id()]));
+    assert_eq!(b.receive(vec![batch], at(30)).reverted, [(key_a.node_id(), at(10))].into());
     b.roll_back_unsaved();
     assert_eq!(b.config_layer(), json!({"note": "three"}));
     // The reverted member notices as soon as it receives its own lost writes.
     let received = reverted.receive(b.saved_batches().cloned().collect(), at(30));
-    assert_eq!(received.reverted, BTreeSet::from([key_a.node_id()]));
+    assert!(received.reverted.keys().eq([&key_a.node_id()]));
     reverted.commit(&received.batches);
     meet(&mut reverted, &mut b);
     assert_eq!(b.config_layer(), json!({"note": "three", "more": "four"}));

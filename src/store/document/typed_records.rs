@@ -44,6 +44,10 @@ pub const BACKUPS_SECTION: &str = "backups";
 /// maps each cluster's id to the time of the restore.
 pub const ANCESTOR_CLUSTERS_SECTION: &str = "ancestors";
 
+/// The document's top-level key for the `DOCKER-USER` rules of the members of those earlier clusters,
+/// by node id.
+pub const FORMER_PORT_RULES_SECTION: &str = "former_port_rules";
+
 /// The document's top-level key that exists until the `raptor restore` that created this cluster
 /// has finished.
 pub const RESTORING_SECTION: &str = "restoring";
