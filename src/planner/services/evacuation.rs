@@ -404,6 +404,8 @@ impl<'a> LeavingMember<'a> {
             for name in self.owned_data(app, record) {
                 if !self.departure.is_moved(app, self.node, &name) {
                     self.record_loss(Some(app), &name, self.loss_reason(app, record, &name));
+                } else if self.is_unlisted(&name) {
+                    self.record_loss(Some(app), &name, LossReason::Unlisted);
                 }
             }
         }
@@ -416,6 +418,13 @@ impl<'a> LeavingMember<'a> {
                 self.record_loss(Some(module), "volumes", LossReason::Unmovable { why });
             }
         }
+    }
+
+    /// Returns whether the volume `name` is in a Docker engine that does not respond, so that its
+    /// move would not finish.
+    fn is_unlisted(&self, name: &str) -> bool {
+        let listing = self.departure.volumes.get(&self.node);
+        listing.is_some_and(|listing| !listing.is_complete && !listing.contains(name))
     }
 
     fn loss_reason(&self, app: &str, record: &AppRecord, name: &str) -> LossReason {

@@ -196,6 +196,14 @@ fn reachable_owner_moves_its_data_only_to_a_member_that_stays() {
 }
 
 #[test]
+fn volume_in_an_engine_that_does_not_respond_cannot_be_moved() {
+    let mut departure = removing(&[OWNER]).with_move_to(THIRD);
+    *departure.listing(OWNER) = VolumeListing::default();
+
+    assert_eq!(departure.reasons(), [LossReason::Unlisted]);
+}
+
+#[test]
 fn copy_does_not_make_an_unreachable_owner_dispensable() {
     let departure = removing(&[OWNER]).with_unreachable(OWNER);
 
