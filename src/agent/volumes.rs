@@ -9,7 +9,7 @@ pub mod failover;
 mod forks;
 pub mod guard;
 mod holdings;
-mod kept;
+pub(crate) mod kept;
 pub(crate) mod local;
 mod memory_limit;
 pub(crate) mod moves;

@@ -22,6 +22,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::server::files::run_detached;
 use crate::server::routes::Routes;
 use crate::volumes::failover::lease_holder::suspend_failover_for_app_removal;
+use crate::volumes::kept::snapshot_restored_volumes;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download, relay};
 use crate::volumes::owner::take_requested_snapshot;
@@ -119,7 +120,7 @@ async fn restore_and_record(
     request: RestoreVolumes,
 ) -> Result<VolumeRestoreResult, AgentError> {
     let node = request.restore.node;
-    let restored = if node == agent.cluster.me() {
+    let mut restored = if node == agent.cluster.me() {
         restore(&agent, &request.restore).await?
     } else {
         agent.api.call_member(node, &request.restore).await?
@@ -135,6 +136,8 @@ async fn restore_and_record(
         };
         agent.cluster.write(write).await?;
     }
+
+    restored.warnings.extend(snapshot_restored_volumes(&agent, &request.restore).await?);
     Ok(restored)
 }
 

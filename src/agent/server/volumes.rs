@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::cluster::observations::FleetObservation;
 use crate::server::routes::Routes;
 use crate::volumes::local::OwnVolumes;
-use crate::volumes::{VolumeContext, survey};
+use crate::volumes::{VolumeContext, kept, survey};
 
 /// How long another member may take to list its volumes. The caller of [`ListVolumes`] must wait
 /// longer.
@@ -185,6 +185,7 @@ async fn check_unused_on_engine(
 
 async fn remove_own(agent: VolumeContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
     let RemoveOwnVolume(volume) = request;
+    let _app_locks = kept::lock_apps_of(&agent, &volume.name).await;
     OwnVolumes::of(&agent).remove(volume.driver, &volume.name).await
 }
 

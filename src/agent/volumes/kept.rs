@@ -1,18 +1,22 @@
-//! Gives a kept volume a new snapshot if its last snapshot was lost with its standby. A volume that no
-//! service mounts gets no scheduled snapshots.
+//! Gives a kept volume a new snapshot if its last snapshot was lost with its standby, or if a restore has
+//! replaced its data. A volume that no service mounts gets no scheduled snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::snapshots::TakeSnapshot;
+use raptor_api::snapshots::{RestoreSnapshots, TakeSnapshot};
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
-use raptor_model::{AppRecords, NodeId, Status};
+use raptor_model::{AppRecord, AppRecords, NodeId, Status};
 use raptor_planner::services::copies::{
     KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup, assess_kept_group,
-    choose_kept_holder, is_kept_with_copies, kept_volume_groups, latest_copy,
+    choose_kept_holder, holders_of_kept_volume, is_kept_with_copies, kept_volume_groups,
+    latest_copy,
 };
+use raptor_planner::services::volumes::AppVolume;
+use tokio::sync::OwnedMutexGuard;
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;
@@ -41,18 +45,74 @@ pub(super) fn uncopied_volumes(
     groups
 }
 
+/// Returns the other members that have snapshots of the kept `volumes`, unless they are dead or gone.
+pub(super) fn reachable_holders(
+    agent: &VolumeContext,
+    record: &AppRecord,
+    volumes: &[AppVolume],
+) -> Vec<NodeId> {
+    let view = agent.cluster.view().current();
+    let mut holders: BTreeSet<NodeId> =
+        volumes.iter().flat_map(|volume| holders_of_kept_volume(record, &volume.name)).collect();
+    holders.retain(|node| {
+        *node != view.me
+            && view.document.admissions.members.contains_key(node)
+            && !view.dead_members.contains(node)
+    });
+    holders.into_iter().collect()
+}
+
 /// Snapshots `group`, onto another member than its owner if there is one.
 pub(super) async fn take_snapshot(
     agent: &VolumeContext,
     seen: &FleetObservation,
     group: &VolumeGroup,
 ) -> Result<(), AgentError> {
-    if seen.members[&group.owner].status != Status::Alive {
+    if seen.members.get(&group.owner).is_none_or(|owner| owner.status != Status::Alive) {
         let reason = "the members with the volume and its snapshots are unreachable";
         return Err(AgentError::Unavailable(reason.to_owned()));
     }
-    let holder = choose_kept_holder(group.owner, &BTreeSet::new(), &storage_members(seen));
+    let record = agent.cluster.apps_with_removed().get(&group.app).cloned().unwrap_or_default();
+    let holder = choose_kept_holder(&record, group, &storage_members(seen));
     snapshot_onto(agent, group, holder).await
+}
+
+/// Snapshots the kept volumes whose data `restore` has replaced, because their latest snapshot has
+/// the discarded data. Returns a warning for each failure.
+pub(crate) async fn snapshot_restored_volumes(
+    agent: &VolumeContext,
+    restore: &RestoreSnapshots,
+) -> Result<Vec<String>, AgentError> {
+    let is_restored = |volume: &AppVolume| {
+        volume.node == Some(restore.node)
+            && restore.volumes.iter().any(|restored| restored.name == volume.name)
+    };
+
+    let mut warnings = Vec::new();
+    for (app, record) in agent.cluster.apps_with_removed().iter() {
+        for group in kept_volume_groups(app, record, is_restored) {
+            let seen = agent.cluster.observe_fleet().await?;
+            if let Err(error) = take_snapshot(agent, &seen, &group).await {
+                warnings.push(format!(
+                    "the restored data of {app} has no snapshot yet ({error}); run `raptor volume \
+                     snapshot {}`",
+                    quote_for_hint(&group.volumes[0].name)
+                ));
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+/// Locks the apps that have kept the volume `name`, so that no snapshot records it half deleted.
+pub(crate) async fn lock_apps_of(agent: &VolumeContext, name: &str) -> Vec<OwnedMutexGuard<()>> {
+    let mut locks = Vec::new();
+    for (app, record) in agent.cluster.apps_with_removed().iter() {
+        if is_kept_with_copies(record, name) {
+            locks.push(agent.copies.lock_app(app).await);
+        }
+    }
+    locks
 }
 
 async fn snapshot_onto(
@@ -90,7 +150,7 @@ fn storage_members(seen: &FleetObservation) -> StorageMembers<'_> {
 /// The controller that keeps a copy of this member's kept volumes on another member.
 pub(super) struct KeptCopies {
     agent: VolumeContext,
-    /// The last need for a snapshot that was met, by app name.
+    /// The last assessment that was acted on, by app name.
     handled: BTreeMap<String, KeptProtection>,
     announced: Vec<Fault>,
 }
@@ -104,14 +164,14 @@ impl KeptCopies {
     async fn protect(
         &mut self,
         group: &VolumeGroup,
-        protection: KeptProtection,
+        protection: &KeptProtection,
     ) -> Result<(), AgentError> {
         if let KeptProtection::NeedsSnapshot { holder, .. } = protection
-            && self.handled.get(&group.app) != Some(&protection)
+            && self.handled.get(&group.app) != Some(protection)
         {
-            snapshot_onto(&self.agent, group, Some(holder)).await?;
-            self.handled.insert(group.app.clone(), protection);
+            snapshot_onto(&self.agent, group, Some(*holder)).await?;
         }
+        self.handled.insert(group.app.clone(), protection.clone());
         Ok(())
     }
 }
@@ -153,13 +213,13 @@ impl Controller for KeptCopies {
                 faults.push(Fault::KeptVolumesNotCopied { volumes, cause });
             };
 
-            if protection == KeptProtection::AwaitsHolder {
+            if let Err(error) = self.protect(group, &protection).await {
+                report(Some(error.to_string()));
+                result = Err(anyhow::Error::from(error).context(group.app.clone()));
+            } else if protection == KeptProtection::AwaitsHolder {
                 result = result.and(Ok(Requeue::After(ABSENCE_CHECK_INTERVAL)));
             } else if protection == KeptProtection::NoHolder {
                 report(None);
-            } else if let Err(error) = self.protect(group, protection).await {
-                report(Some(error.to_string()));
-                result = Err(anyhow::Error::from(error).context(group.app.clone()));
             }
         }
 

@@ -27,7 +27,7 @@ use raptor_snapshots::{
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::file_id;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
@@ -36,7 +36,7 @@ use crate::tasks::project_directory::has_lost_path;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::{OwnVolumes, VolumeLocation};
 use crate::volumes::omissions::Omissions;
-use crate::volumes::restore::remove_staged_volumes;
+use crate::volumes::restore::{remove_staged_volumes, staged_list_path};
 use crate::volumes::session::{Session, resume_writers};
 use crate::volumes::{VolumeContext, forks, run_blocking_io};
 
@@ -47,6 +47,9 @@ const FIRST_DELAY: Duration = Duration::from_secs(3);
 /// The delay after the first failed snapshot. It doubles with each failure, up to the snapshot
 /// interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long another member's change of the document may take to arrive.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many snapshots in a row must fail before the error is reported. A single failure is usually
 /// caused by a task that has restarted.
@@ -431,6 +434,15 @@ pub(crate) async fn take_requested_snapshot(
     agent: &VolumeContext,
     TakeSnapshot { app, kind, name, required, holder, kept, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
+    if !kept.is_empty() {
+        // A restore asks for the snapshot right after it has made this member the owner.
+        let is_known = |view: &ClusterView| {
+            let record = view.document.apps_with_removed.get(app);
+            record.is_some_and(|record| own_kept_volumes(agent, app, record, kept).is_some())
+        };
+        let _ = timeout(SYNC_TIMEOUT, agent.cluster.view().wait_for(is_known)).await;
+    }
+
     let _app_lock = agent.copies.work.lock(app).await;
     let no_volume =
         || AgentError::Conflict(format!("this member has no replicated volume of {app}"));
@@ -554,6 +566,12 @@ impl Controller for SnapshotScheduler {
 
         // Removed apps need no scratch directories.
         for app in apps_with_scratch(agent).into_iter().filter(|app| !apps.contains_key(app)) {
+            // A snapshot or a restore of a kept volume may be using the directory.
+            let Some(_app_lock) = agent.copies.work.try_lock(&app) else { continue };
+            if staged_list_path(agent, &app).exists() {
+                continue;
+            }
+
             let scratch = agent.copies.scratch(&app);
             resume_writers(agent, &app).await;
             // If the removal fails, the next reconciliation tries again.

@@ -47,7 +47,7 @@ use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::rejection::check_accepts_data;
 use crate::volumes::session::Session;
-use crate::volumes::{VolumeContext, unavailable, write_json};
+use crate::volumes::{VolumeContext, kept, unavailable, write_json};
 
 /// How long a restore waits for tasks to stop. This is longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -97,7 +97,7 @@ pub(super) fn staging_volume_name(volume: &VolumeRestore) -> String {
 
 /// Returns the path of the file that lists an app's staged volumes, so that the next agent finds
 /// them after a crash.
-fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
+pub(super) fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
     agent.copies.scratch(app).join("staged.json")
 }
 
@@ -720,7 +720,7 @@ async fn take_snapshot(
         node: Some(own.me),
         ownership_keys: BTreeSet::new(),
     };
-    let record = own.apps.get(app).cloned().unwrap_or_default();
+    let record = agent.cluster.apps_with_removed().get(app).cloned().unwrap_or_default();
     let volumes: Vec<_> = volumes.iter().map(volume).collect();
     let plan = SnapshotPlan {
         kind,
@@ -739,8 +739,13 @@ async fn take_snapshot(
         return Err(unsaved("only root can read Docker's volumes"));
     }
 
+    let mut holders = standbys(agent, &record);
+    if holders.is_empty() {
+        holders = kept::reachable_holders(agent, &record, &volumes);
+    }
+
     let mut saved = SaveOutcome::default();
-    match plan.take_anywhere(agent, standbys(agent, &record)).await {
+    match plan.take_anywhere(agent, holders).await {
         Ok((_, mut outcome)) => {
             if kind == SnapshotKind::Fork {
                 check_complete(&outcome.left_out)

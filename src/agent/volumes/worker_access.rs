@@ -79,7 +79,7 @@ fn check_worker(
         return Err(foreign());
     }
     let worker = agent.peers.table().worker_record(node).ok_or_else(foreign)?;
-    let apps = agent.cluster.apps();
+    let apps = agent.cluster.apps_with_removed();
     let record = apps.get(&repository.app).ok_or_else(foreign)?;
 
     let upload =

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::{all_app_records, deployed_app_records, removal_changes};
 use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, AppStatus, VolumeReport, WriteRequest, fields};
-use raptor_model::{AppRecords, EventKind, FieldChange};
+use raptor_model::{AppRecords, EventKind, FieldChange, Name, Status};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -119,9 +119,14 @@ pub async fn plan_removal(
         session.note(&sentence);
     }
     if !with_volumes {
-        let replicated = before.iter().flat_map(|status| &status.volumes);
-        for copy in replicated.filter(|copy| copy.protected_at.is_none()) {
-            session.note(&last_copy_warning(copy, wall_clock()));
+        let is_alive = |name: &Name| {
+            members.iter().any(|member| member.name == *name && member.status == Status::Alive)
+        };
+        for copy in before.iter().flat_map(|status| &status.volumes) {
+            // A standby that has no copy yet gets the last snapshot.
+            if copy.protected_at.is_none() && !copy.protected_by.iter().any(is_alive) {
+                session.note(&last_copy_warning(copy, wall_clock()));
+            }
         }
     }
     for secret in secrets_exclusive_to_app(&document, &app) {

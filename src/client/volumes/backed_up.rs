@@ -5,15 +5,12 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::all_app_records;
-use raptor_api::snapshots::{ListBackedUpSnapshots, TakeSnapshot};
-use raptor_model::snapshot::SnapshotKind;
+use raptor_api::snapshots::ListBackedUpSnapshots;
 use raptor_model::{Name, NodeId};
-use raptor_planner::services::copies::{kept_copies, kept_volume_groups, kept_volumes};
+use raptor_planner::services::copies::{kept_copies, kept_volumes};
 use raptor_planner::services::volumes::AppVolume;
-use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 
-use crate::apps::copies::omitted_volume_warnings;
 use crate::connect::agent;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
@@ -39,27 +36,6 @@ pub(crate) async fn lost_kept_volumes(
 
     let copies = apps.iter().flat_map(|(app, record)| kept_copies(app, record, &list.repositories));
     Ok(copies.filter(|kept| !members.contains(&kept.owner)).map(|kept| kept.name).collect())
-}
-
-/// Snapshots the kept volumes `names`, so that the backups of the cluster that has restored them
-/// include them too. Returns a message for each failure.
-pub(crate) async fn snapshot_kept_volumes(
-    client: &ApiClient,
-    names: &BTreeSet<String>,
-) -> Result<Vec<String>, CommandError> {
-    let mut failures = Vec::new();
-    for (app, record) in all_app_records(&client.app_sections().await?) {
-        for group in kept_volume_groups(&app, &record, |volume| names.contains(&volume.name)) {
-            let request = TakeSnapshot::of(&group, SnapshotKind::Scheduled, "");
-            match announce_if_slow("a snapshot", client.call(&request)).await {
-                Ok(receipt) => failures.extend(omitted_volume_warnings(&group, &receipt)),
-                Err(error) => {
-                    failures.push(format!("the kept data of {app} has no snapshot: {error}"));
-                }
-            }
-        }
-    }
-    Ok(failures)
 }
 
 /// Restores the latest snapshot of `volume` at the backup target `from` without asking, on `node` if

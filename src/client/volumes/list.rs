@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::VolumeReport;
 use raptor_api::deploy::all_app_records;
 use raptor_api::request::ListVolumes;
-use raptor_model::snapshot::VolumeProtectionStatus;
+use raptor_api::snapshots::ListSnapshots;
+use raptor_api::{VolumeDriver, VolumeReport};
+use raptor_model::shell::quote_for_hint;
+use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecords, Member, Name, NodeId};
-use raptor_planner::services::copies::holders_of_kept_volume;
+use raptor_planner::services::copies::{holders_of_kept_volume, kept_copies};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
 use serde::Serialize;
@@ -65,7 +67,41 @@ pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandErro
         }
         VolumeRow { volume, copy, unused, kept_copies }
     };
-    Ok(volumes.into_iter().map(row).collect())
+    let mut rows: Vec<VolumeRow> = volumes.into_iter().map(row).collect();
+
+    let is_gone = |node: &NodeId| members.iter().all(|member| member.id != *node);
+    if all_apps.values().flat_map(|record| record.ownership.volumes.values()).any(is_gone) {
+        let repositories = connection.client.call(&ListSnapshots).await?.repositories;
+        rows.extend(orphaned_kept_volumes(&all_apps, &members, &repositories));
+    }
+    Ok(rows)
+}
+
+/// Returns a row for each kept volume whose member is gone, and that has a snapshot in `repositories`.
+fn orphaned_kept_volumes(
+    apps: &AppRecords,
+    members: &[Member],
+    repositories: &[RepositoryReport],
+) -> Vec<VolumeRow> {
+    let mut rows: Vec<VolumeRow> = Vec::new();
+    for kept in apps.iter().flat_map(|(app, record)| kept_copies(app, record, repositories)) {
+        // A project directory has a copy for each of its paths.
+        let is_listed = rows.iter().any(|row| row.volume.name == kept.name);
+        if is_listed || members.iter().any(|member| member.id == kept.owner) {
+            continue;
+        }
+
+        let is_container = kept.snapshot.volumes[&kept.name].is_container;
+        let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Directory };
+        let error = format!(
+            "its member is gone; `raptor volume restore {} --at latest --node NAME` brings it back",
+            quote_for_hint(&kept.name)
+        );
+        let volume = VolumeReport { error: Some(error), ..VolumeReport::named(&kept.name, driver) };
+        let kept_copies = holders_of(apps, members, &volume);
+        rows.push(VolumeRow { volume, copy: None, unused: Some(UnusedData::Kept), kept_copies });
+    }
+    rows
 }
 
 /// Returns the names of the other `members` that have snapshots of the kept `volume`.

@@ -1,6 +1,7 @@
 //! Writes volumes to backup targets, and recovers them from there.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::ApiClient;
@@ -29,9 +30,7 @@ use crate::interrupt::Interrupt;
 use crate::journal;
 use crate::machines::throwaway;
 use crate::session::Session;
-use crate::volumes::backed_up::{
-    all_kept_volumes, lost_kept_volumes, restore_latest, snapshot_kept_volumes,
-};
+use crate::volumes::backed_up::{all_kept_volumes, lost_kept_volumes, restore_latest};
 use crate::volumes::relay::{Relay, RelayAccess};
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
@@ -86,6 +85,20 @@ impl VolumeBackup {
     }
 }
 
+/// Describes `error`, which names a member that has left only by its id.
+async fn explain_failed_snapshot(
+    client: &ApiClient,
+    group: &VolumeGroup,
+    error: &impl Display,
+) -> String {
+    match client.members().await {
+        Ok(members) if members.iter().all(|member| member.id != group.owner) => {
+            "the member with its data has left; `raptor status` says how to recover it".to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
 /// The snapshots that a backup has taken first, so that it holds the current data.
 pub(crate) struct FreshSnapshots<'a> {
     groups: &'a [VolumeGroup],
@@ -108,7 +121,10 @@ impl<'a> FreshSnapshots<'a> {
             };
             match take_snapshot(client, &request).await {
                 Ok(receipt) => unsaved.extend(omitted_volume_warnings(group, &receipt)),
-                Err(error) => unsaved.push(format!("{} has no new snapshot: {error}", group.app)),
+                Err(error) => {
+                    let cause = explain_failed_snapshot(client, group, &error).await;
+                    unsaved.push(format!("{} has no new snapshot: {cause}", group.app));
+                }
             }
         }
         Self { groups, unsaved }
@@ -318,20 +334,13 @@ pub(crate) async fn recover_all(
         }
     }
 
-    let mut restored = BTreeSet::new();
     for volume in lost_kept_volumes(client, &from).await? {
         if skipped.contains(&volume) {
             continue;
         }
         let node = target.map(|member| member.name.clone());
-        match restore_latest(session, &volume, &from, node, interrupt).await? {
-            Some(failure) => all.errors.push(failure),
-            None => {
-                restored.insert(volume);
-            }
-        }
+        all.errors.extend(restore_latest(session, &volume, &from, node, interrupt).await?);
     }
-    session.warn_all(&snapshot_kept_volumes(client, &restored).await?);
     Ok(all)
 }
 

@@ -84,7 +84,9 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
             .map(|name| format!("{name} has no copy, so the services that use it stay down")),
     );
     if !plan.fits_placement {
-        lines.push(format!("The Compose file does not place these services on {owner_name}"));
+        lines.push(format!(
+            "These services follow their data, although the Compose file excludes {owner_name}"
+        ));
     }
     if plan.owner != plan.previous_owner
         && let Some(previous) = previous

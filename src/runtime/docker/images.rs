@@ -124,6 +124,11 @@ impl NamedLocks {
         self.lock_of(name).lock_owned().await
     }
 
+    /// Takes the lock called `name` unless it is held.
+    pub fn try_lock(&self, name: &str) -> Option<OwnedMutexGuard<()>> {
+        self.lock_of(name).try_lock_owned().ok()
+    }
+
     fn lock_of(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = lock(&self.0);
         locks.retain(|_, named| named.strong_count() > 0);

@@ -107,16 +107,22 @@ pub enum KeptProtection {
     },
 }
 
-/// Chooses the member that stores a snapshot of the kept volumes on `owner`. Another host is best,
-/// and then a member in `holders`, which needs only the differences.
+/// Returns the members that have recorded snapshots of any kept volume in `group`.
+fn holders_of_group(record: &AppRecord, group: &VolumeGroup) -> BTreeSet<NodeId> {
+    group.volumes.iter().flat_map(|volume| holders_of_kept_volume(record, &volume.name)).collect()
+}
+
+/// Chooses the member that stores a snapshot of the kept volumes in `group`. Another host is best,
+/// and then a member that has earlier snapshots, because it needs only the differences.
 pub fn choose_kept_holder(
-    owner: NodeId,
-    holders: &BTreeSet<NodeId>,
+    record: &AppRecord,
+    group: &VolumeGroup,
     members: &StorageMembers<'_>,
 ) -> Option<NodeId> {
+    let holders = holders_of_group(record, group);
     members.available.iter().copied().min_by_key(|node| {
-        let is_beside = members.host_groups.are_on_same_host(*node, owner);
-        (is_beside, *node == owner, !holders.contains(node))
+        let is_beside = members.host_groups.are_on_same_host(*node, group.owner);
+        (is_beside, *node == group.owner, !holders.contains(node))
     })
 }
 
@@ -126,22 +132,23 @@ pub fn assess_kept_group(
     group: &VolumeGroup,
     members: &StorageMembers<'_>,
 ) -> KeptProtection {
-    let names = || group.volumes.iter().map(|volume| volume.name.as_str());
-    let holders: BTreeSet<NodeId> =
-        names().flat_map(|name| holders_of_kept_volume(record, name)).collect();
+    let holders = holders_of_group(record, group);
     if !holders.is_disjoint(&members.awaited) {
         return KeptProtection::AwaitsHolder;
     }
 
     let lost = &holders - &members.available;
-    let chosen = choose_kept_holder(group.owner, &holders, members);
+    let chosen = choose_kept_holder(record, group, members);
     let Some(holder) = chosen.filter(|node| *node != group.owner) else {
         return if lost.is_empty() { KeptProtection::Complete } else { KeptProtection::NoHolder };
     };
 
-    let has_all =
-        names().all(|name| holders_of_kept_volume(record, name).any(|node| node == holder));
-    if has_all && lost.is_empty() {
+    let has_all = group
+        .volumes
+        .iter()
+        .all(|volume| holders_of_kept_volume(record, &volume.name).any(|node| node == holder));
+    // The owner stores a snapshot itself while no other member can, so its snapshot may be the newest.
+    if has_all && lost.is_empty() && !holders.contains(&group.owner) {
         return KeptProtection::Complete;
     }
     KeptProtection::NeedsSnapshot { holder, lost }

@@ -214,6 +214,7 @@ fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
     assert_eq!(assess(&[2], &[1], &[]), KeptProtection::NoHolder);
     // An earlier standby may have only old snapshots.
     assert_eq!(assess(&[2, 4], &[1, 3, 4, 5], &[]), snapshot_on(4, &[2]));
+    assert_eq!(assess(&[1, 2], &[1, 2, 3], &[]), snapshot_on(2, &[]));
     // A cluster of one member has grown.
     assert_eq!(assess(&[1], &[1], &[]), KeptProtection::Complete);
     assert_eq!(assess(&[1], &[1, 2], &[]), snapshot_on(2, &[]));

@@ -11,7 +11,7 @@ use raptor_model::snapshot::{
 };
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
-use crate::services::copies::{current_epoch, generations};
+use crate::services::copies::{current_epoch, generations, kept_volumes};
 use crate::services::forks::leftovers;
 use crate::services::volumes::{AppVolume, volumes_of};
 use crate::workers::Worker;
@@ -76,6 +76,10 @@ impl WorkerUpload<'_> {
     /// Fails if the holder has no part in the app's data, or if the worker has never owned any of
     /// that data.
     pub fn check_access(&self) -> Result<(), UploadError> {
+        // A kept volume has no standby, so any full member may have to take its snapshot.
+        if kept_volumes(self.app, self.record).iter().any(|volume| self.owns(volume)) {
+            return Ok(());
+        }
         if !destinations_for_workers(self.record).contains(&self.holder) {
             return Err(UploadError::WrongDestination);
         }
@@ -109,7 +113,10 @@ impl WorkerUpload<'_> {
                 self.owns(volume)
             }
         };
-        let volumes = volumes_of(self.app, self.record);
+        let mut volumes = kept_volumes(self.app, self.record);
+        if destinations_for_workers(self.record).contains(&self.holder) {
+            volumes.extend(volumes_of(self.app, self.record));
+        }
         for (name, taken) in &snapshot.volumes {
             let allowed = volumes.iter().filter(|volume| volume.name == *name).filter(is_allowed);
             let Some(current_epoch) =

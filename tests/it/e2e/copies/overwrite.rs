@@ -157,6 +157,9 @@ fn kept_volume_gets_a_new_standby_and_outlives_its_owner() {
 
     sandbox.kill_machine(&owner);
     sandbox.wait_for_status(third, &owner, "failed");
+    sandbox.raptor(["evict", &owner, "--force", "--yes"]).limit(LIMIT).success();
+    let listed = sandbox.raptor(["volume", "ls"]).success();
+    listed.stdout_contains("`raptor volume restore shop_data --at latest --node NAME`");
     let restore = ["volume", "restore", "shop_data", "--at", "latest", "--node", third, "--yes"];
     sandbox.raptor(restore).limit(LIMIT).success();
     let restored = sandbox.machine(third).join("volumes/shop_data/db");
@@ -180,4 +183,50 @@ fn kept_volume_that_loses_its_last_copy_is_reported() {
         let status = sandbox.raptor(["status"]).run().stdout;
         if status.contains("shop_data has no copy") { Ok(()) } else { Err(status) }
     });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn latest_snapshot_of_a_kept_volume_follows_its_restore() {
+    let shop = shop_with_data();
+    let sandbox = &shop.sandbox;
+    let owner = text(&shop.service("db")["nodes"][0]);
+    let standby = if owner == "local-1" { "local-2" } else { "local-1" };
+    sandbox.raptor(["volume", "snapshot", "shop_data", "good"]).success();
+    in_task(&shop, "echo bad >data/db").success();
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+    sandbox.raptor(["volume", "restore", "shop_data", "--at", "good", "--all", "--yes"]).success();
+
+    sandbox.kill_machine(&owner);
+    sandbox.wait_for_status(standby, &owner, "failed");
+    let history = sandbox.raptor(["volume", "history", "shop_data"]).success();
+    history.stdout_contains("before-restore-");
+    let restore = ["volume", "restore", "shop_data", "--at", "latest", "--node", standby, "--all"];
+    sandbox.raptor(restore).arg("--yes").limit(LIMIT).success();
+
+    let restored = sandbox.machine(standby).join("volumes/shop_data/db");
+    assert_eq!(fs::read_to_string(restored).unwrap(), "row\n");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn kept_volume_of_a_worker_is_backed_up_without_its_standby() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    sandbox.raptor(["spawn", "--role", "worker", "--name", "vps"]).success();
+    let file =
+        COMPOSE.replace(", './uploads:uploads', './motto:motto:ro']", "]\n    x-machines: [vps]");
+    shop.write("compose.yaml", &file);
+    shop.deploy(&["--yes"]).success();
+    in_task(&shop, "echo row >data/db").success();
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+    let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+    let standby = text(&rows[0]["kept_copies"][0]);
+    let survivor = if standby == "local-1" { "local-2" } else { "local-1" };
+
+    sandbox.kill_machine(&standby);
+    sandbox.wait_for_status(survivor, &standby, "failed");
+    let backup = sandbox.raptor(["backup"]).arg(sandbox.path().join("target")).limit(LIMIT);
+
+    backup.success().stdout_contains("shop_data of ");
 }

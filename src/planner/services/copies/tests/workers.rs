@@ -34,6 +34,15 @@ fn worker_sends_only_its_own_volumes_and_only_to_members_of_the_app() {
 }
 
 #[test]
+fn worker_sends_its_kept_volume_to_any_full_member() {
+    let snapshot = honest_snapshot();
+    let removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };
+
+    assert_eq!(upload(&removed, 1, 3, &snapshot), Ok(()));
+    assert!(upload(&removed, 4, 3, &snapshot).is_err());
+}
+
+#[test]
 fn worker_cannot_forge_the_metadata_by_which_a_snapshot_is_chosen() {
     let lies: [fn(&mut Snapshot); 5] = [
         |snapshot| snapshot.volumes.get_mut("shop_db").unwrap().epoch = 99,
