@@ -10,7 +10,6 @@ pub(crate) mod gateway;
 pub(crate) mod hosts_file;
 pub(crate) mod logins;
 pub(crate) mod metadata_filter;
-pub(crate) mod nearby_workers;
 pub(crate) mod ownership;
 pub(crate) mod protected_paths;
 pub(crate) mod publish;

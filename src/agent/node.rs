@@ -22,6 +22,7 @@ mod journal;
 pub(crate) mod membership;
 mod migration;
 mod modules;
+mod nearby_workers;
 mod packet_dispatch;
 mod problems;
 mod secret_recipients;
@@ -47,6 +48,7 @@ use raptor_mesh::{
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
 use raptor_planner::machines::{MachineHostingCapacity, UnknownRecipients};
+use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
@@ -186,6 +188,7 @@ pub(crate) struct Core {
     /// The IPv4 addresses that the boot firewall must protect. They are saved together with the
     /// endpoints.
     protected_ipv4: ProtectedIpv4,
+    nearby_workers: NearbyWorkers,
     rng_state: u64,
     stopping: Option<StopReason>,
     leaving: Option<LeaveState>,
@@ -288,6 +291,9 @@ impl Core {
         );
         let now = parts.clock.now();
         parts.mesh.set_local_endpoints(now, parts.own_endpoints.all());
+        let nearby_workers = storage::load_nearby_workers(&parts.home);
+        parts.view.update(|view| view.nearby_workers = nearby_workers.clone());
+
         let mut core = Self {
             client,
             initial_sync: InitialSync::default(),
@@ -308,6 +314,7 @@ impl Core {
             export_at: Some(now),
             save_endpoints_at: None,
             protected_ipv4: ProtectedIpv4::default(),
+            nearby_workers,
             rng_state: parts.seed,
             stopping: None,
             // An agent that stops normally removes its socket.

@@ -27,6 +27,9 @@ pub struct LocalEndpoints {
     /// The addresses in networks for this machine's own containers and virtual machines. Other
     /// machines often have the same addresses.
     pub inner: Vec<SocketAddr>,
+    /// The IPv6 link-local addresses in this machine's LANs. They cannot be dialled without the name
+    /// of an interface, but identify the machine as a client.
+    pub link_local: Vec<IpAddr>,
 }
 
 impl LocalEndpoints {
@@ -50,7 +53,7 @@ pub fn local_endpoints(
 ) -> Result<LocalEndpoints, InterfacesError> {
     let address = without_mapping(bound);
     if !address.ip().is_unspecified() {
-        return Ok(LocalEndpoints { main: vec![address], inner: Vec::new() });
+        return Ok(LocalEndpoints { main: vec![address], ..LocalEndpoints::default() });
     }
 
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
@@ -66,7 +69,30 @@ pub fn local_endpoints(
         address: interface.ip(),
         prefix: prefix(interface),
     });
-    Ok(sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound))
+    let mut endpoints = sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound);
+    // The file is missing if the kernel has no IPv6.
+    if let Ok(table) = std::fs::read_to_string("/proc/net/if_inet6") {
+        endpoints.link_local = link_local_addresses(&table);
+    }
+    Ok(endpoints)
+}
+
+/// Returns the link-local addresses of the outer interfaces in the text of `/proc/net/if_inet6`.
+/// Each line starts with an address in hexadecimal, and ends with the name of its interface.
+fn link_local_addresses(table: &str) -> Vec<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    for line in table.lines() {
+        let mut fields = line.split_whitespace();
+        let bits = fields.next().and_then(|digits| u128::from_str_radix(digits, 16).ok());
+        let interface = fields.next_back().unwrap_or_default();
+        if let Some(address) = bits.map(Ipv6Addr::from_bits)
+            && address.is_unicast_link_local()
+            && !INNER_INTERFACE_PREFIXES.iter().any(|name| interface.starts_with(name))
+        {
+            addresses.insert(IpAddr::V6(address));
+        }
+    }
+    addresses.into_iter().collect()
 }
 
 /// Returns each address of this machine, and the whole networks of its containers and virtual
@@ -173,7 +199,7 @@ fn sorted(
     let main = dialable(&addresses(false), bound);
     let mut inner = dialable(&addresses(true), bound);
     inner.retain(|endpoint| !main.contains(endpoint));
-    LocalEndpoints { main, inner }
+    LocalEndpoints { main, inner, link_local: Vec::new() }
 }
 
 /// Returns 0 for a public address and 1 for a private address.
@@ -502,6 +528,16 @@ mod tests {
         let found = endpoints_for(&["172.31.0.3", "172.17.0.1", "203.0.113.5"]);
         assert_eq!(texts(&found.main), ["10.78.0.186", "172.31.0.2", "10.9.0.7"]);
         assert_eq!((found.inner.len(), found.all().len()), (15, 18));
+    }
+
+    #[test]
+    fn link_local_addresses_are_those_of_the_outer_interfaces() {
+        let table = "fe800000000000000042000afffe5102 02 40 20 80     eth0
+20010db8000000000000000000000007 02 40 00 80     eth0
+fe800000000000000000000000000009 05 40 20 80 veth12ab
+";
+        let expected: IpAddr = "fe80::42:a:fffe:5102".parse().unwrap();
+        assert_eq!(link_local_addresses(table), [expected]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub mod certificates;
 pub mod docker_user;
 pub mod host_groups;
 pub mod machines;
+pub mod nearby_workers;
 pub mod secret_recipients;
 pub mod services;
 pub mod upgrade;

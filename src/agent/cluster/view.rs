@@ -6,10 +6,10 @@ use std::sync::Arc;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
 use raptor_model::{AppRecords, Name, NodeId, SchedulingStamp};
+use raptor_planner::nearby_workers::NearbyWorkers;
 use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
-use crate::ingress::nearby_workers::NearbyWorkers;
 
 /// The number of recent stamps in a [`StampHistory`]. If a member reports an older stamp, the
 /// coordinator syncs the document with that member once.

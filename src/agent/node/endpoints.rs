@@ -304,8 +304,11 @@ impl Core {
         let peers = self.parts.saved_endpoints.iter();
         let peers =
             peers.map(|(id, endpoints)| BootstrapPeer { id: *id, endpoints: endpoints.clone() });
-        let contents =
-            || storage::PeerCache { peers: peers.collect(), ipv4: self.protected_ipv4.clone() };
+        let contents = || storage::PeerCache {
+            peers: peers.collect(),
+            ipv4: self.protected_ipv4.clone(),
+            nearby_workers: self.nearby_workers.clone(),
+        };
         if !self.parts.storage.save_peer_cache(contents) {
             self.schedule_peer_cache();
         }

@@ -250,6 +250,7 @@ impl Core {
         {
             facts.rest.insert(ROOTLESS.to_owned(), true.into());
         }
+        facts.rest.extend(self.link_local_facts());
         if last == Some(&facts) && !self.facts_outdated {
             return;
         }

@@ -69,7 +69,7 @@ impl Core {
 
     /// Routes all members' addresses into the interface, with the MTU of their paths.
     pub(crate) fn refresh_interface(&mut self) {
-        self.publish_nearby_workers();
+        self.update_nearby_workers();
         if !self.parts.interface.is_up() {
             self.limit_workers_in_external_network();
             return self.publish_gateway_machine();

@@ -11,6 +11,7 @@ use raptor_api::BootstrapPeer;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{Json, Timestamp};
+use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
 use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
 use raptor_sys::clock::wall_clock;
@@ -35,6 +36,8 @@ struct PeersFile {
     peers: Vec<BootstrapPeer>,
     #[serde(default)]
     ipv4: ProtectedIpv4,
+    #[serde(default, skip_serializing_if = "NearbyWorkers::is_empty")]
+    nearby_workers: NearbyWorkers,
 }
 
 /// Loads the saved members. The file is optional: if it is missing, damaged or newer than this
@@ -45,6 +48,10 @@ pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
 
 pub(crate) fn load_protected_ipv4(home: &Home) -> ProtectedIpv4 {
     load(home).ipv4
+}
+
+pub(super) fn load_nearby_workers(home: &Home) -> NearbyWorkers {
+    load(home).nearby_workers
 }
 
 fn load(home: &Home) -> PeersFile {
@@ -67,22 +74,20 @@ pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
     written.ok().map(Timestamp::from)
 }
 
-fn save_peers(
-    home: &Home,
-    peers: Vec<BootstrapPeer>,
-    ipv4: ProtectedIpv4,
-) -> Result<(), FileError> {
+fn save_peers(home: &Home, cache: PeerCache) -> Result<(), FileError> {
+    let PeerCache { peers, ipv4, nearby_workers } = cache;
     // Encoding cannot fail, and an empty file would be ignored.
-    let file = PeersFile { version: VERSION, peers, ipv4 };
+    let file = PeersFile { version: VERSION, peers, ipv4, nearby_workers };
     write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())
 }
 
 /// The contents of `agent/peers.json`, which let the next agent reconnect and protect the members'
 /// addresses.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PeerCache {
     pub(super) peers: Vec<BootstrapPeer>,
     pub(super) ipv4: ProtectedIpv4,
+    pub(super) nearby_workers: NearbyWorkers,
 }
 
 /// The maximum number of appends that share one flush to disk.
@@ -288,9 +293,9 @@ impl StorageWorker {
                 let written = store::write_pretty_json(&json, &self.home.exported_settings_file());
                 log_failure("copy of the settings", written);
             }
-            StorageJob::Peers(PeerCache { peers, ipv4 }) => {
+            StorageJob::Peers(cache) => {
                 self.waiting.peers.store(false, Ordering::Release);
-                let saved = save_peers(&self.home, peers, ipv4);
+                let saved = save_peers(&self.home, cache);
                 log_failure("list of members' endpoints", saved);
             }
             StorageJob::ForgetDamage => self.store.remove_damaged_copies(),

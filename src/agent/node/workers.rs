@@ -1,8 +1,6 @@
 //! Applies the limits on workers and the `accept` settings: which members are trusted, and what
 //! each may do.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use raptor_api::AgentError;
@@ -15,7 +13,6 @@ use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
 use crate::cluster::faults::ACCEPT_NOT_APPLIED_MESSAGE;
-use crate::ingress::nearby_workers::LinkedWorker;
 use crate::node::Core;
 use crate::peers::table::MemberTrust;
 
@@ -63,32 +60,6 @@ impl Core {
         }
 
         self.parts.peer_table.set_trust(recorded);
-    }
-
-    /// Publishes the addresses of the workers that share a network with this member.
-    pub(crate) fn publish_nearby_workers(&self) {
-        let workers: BTreeSet<NodeId> = self.staged.workers.keys().copied().collect();
-        let reported_by = |node: NodeId| -> Vec<IpAddr> {
-            let endpoints =
-                self.parts.gossip.facts(node).into_iter().flat_map(|facts| &facts.endpoints);
-            endpoints.map(|endpoint| endpoint.ip().to_canonical()).collect()
-        };
-
-        let mut linked = Vec::new();
-        let mut own = BTreeSet::new();
-        let mut exempt = BTreeSet::new();
-        if !workers.is_empty() {
-            for (node, endpoint) in self.parts.mesh.link_endpoints() {
-                if workers.contains(&node) {
-                    let reported = reported_by(node);
-                    linked.push(LinkedWorker { node, source: endpoint.ip(), reported });
-                }
-            }
-            own.extend(self.endpoints().iter().map(|endpoint| endpoint.ip().to_canonical()));
-            let members = self.document_members().members.keys().copied();
-            exempt.extend(members.filter(|node| !workers.contains(node)).flat_map(reported_by));
-        }
-        self.parts.view.update(|view| view.nearby_workers.update(&workers, &linked, &own, &exempt));
     }
 
     /// Returns the current time on the neighbours' clocks. Workers are excluded, because a single

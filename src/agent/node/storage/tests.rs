@@ -137,7 +137,7 @@ fn saved_peers_are_loaded_and_damaged_peer_files_are_ignored() {
     });
     let endpoints = vec!["192.0.2.1:4863".parse().unwrap()];
     let peers = vec![BootstrapPeer { id: key.node_id(), endpoints }];
-    save_peers(&home, peers.clone(), ProtectedIpv4::default()).unwrap();
+    save_peers(&home, PeerCache { peers: peers.clone(), ..PeerCache::default() }).unwrap();
     assert_eq!(load_peers(&home), peers);
     for damaged in ["", "{", r#"{"version":2,"peers":[]}"#] {
         std::fs::write(home.peers_file(), damaged).unwrap();

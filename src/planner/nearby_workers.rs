@@ -1,4 +1,4 @@
-//! Tracks the addresses of the workers in this member's LAN. This module does no I/O.
+//! Tracks the addresses of the workers in a member's LAN.
 //!
 //! A published port admits the whole LAN, so a worker could use its address there to bypass the filter
 //! on the mesh.
@@ -9,18 +9,22 @@ use std::net::IpAddr;
 use raptor_model::NodeId;
 use raptor_model::address_set::AddressSet;
 use raptor_model::exposure::is_public;
-use raptor_planner::workers::Grants;
+use serde::{Deserialize, Serialize};
+
+use crate::workers::Grants;
 
 /// The prefix length of the IPv6 network of one LAN (RFC 4291, section 2.5.1).
 const LAN_PREFIX: u8 = 64;
 
 /// What a member knows about the addresses of a worker with which it has a direct link.
-pub(crate) struct LinkedWorker {
-    pub(crate) node: NodeId,
+#[derive(Debug)]
+pub struct LinkedWorker {
+    /// The id of the worker.
+    pub node: NodeId,
     /// The source of the worker's authenticated packets.
-    pub(crate) source: IpAddr,
+    pub source: IpAddr,
     /// The addresses that the worker reports.
-    pub(crate) reported: Vec<IpAddr>,
+    pub reported: Vec<IpAddr>,
 }
 
 /// Returns whether `address` can belong to a network of the host that has the addresses `own`.
@@ -31,14 +35,14 @@ fn may_be_in_lan(address: IpAddr, own: &BTreeSet<IpAddr>) -> bool {
 }
 
 /// The addresses of the workers that share a network with this member.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct NearbyWorkers(BTreeMap<NodeId, BTreeSet<IpAddr>>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NearbyWorkers(BTreeMap<NodeId, BTreeSet<IpAddr>>);
 
 impl NearbyWorkers {
     /// Records the addresses of the `linked` workers. The other `workers` keep their last addresses,
     /// so that stopping its agent gains a worker nothing. `own` are the addresses of this member,
     /// and `exempt` those of all full members.
-    pub(crate) fn update(
+    pub fn update(
         &mut self,
         workers: &BTreeSet<NodeId>,
         linked: &[LinkedWorker],
@@ -64,13 +68,13 @@ impl NearbyWorkers {
     }
 
     /// Returns whether no worker is known to be nearby.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the addresses of the workers that were not granted `service`, which is given as
     /// `APP/SERVICE`.
-    pub(crate) fn excluded_from(&self, service: &str, grants: &Grants) -> AddressSet {
+    pub fn excluded_from(&self, service: &str, grants: &Grants) -> AddressSet {
         let mut excluded: BTreeSet<IpAddr> = BTreeSet::new();
         let mut granted: BTreeSet<IpAddr> = BTreeSet::new();
         for (node, addresses) in &self.0 {
@@ -89,9 +93,9 @@ impl NearbyWorkers {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_planner::workers::Grant;
 
     use super::*;
+    use crate::workers::Grant;
 
     const WORKER: &str = "192.168.1.7";
     /// The public address of the router, which the worker reports too.
