@@ -66,6 +66,18 @@ pub struct AppStatus {
 }
 
 impl AppStatus {
+    /// Describes the services that are down, or returns `None` if there are none. Only the services
+    /// in `only` count, unless it is empty.
+    pub fn describe_down_services(&self, only: &[String]) -> Option<String> {
+        let mut causes = Vec::new();
+        for service in self.services.iter().filter(|service| service.is_down()) {
+            if only.is_empty() || only.contains(&service.service) {
+                causes.push(format!("{} is not ready: {}", service.service, service.note));
+            }
+        }
+        if causes.is_empty() { None } else { Some(causes.join("; ")) }
+    }
+
     /// Returns false if the coordinator has not responded. The services then have no tasks and no
     /// counts.
     pub fn has_known_tasks(&self) -> bool {
@@ -261,6 +273,12 @@ impl ServiceReport {
     /// Returns the desired number of tasks, or `None` if the coordinator has not responded.
     pub fn desired_replicas(&self) -> Option<u32> {
         self.counts.map(|counts| counts.replicas)
+    }
+
+    /// Returns true if the service is no job, and none of its wanted tasks is known to be ready.
+    pub fn is_down(&self) -> bool {
+        self.job.is_none()
+            && self.counts.is_some_and(|counts| counts.ready == 0 && counts.replicas > 0)
     }
 
     /// Returns true if the service is known to want at least one task.

@@ -482,6 +482,8 @@ pub enum DeployResult {
     /// All tasks are ready, but a published port is open on no member, or may belong to an
     /// unprivileged process.
     PortTaken,
+    /// The revision is deployed, but a service that was down before the deploy is still down.
+    ServiceDown,
     /// Someone deployed another revision or removed the app in the meantime.
     Superseded,
     /// The deploy has started, and the command did not wait for it to finish.
@@ -545,6 +547,18 @@ impl DeployOutcome {
             _ => return None,
         };
         Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
+    }
+
+    /// Turns a successful outcome into [`DeployResult::ServiceDown`] if a service has no ready task.
+    /// Only the services in `only` count, unless it is empty.
+    pub fn fail_if_service_down(self, only: &[String]) -> Self {
+        if self.result != DeployResult::Deployed {
+            return self;
+        }
+        match self.status.as_ref().and_then(|status| status.describe_down_services(only)) {
+            Some(error) => Self { result: DeployResult::ServiceDown, error: Some(error), ..self },
+            None => self,
+        }
     }
 
     /// Turns a successful outcome into [`DeployResult::PortTaken`] in two cases. Either no member
@@ -641,6 +655,30 @@ mod tests {
             let outcome = DeployOutcome::of(Some(&status), &"b".into());
             let result = outcome.map(|outcome| outcome.fail_if_port_taken().result);
             assert_eq!(result, expected, "{awaits} {desired}");
+        }
+    }
+
+    #[test]
+    fn deploy_fails_if_a_service_that_it_covers_stays_down() {
+        for (ready, replicas, only, expected) in [
+            (0, 1, None, DeployResult::ServiceDown),
+            (0, 1, Some("db"), DeployResult::ServiceDown),
+            (0, 1, Some("web"), DeployResult::Deployed),
+            (1, 2, None, DeployResult::Deployed),
+            (0, 0, None, DeployResult::Deployed),
+        ] {
+            let service = json!({
+                "service": "db", "ready": ready, "replicas": replicas, "kind": "free", "published": [],
+                "note": "its data is on a", "unpublished": [], "tasks": [],
+            });
+            let status = json!({
+                "app": "shop", "revision": "b", "desired": "b", "state": "degraded", "is_settled": true,
+                "nodes": [], "log": [], "services": [service],
+            });
+            let status = serde_json::from_value(status).unwrap();
+            let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
+            let only = Vec::from_iter(only.map(str::to_owned));
+            assert_eq!(outcome.fail_if_service_down(&only).result, expected, "{ready} {only:?}");
         }
     }
 

@@ -289,6 +289,9 @@ fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
         DeployResult::NotReady => {
             Some(format!("raptor keeps trying; {more}, or run `raptor service rm {app}` to remove the app"))
         }
+        DeployResult::ServiceDown => Some(format!(
+            "{running} is deployed, but has not repaired this; run `raptor status` to see what will"
+        )),
         DeployResult::PortTaken => Some(
             "the tasks are ready, but cannot be reached on that port: free the port, change `ports`, or \
              add `x-machines` to the port to publish it only on some members"

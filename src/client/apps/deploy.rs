@@ -82,6 +82,8 @@ pub struct PreparedDeploy {
     /// The images that come from this host's Docker, and must be pushed to the cluster.
     images: Vec<LocalImage>,
     jobs: RequestedJobs,
+    /// The services that the user has named, with their dependencies. Empty means all services.
+    only: Vec<String>,
     /// Whether `writes` change nothing except the record of who deployed the revision.
     is_unchanged: bool,
     /// Where the app's data is, and whether the deploy takes over a Docker Compose project.
@@ -303,6 +305,7 @@ impl PreparedDeploy {
             files,
             images,
             jobs: RequestedJobs { names: jobs, at: by.at },
+            only: only.to_vec(),
             is_unchanged,
             data,
             networks,
@@ -376,6 +379,13 @@ impl PreparedDeploy {
 
         let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
         Ok(Some(self.result(outcome, false)))
+    }
+
+    /// Describes the services that are down now, and that this deploy covers.
+    pub(super) async fn describe_down_services(&self) -> Result<Option<String>, CommandError> {
+        let apps = self.connection.client.apps().await?;
+        let status = apps.iter().find(|status| status.app == self.spec.name);
+        Ok(status.and_then(|status| status.describe_down_services(&self.only)))
     }
 
     /// Returns the plan without the scheduler's steps, which would need a request to the cluster.
@@ -596,7 +606,8 @@ impl PreparedDeploy {
     /// Builds the result of the deploy from `outcome`. `has_no_member` says that no member could
     /// run one of the tasks.
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
-        let DeployOutcome { result, status, error } = outcome.fail_if_port_taken();
+        let DeployOutcome { result, status, error } =
+            outcome.fail_if_port_taken().fail_if_service_down(&self.only);
         let mut services = Vec::new();
         let mut log = Vec::new();
         let mut running = Revision::default();

@@ -113,8 +113,7 @@ pub(crate) async fn wait_and_report_unready(
             .filter(|(app, report)| services.contains(&((*app).clone(), report.service.clone())))
             .collect();
         let is_unready = |report: &ServiceReport| {
-            report.job.is_none()
-                && report.counts.is_none_or(|counts| counts.ready == 0 && counts.replicas > 0)
+            report.is_down() || (report.job.is_none() && report.counts.is_none())
         };
         let lines = reports.iter().filter(|(_, report)| is_unready(report));
         unready = lines

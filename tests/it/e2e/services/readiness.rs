@@ -172,3 +172,20 @@ fn dry_run_fails_for_each_secret_that_a_task_would_not_get() {
         .stderr_contains("the secret binary is binary")
         .stderr_contains("the secret elsewhere excludes local-1");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn unchanged_deploy_fails_while_the_data_of_a_service_is_unreachable() {
+    let shop = Shop::new(2);
+    let more = "    user: '${RAPTOR_TEST_UID}'\n    volumes: ['data:data']\nvolumes: {data: }\n";
+    shop.write_web("one", 1, more);
+    shop.deploy(&[]).success();
+    let owner = crate::e2e::text(&shop.service("web")["nodes"][0]);
+    let survivor = if owner == "local-1" { "local-2" } else { "local-1" };
+
+    shop.sandbox.kill_machine(&owner);
+    shop.sandbox.wait_for_status(survivor, &owner, "failed");
+
+    shop.deploy(&["--yes"]).limit(LIMIT).run().status(1).stderr_contains("web is not ready");
+    shop.deploy(&["--dry-run"]).run().status(1).stderr_contains("web is not ready");
+}
