@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use data_encoding::BASE64;
-use raptor_api::{AgentStatus, fields};
+use raptor_api::{AgentStatus, fields, port_rules};
 use raptor_machines::cluster_key::CLUSTER_SSH_KEY_SECRET;
 use raptor_machines::config::module::installed_files;
 use raptor_machines::config::{ConfigError, Home};
@@ -23,9 +23,9 @@ use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
 use raptor_store::document::{
-    ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
-    RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION,
-    TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+    ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, FORMER_PORT_RULES_SECTION,
+    MACHINES_SECTION, MEMBERS_SECTION, RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION,
+    TICKETS_SECTION, TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
@@ -195,7 +195,7 @@ const BATCH_SIZE_MAX: usize = 512 * 1024;
 
 /// The top-level keys of the document that a restore does not copy, because they describe the old
 /// cluster itself or are restored separately.
-const UNCOPIED_KEYS: [&str; 13] = [
+const UNCOPIED_KEYS: [&str; 14] = [
     "version",
     "cluster",
     MEMBERS_SECTION,
@@ -204,6 +204,7 @@ const UNCOPIED_KEYS: [&str; 13] = [
     TOMBSTONES_SECTION,
     BACKUPS_SECTION,
     ANCESTOR_CLUSTERS_SECTION,
+    FORMER_PORT_RULES_SECTION,
     SECRETS_SECTION,
     CONFIG_SECTION,
     THROWAWAY_FLAG_SECTION,
@@ -262,6 +263,11 @@ pub fn restore_changes(
     now: Timestamp,
 ) -> Result<RestoreChanges, SecretRestoreError> {
     let mut changes = Vec::new();
+    if target.ancestors.is_some() {
+        // The rules come before the apps, whose ports would otherwise be open for a moment.
+        changes = port_rules::restore_changes(document);
+    }
+
     let mut lost = Vec::new();
     let mut set = |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
     let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();

@@ -36,6 +36,7 @@ pub mod metrics;
 mod migration;
 pub mod notify;
 pub mod one_off;
+pub mod port_rules;
 pub mod problems;
 pub mod relayed_target;
 pub mod request;

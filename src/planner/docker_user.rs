@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use raptor_model::address_set::AddressSet;
+use raptor_model::exposure::Scope;
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT};
 use raptor_model::service::{PortProtocol, PublishedPort};
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,13 @@ const STEPS_MAX: usize = 100_000;
 
 /// The deepest nesting of chains that is followed. nftables has the same limit.
 const DEPTH_MAX: usize = 16;
+
+/// Returns whether the Compose file asks for a port that is reachable through every member. Each
+/// member then applies only its own rules.
+pub fn is_meant_for_all_members(port: &PublishedPort) -> bool {
+    let is_route = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port);
+    is_route || port.limits.scope == Some(Scope::Public)
+}
 
 /// The output of `iptables -S` or `ip6tables -S` for one backend, which is nftables or legacy.
 #[derive(Debug, Clone, PartialEq, Eq)]

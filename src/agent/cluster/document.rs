@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raptor_api::member_overview;
+use raptor_api::port_rules::{self, FormerRules};
 use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
@@ -19,10 +20,11 @@ use raptor_planner::upgrade::Upgrade;
 use raptor_planner::workers::{Grant, Grants};
 use raptor_store::document::{
     APPS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, ChangedPaths, DRAINED_MEMBERS_SECTION, Document,
-    Ipv4Assignments, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION,
-    Records, SECRETS_SECTION, TicketRecord, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+    FORMER_PORT_RULES_SECTION, Ipv4Assignments, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord,
+    RECOVERY_KEYS_SECTION, Records, SECRETS_SECTION, TicketRecord, UPGRADES_SECTION,
+    VOLUME_HISTORIES_SECTION,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cluster::backups::BackupState;
 use crate::cluster::faults::Fault;
@@ -70,6 +72,7 @@ pub(crate) struct DocumentView {
     /// Public SSH keys that machines must reject, by their digest.
     pub(crate) revoked_ssh_keys: Arc<BTreeMap<String, String>>,
     pub(crate) certificates: Arc<CertificateRecords>,
+    pub(crate) former_port_rules: Arc<Vec<FormerRules>>,
 
     /// The deployed apps.
     pub(crate) apps: Arc<AppRecords>,
@@ -140,6 +143,9 @@ impl DocumentView {
             affects(&[MEMBERS_SECTION]) || changes.affects(&[CONFIG_SECTION, "mesh", "ipv4_range"]);
         if has_new_members {
             self.update_admissions(document, records);
+        }
+        if affects(&port_rules::SECTIONS) {
+            self.update_former_port_rules(document);
         }
         if affects(&[MEMBERS_SECTION, SECRETS_SECTION]) {
             self.update_secrets(records);
@@ -219,6 +225,14 @@ impl DocumentView {
         let evicted = members.extract_if(.., |_, member| member.evicted).collect();
         member_overview::make_names_unique(&mut members);
         self.admissions = Arc::new(DocumentMembers { members, evicted, ipv4 });
+    }
+
+    fn update_former_port_rules(&mut self, document: &Document) {
+        let mut sections = Value::Null;
+        sections[FORMER_PORT_RULES_SECTION] =
+            json!(document.get(&FieldPath::root().join(FORMER_PORT_RULES_SECTION)));
+        sections[MEMBERS_SECTION] = json!(self.admissions.evicted);
+        self.former_port_rules = Arc::new(port_rules::former_rules(&sections));
     }
 
     fn update_secrets(&mut self, records: &Records) {

@@ -9,25 +9,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_api::BlockedPort;
+use raptor_api::port_rules::{FormerRules, RecordedRules};
 use raptor_model::address_set::AddressSet;
 use raptor_model::exposure::Scope;
 use raptor_model::gateway::Listener;
-use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppSpec, NodeId};
-use raptor_planner::docker_user::PortRules;
+use raptor_planner::docker_user::{PortRules, is_meant_for_all_members};
+use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::workers::Grants;
 
 use crate::cluster::document::DocumentMembers;
-use crate::ingress::docker_user::RecordedRules;
-use crate::ingress::nearby_workers::NearbyWorkers;
 use crate::ingress::publish::ListenerKey;
 
 /// The `DOCKER-USER` rules and the workers that may concern this member's ports.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedPorts {
     pub(crate) own: PortRules,
-    /// The rules of the other members, including evicted members.
+    /// The rules of the other current members.
     others: BTreeMap<NodeId, RecordedRules>,
+    pub(crate) former: Arc<Vec<FormerRules>>,
     pub(crate) nearby_workers: NearbyWorkers,
     pub(crate) grants: Arc<Grants>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct ClosedPorts {
 impl ClosedPorts {
     pub(crate) fn read_members(&mut self, admissions: &DocumentMembers, me: NodeId) {
         self.others.clear();
-        for (node, member) in admissions.members.iter().chain(&admissions.evicted) {
+        for (node, member) in &admissions.members {
             let recorded = RecordedRules::of(member);
             if *node != me && !recorded.rules.is_empty() {
                 self.others.insert(*node, recorded);
@@ -53,7 +53,8 @@ impl ClosedPorts {
         has_mesh_interface: bool,
     ) -> Vec<BlockedPort> {
         let mut blocked = Vec::new();
-        if self.own.is_empty() && self.others.is_empty() && self.nearby_workers.is_empty() {
+        let has_rules = !self.own.is_empty() || !self.others.is_empty() || !self.former.is_empty();
+        if !has_rules && self.nearby_workers.is_empty() {
             return blocked;
         }
 
@@ -112,13 +113,10 @@ impl ClosedPorts {
                 inherited.push(&recorded.rules);
             }
         }
+
+        let former = self.former.iter().map(|former| &former.recorded);
+        let concerned = former.filter(|recorded| recorded.services.contains(full_name));
+        inherited.extend(concerned.map(|recorded| &recorded.rules));
         inherited
     }
-}
-
-/// Returns whether the Compose file asks for a port that is reachable through every member. Each
-/// member then applies only its own rules.
-fn is_meant_for_all_members(port: &PublishedPort) -> bool {
-    let is_route = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port);
-    is_route || port.limits.scope == Some(Scope::Public)
 }

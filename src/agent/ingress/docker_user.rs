@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::port_rules::RecordedRules;
 use raptor_api::{WriteRequest, fields};
 use raptor_model::{AppRecords, NodeId};
 use raptor_planner::docker_user::PortRules;
-use raptor_store::document::MemberRecord;
-use serde::Deserialize as _;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -24,31 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum size of one member's rules in the document, as JSON, in bytes.
 const RECORDED_SIZE_MAX: usize = 128 * 1024;
-
-/// What a member's record says about the `DOCKER-USER` rules of its host. The record outlives the
-/// member, so a port stays closed when its service moves away from a dead machine.
-#[derive(Debug, Default)]
-pub(crate) struct RecordedRules {
-    pub(crate) rules: PortRules,
-    /// The services that have run on the member while it had rules, as `APP/SERVICE`.
-    pub(crate) services: BTreeSet<String>,
-}
-
-impl RecordedRules {
-    pub(crate) fn of(member: &MemberRecord) -> Self {
-        let mut recorded = Self::default();
-        if let Some(rules) = member.rest.get(fields::PORT_RULES_KEY) {
-            recorded.rules =
-                PortRules::deserialize(rules).unwrap_or_else(|_| PortRules::unreadable());
-        }
-        if let Some(services) = member.rest.get(fields::FILTERED_SERVICES_KEY)
-            && let Ok(services) = BTreeSet::deserialize(services)
-        {
-            recorded.services = services;
-        }
-        recorded
-    }
-}
 
 /// The controller that reads the host's rules, and records them in the document.
 pub(crate) struct DockerUserMonitor {

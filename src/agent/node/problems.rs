@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::{fields, member_overview};
+use raptor_api::{fields, member_overview, port_rules};
 use raptor_model::root_cause::innermost_message;
 use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
 use raptor_planner::services::copies::volume_groups;
@@ -12,6 +12,7 @@ use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_
 use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;
 
+use crate::cluster::document::DocumentView;
 use crate::cluster::faults::{DUPLICATE_KEY_REMEDY, FAULTS_KEY, Fault, Faults, Subsystem};
 use crate::ingress::{certificates, logins};
 use crate::net::port_mapping::MappingError;
@@ -238,6 +239,8 @@ impl Core {
         problems.extend(self.theft_problems());
         problems.extend(self.upgrade_view().problems());
         problems.extend(certificates::problems(&self.committed, &features.vault));
+        let DocumentView { former_port_rules, apps, .. } = &*self.committed;
+        problems.extend(port_rules::warnings(former_port_rules, apps));
         problems.extend(logins::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;

@@ -121,8 +121,9 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
              DOCKER-USER: {rule}",
             member.name, app.name
         );
-        remedy = "move the rule to the INPUT chain, or insert a rule before it that accepts the ports, such as \
-                  `iptables -I DOCKER-USER -p tcp -m conntrack --ctorigdstport PORT -j RETURN`";
+        remedy = "add the rule to INPUT on every member, with both iptables and ip6tables, and with the \
+                  published port as its --dport; then skip it in DOCKER-USER with `iptables -I DOCKER-USER \
+                  -p tcp -m conntrack --ctorigdstport PORT -j RETURN`";
     }
     let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
     Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())

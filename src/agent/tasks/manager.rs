@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use raptor_api::port_rules::FormerRules;
 use raptor_api::{BlockedPort, FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
@@ -24,6 +25,7 @@ use raptor_model::{
     SchedulingStamp, ServiceSpec, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::docker_user::PortRules;
+use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
@@ -45,7 +47,6 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::logins::add_basic_auth_digests;
-use crate::ingress::nearby_workers::NearbyWorkers;
 use crate::ingress::ownership;
 use crate::ingress::protected_paths::ProtectedPaths;
 use crate::ingress::publish::{
@@ -107,6 +108,7 @@ pub(crate) struct ManagerInput {
     network: MemberNetwork,
     machine: GatewayNetwork,
     nearby_workers: NearbyWorkers,
+    former_port_rules: Arc<Vec<FormerRules>>,
 }
 
 /// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next
@@ -215,6 +217,7 @@ impl Controller for TaskManager {
             network: view.network.clone(),
             machine: view.machine.clone(),
             nearby_workers: view.nearby_workers.clone(),
+            former_port_rules: Arc::clone(&view.document.former_port_rules),
         }
     }
 
@@ -401,6 +404,7 @@ impl TaskManager {
             self.read_apps();
         }
         self.closed_ports.nearby_workers.clone_from(&input.nearby_workers);
+        self.closed_ports.former = Arc::clone(&input.former_port_rules);
         self.closed_ports.grants = Arc::clone(&input.grants);
         if previous.admissions != input.admissions {
             self.closed_ports.read_members(&input.admissions, self.me);

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_api::ApiClient;
 use raptor_api::deploy::{deployed_app_records, running_spec};
+use raptor_api::{ApiClient, WriteRequest, port_rules};
 use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
 use raptor_planner::services::Step;
@@ -115,9 +115,31 @@ pub async fn prepare(
 
     if !session.dry_run {
         deployment.record_repeat().await?;
+        release_former_port_rules(session, &client, &app.name).await?;
         deployment.warn_of_unreachable_ports(session, &deployed).await;
     }
     Ok(Rollout::Unchanged(Box::new(deployed)))
+}
+
+/// Frees the ports of `app` from the `DOCKER-USER` rules of former members, if the user has allowed
+/// that. Nobody can edit those rules any more.
+async fn release_former_port_rules(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+) -> Result<(), CommandError> {
+    if !session.consents.contains(&Consent::FirewallBypass) {
+        return Ok(());
+    }
+
+    let document = client.sections(&port_rules::SECTIONS).await?;
+    let changes = port_rules::release_changes(&document, app);
+    if !changes.is_empty() {
+        let note = format!("drop the DOCKER-USER rules of former members for {app}");
+        client.write_document(&WriteRequest { note, changes }).await?;
+        session.note(&format!("the DOCKER-USER rules of former members no longer apply to {app}"));
+    }
+    Ok(())
 }
 
 /// Lists the risks of `deployment`. `selected` has the services that it reads from `directory`.
@@ -179,6 +201,12 @@ pub async fn predicted_failure(
         }
     }
 
+    if plan.steps.is_empty()
+        && let Some(cause) = deployment.describe_down_services().await?
+    {
+        return Ok(failed(cause, "run `raptor status` to see how to repair it"));
+    }
+
     let causes = Vec::from_iter(deployment.secret_failures(session, plan).await?);
     if causes.is_empty() {
         return Ok(None);
@@ -219,6 +247,9 @@ pub async fn perform(
     let mut deployed = deployment.perform(session, detach, progress.as_ref(), interrupt).await?;
     drop(progress);
     deployed.snapshot = snapshot.or(deployed.snapshot);
+    if !deployed.result.is_given_up() {
+        release_former_port_rules(session, &pending.client, &deployed.app).await?;
+    }
     deployment.warn_of_unreachable_ports(session, &deployed).await;
     Ok(deployed)
 }

@@ -98,7 +98,8 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
         risks.push("open");
         plan.warnings.push(format!(
             "the rules in a forward chain on {name} will no longer protect {ports}. \
-             Repeat them in INPUT on every member first, or limit the ports with `x-scope` and `x-machines`"
+             Repeat them in INPUT on every member first, for IPv4 and IPv6, and for the published \
+             ports instead of the container's ports, or limit the ports with `x-scope` and `x-machines`"
         ));
     }
     if inventory.firewall.filters_input {

@@ -5,7 +5,14 @@ use crate::e2e::hosts::{Site, WORK_LIMIT, members_seen_by, text, wait_for_agreem
 use crate::support::container::Container;
 use crate::support::wait::wait_until;
 
-const NETWORK_RIGHTS: [&str; 4] = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+const NETWORK_RIGHTS: [&str; 6] = [
+    "--cap-add",
+    "NET_ADMIN",
+    "--device",
+    "/dev/net/tun",
+    "--sysctl",
+    "net.ipv6.conf.all.disable_ipv6=0",
+];
 
 /// A web server that responds with `hello`. Its arguments are a port and an address. Without a
 /// valid port, it picks a free port.
@@ -103,9 +110,45 @@ fn port_that_docker_user_closes_stays_closed_on_every_member() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn rules_of_a_lost_cluster_apply_after_a_restore_until_they_are_dropped() {
+    let site = Site::new();
+    let [old, new, stranger] = ["old", "new", "stranger"].map(|name| start_host(&site, name));
+    old.sh("iptables -N DOCKER-USER; iptables -A DOCKER-USER -p tcp --dport 8000 -j DROP");
+    site.slave(&[&site.destination(&old)]).success();
+    let file = "services: {web: {provider: PROVIDER, ports: ['8080:8000']}}";
+    deploy(&old, file);
+    wait_until(WORK_LIMIT / 6, "the record of the rules", || {
+        let document = old.sh("curl -s --unix-socket /var/lib/raptor/agent/agent.sock http://agent/v1/document?sections=members");
+        if document.contains("shop/web") { Ok(()) } else { Err(document) }
+    });
+    let target = site.sandbox.path().join("target");
+    site.sandbox.raptor(["backup"]).arg(&target).success();
+    site.sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
+
+    site.sandbox.raptor(["restore", "--yes"]).arg(&target).limit(WORK_LIMIT).success();
+    site.slave(&[&site.destination(&new)]).success();
+    site.sandbox.raptor(["drain", "local-1", "--yes"]).limit(WORK_LIMIT).success();
+    let endpoint = format!("{}:8080", new.address(&site.network));
+    wait_for_access(&new, &endpoint, true);
+    assert!(!reaches(&stranger, &endpoint));
+    let status = || new.sh("raptor status 2>&1 || true");
+    assert!(status().contains("rules of the former member old still restrict"), "{}", status());
+
+    deploy(&new, file);
+    assert!(!reaches(&stranger, &endpoint));
+    new.sh("raptor deploy --yes --allow-firewall-bypass /shop/compose.yaml");
+    wait_for_access(&stranger, &endpoint, true);
+    assert!(!status().contains("former member old"), "{}", status());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn worker_reaches_only_the_granted_ports_on_the_mesh_and_in_the_lan() {
     let site = Site::new();
     let [full, other, worker] = ["full", "other", "worker"].map(|name| start_host(&site, name));
+    for (index, host) in [&full, &other, &worker].into_iter().enumerate() {
+        host.sh(&format!("ip address add fe80::{}/64 dev eth0 nodad", index + 1));
+    }
     site.slave(&[&site.destination(&full), &site.destination(&other)]).success();
     site.slave(&["--role", "worker", &site.destination(&worker)]).success();
     wait_for_agreement(&[&full, &other, &worker], 3);
@@ -146,6 +189,9 @@ networks: {back: }",
     for member in [&full, &other] {
         assert!(!reaches(&worker, &format!("{}:8082", member.address(&site.network))));
     }
+    wait_for_access(&other, "[fe80::1%25eth0]:8082", true);
+    wait_for_access(&worker, "[fe80::1%25eth0]:8081", true);
+    assert!(!reaches(&worker, "[fe80::1%25eth0]:8082"));
     wait_for_access(&other, &format!("{}:8083", addresses(0)[0]), true);
     assert!(!reaches(&worker, &format!("{lan}:8083")));
     assert!(!reaches(&worker, &format!("{}:8083", addresses(0)[0])));
@@ -161,6 +207,13 @@ networks: {back: }",
     let gateway_ports = full.sh("ss -Hltn | grep -o '198[.0-9]*:[0-9]*' | grep -v ':53$'");
     let connect = "exit !IO::Socket::IP->new(PeerAddr => shift, Timeout => 3)";
     worker.input(&["perl", "-MIO::Socket::IP", "-e", connect, gateway_ports.trim()], b"");
+
+    // A member that starts while the worker's agent is stopped still knows the worker.
+    worker.sh("raptor agent stop");
+    full.sh("raptor agent stop && raptor agent start");
+    deploy(&full, "services: {db: {provider: PROVIDER, x-machines: [full], ports: ['8085:8000']}}");
+    wait_for_access(&other, &format!("{lan}:8085"), true);
+    assert!(!reaches(&worker, &format!("{lan}:8085")));
 }
 
 #[test]
