@@ -437,6 +437,14 @@ impl Core {
             if let Some(request_id) = request.request_id {
                 admission["request_id"] = json!(request_id);
             }
+            // The host's `DOCKER-USER` rules must keep applying to the services that have left it.
+            if let Some(earlier) = self.document_members().evicted.get(&request.node) {
+                for key in [fields::PORT_RULES_KEY, fields::FILTERED_SERVICES_KEY] {
+                    if let Some(value) = earlier.rest.get(key) {
+                        admission[key] = value.clone();
+                    }
+                }
+            }
             changes.push(FieldChange::Set { path: record.path().clone(), value: admission });
         }
         if let Some(request_id) = request.request_id {

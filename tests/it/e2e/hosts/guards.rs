@@ -96,6 +96,14 @@ fn port_that_docker_user_closes_stays_closed_on_every_member() {
     wait_for_access(&office, &at_b, true);
     assert!(!reaches(&stranger, &at_b));
 
+    // They also outlive an eviction and a new admission of their member.
+    a.sh("raptor agent stop");
+    site.sandbox.raptor(["evict", "a", "--force", "--yes"]).limit(WORK_LIMIT).success();
+    site.slave(&[&site.destination(&a)]).success();
+    wait_for_agreement(&[&a, &b], 2);
+    wait_for_access(&office, &at_a, true);
+    assert!(!reaches(&stranger, &at_a) && !reaches(&stranger, &at_b));
+
     a.sh("iptables -F DOCKER-USER");
     wait_for_access(&stranger, &at_b, true);
 
