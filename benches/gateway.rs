@@ -71,7 +71,7 @@ fn print(proxies: &[Proxy]) {
     for proxy in proxies {
         let added = median(&proxy.latencies) - baseline;
         let own = |memory: Memory| format!("{:.1} MB", memory.own);
-        let idle = proxy.idle.map(own).unwrap_or_default();
+        let idle = proxy.idle.map_or_default(own);
         let after = proxy.process.as_ref().map(|process| own(Memory::of(process.id())));
         let name = proxy.name;
         let requests = median(&proxy.requests);

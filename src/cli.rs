@@ -259,8 +259,7 @@ mod tests {
         assert!(shown.len() > 60, "{}", shown.len());
         let mut without = Vec::new();
         for (words, command) in &shown {
-            let examples =
-                command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            let examples = command.get_after_long_help().map_or_default(ToString::to_string);
             if !examples.starts_with("Examples:\n") || !examples.contains(words.as_str()) {
                 without.push(words);
             }

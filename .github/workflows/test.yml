@@ -22,15 +22,15 @@ jobs:
       - uses: actions/checkout@v6
       - run: |
           options=(--rm --init --user "$(id -u)" --volume "$PWD:$PWD" --workdir "$PWD" --env "CARGO_HOME=$PWD/target/cargo")
-          docker run "${options[@]}" rust:1.95-slim cargo fetch --locked
-          docker run "${options[@]}" --network none rust:1.95-slim cargo test --frozen
+          docker run "${options[@]}" rust:1.100-slim cargo fetch --locked
+          docker run "${options[@]}" --network none rust:1.100-slim cargo test --frozen
 
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:
       # The lints are kept under this version. See LINT_RUST in .ci/lint.
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
@@ -67,7 +67,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --target aarch64-apple-darwin

@@ -151,7 +151,7 @@ pub fn deploy_changes(
     let app = spec.name.as_str();
     let revision = spec.revision();
     let attempt = attempt_name(record, &revision);
-    let mut discarded_scale = record.map(AppRecord::scale_of_last_good).unwrap_or_default();
+    let mut discarded_scale = record.map_or_default(AppRecord::scale_of_last_good);
     discarded_scale.retain(|service, _| resets_scale(spec, service));
     let deploy = DeployRecord { discarded_scale, ..deploy.clone() };
 
@@ -242,12 +242,8 @@ pub fn repeated_deploy_changes(
 /// ready. An old deploy that becomes ready late on an isolated member therefore does not displace
 /// newer deploys.
 pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
-    let asked_at = record
-        .intent
-        .deploys
-        .get(&record.intent.desired)
-        .map(|deploy| deploy.at)
-        .unwrap_or_default();
+    let asked_at =
+        record.intent.deploys.get(&record.intent.desired).map_or_default(|deploy| deploy.at);
     ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
 }
 

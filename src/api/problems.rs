@@ -297,7 +297,7 @@ fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let (severity, task) = troubled.min_by_key(|(severity, _)| *severity)?;
 
     let name = &subject.name;
-    let place = task.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let place = task.node.as_ref().map_or_default(|node| format!(" on {node}"));
     let message = format!("{name}{place}: {}", task.note);
     let subjects = task.node.iter().map(Subject::member).chain([subject.clone()]);
     let reason = if task.is_unstoppable { Reason::TaskNotStopped } else { Reason::TaskRestarts };

@@ -6,7 +6,6 @@
 use std::any::Any;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -278,7 +277,7 @@ impl Transport for SocketTransport {
 /// Returns a TLS configuration without root certificates. A Unix socket needs none, and loading the
 /// system's certificates takes time.
 fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = raptor_sys::http::crypto_provider();
     Ok(rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(rustls::RootCertStore::empty())

@@ -72,7 +72,7 @@ impl HistoryChangeBuilder<'_> {
     /// Returns the id of the volume's current ownership period, for use as the parent in a
     /// [`DataOrigin`]. The id is empty if the volume has no history.
     pub fn current_generation_id(self, key: &str) -> String {
-        self.record.volume_generation(key).map(Generation::id).unwrap_or_default()
+        self.record.volume_generation(key).map_or_default(Generation::id)
     }
 
     /// Returns the change that records the result of checking the files of an old `generation` for

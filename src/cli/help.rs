@@ -82,7 +82,7 @@ pub fn apply_help_layout(root: Command) -> Command {
 /// Appends a pointer to the global options to the long help of `command` and of all its
 /// subcommands.
 fn mention_global_options(command: Command) -> Command {
-    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let examples = command.get_after_long_help().map_or_default(ToString::to_string);
     let text = format!("{examples}\n\nRun `raptor --help` to see the global options.");
     command.after_long_help(text.trim_start().to_owned()).mut_subcommands(mention_global_options)
 }
@@ -93,7 +93,7 @@ fn append_comparison(command: Command) -> Command {
     if !COMMANDS_WITH_COMPARISON.contains(&command.get_name()) {
         return command;
     }
-    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let examples = command.get_after_long_help().map_or_default(ToString::to_string);
     command.after_long_help(format!("{examples}\n\n{COMPARISON}"))
 }
 
@@ -114,7 +114,7 @@ fn command_list(root: &Command) -> String {
 /// Renders a command's name and summary, wrapped to [`WIDTH`]. clap does not wrap the text of a
 /// template.
 fn command_entry(command: &Command) -> String {
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     let mut text = String::new();
     let mut line = format!("  {:1$}", command.get_name(), NAME_WIDTH - 1);
     for word in about.split(' ') {
@@ -625,7 +625,7 @@ mod tests {
         let mut rejected = Vec::new();
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands());
-            let text = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            let text = command.get_after_long_help().map_or_default(ToString::to_string);
             for example in text.lines().filter(|line| line.starts_with("  raptor ")) {
                 if let Err(error) = root.clone().try_get_matches_from(words_of(example.trim())) {
                     rejected.push(format!("{example}: {:?}", error.kind()));

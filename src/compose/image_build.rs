@@ -162,8 +162,7 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
             }
         }
     }
-    let labels =
-        map.get("labels").map(|node| diagnostics.parse_plain_pairs(node)).unwrap_or_default();
+    let labels = map.get("labels").map_or_default(|node| diagnostics.parse_plain_pairs(node));
     flags.extend(labels.into_iter().map(|(key, value)| format!("--label={key}={value}")));
     for (key, flag) in [
         ("cache_from", "cache-from"),
@@ -177,12 +176,10 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("tags", "tag"),
         ("target", "target"),
     ] {
-        let values =
-            map.get(key).map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
+        let values = map.get(key).map_or_default(|node| diagnostics.parse_string_list(node));
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     }
-    let platforms =
-        map.get("platforms").map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
+    let platforms = map.get("platforms").map_or_default(|node| diagnostics.parse_string_list(node));
     if !platforms.is_empty() {
         flags.push(format!("--platform={}", platforms.join(",")));
     }

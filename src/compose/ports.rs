@@ -491,7 +491,7 @@ mod tests {
 
     fn print(port: &PublishedPort) -> String {
         let PublishedPort { host_ip, published, target, protocol, .. } = port;
-        let address = host_ip.map(|address| format!("{address} ")).unwrap_or_default();
+        let address = host_ip.map_or_default(|address| format!("{address} "));
         format!("{address}{}:{target}/{protocol}", published.unwrap_or_default())
     }
 

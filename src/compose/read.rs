@@ -277,7 +277,7 @@ impl Reader<'_> {
         let location = |name: &str| {
             let node = nodes.get(name);
             let node = node.and_then(|node| node.get("depends_on").or(Some(node)));
-            node.map(|node| node.location).unwrap_or_default()
+            node.map_or_default(|node| node.location)
         };
         for (name, service) in &mut self.reading.app.services {
             service.depends_on.retain(|other, dependency| {
@@ -320,7 +320,7 @@ impl Reader<'_> {
 
     fn check_replicas(&mut self, nodes: &Map) {
         if let Err(error) = limits::check_replicas(&self.reading.app.services) {
-            let location = nodes.get(error.service()).map(|node| node.location).unwrap_or_default();
+            let location = nodes.get(error.service()).map_or_default(|node| node.location);
             self.diagnostics.reject(
                 location,
                 error.to_string(),
@@ -409,7 +409,7 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
             continue;
         };
         let location = services.get(name).and_then(|service| service.get("network_mode"));
-        let location = location.map(|node| node.location).unwrap_or_default();
+        let location = location.map_or_default(|node| node.location);
         let is_meant = |other: &&String| match mode.split_once(':') {
             Some(("service", meant)) => meant == *other,
             Some((_, container)) => text(other, "container_name") == Some(container),
@@ -457,7 +457,7 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     diagnostics.check_keys(root, SINGLE_SERVICE_KEYS);
     let mut spec = ServiceSpec::default();
     spec.networks.insert("default".to_owned());
-    let location = root.get("provider").map(|node| node.location).unwrap_or_default();
+    let location = root.get("provider").map_or_default(|node| node.location);
     let params = root.get("params").and_then(Node::map);
     let param = |key: &str| params.and_then(|params| params.get(key));
     match root.get("provider").and_then(Node::text) {

@@ -62,10 +62,8 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             if let Some(node) = map.get("driver_opts") {
                 volume.driver_options = diagnostics.parse_plain_pairs(node);
             }
-            volume.labels = map
-                .get("labels")
-                .map(|node| diagnostics.parse_plain_pairs(node))
-                .unwrap_or_default();
+            volume.labels =
+                map.get("labels").map_or_default(|node| diagnostics.parse_plain_pairs(node));
             diagnostics.warn_of_misspelt_extensions(map, &["x-raptor"]);
             if let Some(node) = map.get("x-raptor") {
                 let policy = read_copy_policy(reader, key, node);
@@ -244,10 +242,8 @@ pub(super) fn read_networks(reader: &mut Reader<'_>) {
             let diagnostics = &mut reader.diagnostics;
             let internal = map.get("internal").and_then(|node| diagnostics.parse_bool(node));
             network.internal = internal.unwrap_or(false);
-            network.labels = map
-                .get("labels")
-                .map(|node| diagnostics.parse_plain_pairs(node))
-                .unwrap_or_default();
+            network.labels =
+                map.get("labels").map_or_default(|node| diagnostics.parse_plain_pairs(node));
         }
         reader.reading.app.networks.insert(key.clone(), network);
     }

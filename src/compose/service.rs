@@ -280,10 +280,8 @@ fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<Stri
 /// Returns a service's environment variables: those from `env_file`, overridden by those in
 /// `environment`.
 fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
-    let own = map
-        .get("environment")
-        .map(|node| reader.diagnostics.parse_located_pairs(node))
-        .unwrap_or_default();
+    let own =
+        map.get("environment").map_or_default(|node| reader.diagnostics.parse_located_pairs(node));
     let mut result = match map.get("env_file") {
         Some(node) => read_files(reader, node, &pairs_with_values(&own)),
         None => BTreeMap::new(),
@@ -497,7 +495,7 @@ fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut S
     let declared = &reader.reading.app.networks;
     for name in &spec.networks {
         if name != "default" && !declared.contains_key(name) {
-            let location = map.get("networks").map(|node| node.location).unwrap_or_default();
+            let location = map.get("networks").map_or_default(|node| node.location);
             let reason = format!("the network {name} is not declared");
             diagnostics.reject(location, reason, "Add it below `networks:` at the top level");
         }

@@ -102,9 +102,7 @@ mod tests {
     async fn parse(mut bytes: &[u8]) -> Option<(String, &[u8])> {
         let addresses = read(&mut bytes).await.ok()?;
         Some((
-            addresses
-                .map(|[source, destination]| format!("{source} {destination}"))
-                .unwrap_or_default(),
+            addresses.map_or_default(|[source, destination]| format!("{source} {destination}")),
             bytes,
         ))
     }

@@ -11,11 +11,12 @@ use raptor_model::gateway::{
     GATEWAY_ENTRIES_MAX, GatewayTls, HTTP_PORT, HTTPS_PORT, Listener, Protocol, RoutingTablePart,
     TlsCertificate,
 };
+use raptor_sys::http::crypto_provider;
 use raptor_sys::sync::lock;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{
     CertificateDer, InvalidDnsNameError, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName,
@@ -181,7 +182,7 @@ pub(crate) struct TlsHost {
 
 impl CertificateTable {
     pub(crate) fn replace(&self, parts: &TlsParts) {
-        let provider = ring::default_provider();
+        let provider = crypto_provider();
         let mut hosts = BTreeMap::new();
         let entries = parts
             .iter()
@@ -286,8 +287,8 @@ pub enum KeyPairError {
 ///
 /// Fails if the certificate or its key cannot be loaded, or if the certificate is for other hosts.
 pub fn check_certificate(host: &str, certificate: &TlsCertificate) -> Result<(), CertificateError> {
-    let certified = certified_key(certificate, &ring::default_provider())
-        .map_err(CertificateError::Unreadable)?;
+    let certified =
+        certified_key(certificate, &crypto_provider()).map_err(CertificateError::Unreadable)?;
     let name = ServerName::try_from(host.replace('*', "any"))?;
     let parsed = ParsedCertificate::try_from(certified.end_entity_cert()?)?;
     Ok(verify_server_name(&parsed, &name)?)
@@ -313,7 +314,7 @@ fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
         let certificate = CertificateParams::new([host.to_owned()])?.self_signed(&key)?;
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
         let chain = vec![certificate.der().clone()];
-        Ok(CertifiedKey::from_der(chain, key.into(), &ring::default_provider())?)
+        Ok(CertifiedKey::from_der(chain, key.into(), &crypto_provider())?)
     };
     let certified = make()
         .inspect_err(|error| tracing::warn!(%error, "cannot create a self-signed certificate"));
@@ -322,7 +323,7 @@ fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
 
 /// Creates an acceptor for TLS 1.2 and 1.3 that takes its certificates from `store`.
 pub(crate) fn acceptor(store: Arc<CertificateTable>) -> Result<TlsAcceptor, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

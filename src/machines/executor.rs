@@ -305,7 +305,7 @@ impl MachineExecutor {
     ) -> SshTarget {
         let mut target = self.ssh_target(destination.clone());
         target.name = title;
-        target.via = via.map(|via| via.hosts().to_vec()).unwrap_or_default();
+        target.via = via.map_or_default(|via| via.hosts().to_vec());
         target.host_keys = host_keys.to_vec();
         if !target.host_keys.is_empty() {
             target.host_key_alias = Some(request_id.to_string());

@@ -258,12 +258,12 @@ fn machine_file(request: &AgentInitRequest, known: Option<MachineFile>) -> Machi
         description: request.description.clone(),
         chosen_port: known.as_ref().and_then(|file| file.chosen_port),
         genesis: known.as_ref().and_then(|file| file.genesis.clone()),
-        peers: known.as_ref().map(|file| file.peers.clone()).unwrap_or_default(),
+        peers: known.as_ref().map_or_default(|file| file.peers.clone()),
         joined_at: known.as_ref().and_then(|file| file.joined_at),
         evicted: known.as_ref().is_some_and(|file| file.evicted),
         copied: known.as_ref().is_some_and(|file| file.copied),
         hardware: known.as_ref().and_then(|file| file.hardware.clone()),
-        rest: known.map(|file| file.rest).unwrap_or_default(),
+        rest: known.map_or_default(|file| file.rest),
     }
 }
 
@@ -291,7 +291,7 @@ fn endpoints(file: &MachineFile) -> Vec<SocketAddr> {
     let listen = file.description.listen.filter(|listen| listen.port() != 0);
     // After an error the addresses are omitted, and the agent finds them later.
     let found = listen.and_then(|listen| interfaces::local_endpoints(listen, &[]).ok());
-    found.map(|found| found.all()).unwrap_or_default()
+    found.map_or_default(|found| found.all())
 }
 
 fn other_cluster(genesis: &Genesis) -> HomeError {

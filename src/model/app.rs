@@ -324,7 +324,7 @@ impl AppRecord {
     /// app is not deployed and has left no data.
     pub fn from_app_and_volumes(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
         let mut deployed = deployed.filter(|record| !record.is_removed());
-        let unconverted = deployed.as_mut().map(Self::take_old_histories).unwrap_or_default();
+        let unconverted = deployed.as_mut().map_or_default(Self::take_old_histories);
         if volumes.is_none() && unconverted.is_empty() {
             return deployed;
         }

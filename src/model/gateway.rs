@@ -470,7 +470,7 @@ pub struct ListenerReport {
 #[serde(rename_all = "snake_case")]
 pub enum ListenerError {
     /// Another process is listening on the port.
-    #[error("port {port} is taken{}", by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default())]
+    #[error("port {port} is taken{}", by.as_deref().map_or_default(|by| format!(" by {by}")))]
     Taken {
         /// The port that is in use.
         port: u16,

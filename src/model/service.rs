@@ -394,7 +394,7 @@ impl ServiceSpec {
             Runtime::Docker { image, pull } => Some((image.as_str(), *pull)),
             Runtime::Process => None,
         };
-        let inherited = own.map(|(_, pull)| pull).unwrap_or_default();
+        let inherited = own.map_or_default(|(_, pull)| pull);
         let commands = self.pre_start.iter().filter_map(move |command| {
             Some((command.image.as_deref()?, command.pull.unwrap_or(inherited)))
         });

@@ -1,7 +1,9 @@
 //! Writes and reads netlink attributes (`struct nlattr`), for the messages that
 //! `netlink_packet_route` does not handle.
 
-use netlink_packet_core::{NLA_ALIGNTO, NLA_F_NESTED, NLA_HEADER_SIZE, NlasIterator};
+use netlink_packet_core::{NLA_F_NESTED, NLA_HEADER_SIZE, NlaBuffer};
+
+const NLA_ALIGNTO: usize = 4;
 
 /// A builder for a list of encoded netlink attributes.
 #[derive(Debug, Default)]
@@ -43,14 +45,15 @@ impl Attributes {
 }
 
 /// Returns the values of all attributes of this `kind`. Stops at the first malformed attribute.
-pub(crate) fn find_all(attributes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
-    NlasIterator::new(attributes)
-        .map_while(Result::ok)
-        .filter(move |attribute| attribute.kind() == kind)
-        .filter_map(|attribute| {
-            let length = usize::from(attribute.length());
-            attribute.into_inner().get(NLA_HEADER_SIZE..length)
-        })
+pub(crate) fn find_all(mut attributes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
+    // `NlasIterator` would reject the attributes before a malformed attribute too.
+    let all = std::iter::from_fn(move || {
+        let attribute = NlaBuffer::new(attributes).ok()?;
+        let length = usize::from(attribute.length()).next_multiple_of(NLA_ALIGNTO);
+        attributes = attributes.get(length..).unwrap_or_default();
+        Some(attribute)
+    });
+    all.filter(move |attribute| attribute.kind_bare() == kind).map(|attribute| attribute.value())
 }
 
 /// Returns the value of the first attribute of this `kind`.

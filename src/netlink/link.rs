@@ -81,7 +81,7 @@ fn set_attributes(index: u32, attributes: Vec<LinkAttribute>) -> Request {
 /// address detection. The request succeeds even if the interface already has the address.
 pub fn add_address(index: u32, address: IpAddr) -> Request {
     let mut message = address_message(index, address);
-    let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+    let flags = AddressFlags::NoDad | AddressFlags::NoPrefixRoute;
     message.attributes.push(AddressAttribute::Flags(flags));
     Request::from_message(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &message)
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use netlink_packet_core::{
-    Emitable as _, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, parse_ip, parse_u32,
+    NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, parse_ip, parse_u32,
 };
 pub use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
@@ -24,6 +24,8 @@ const RTM_NEWRULE: u16 = 32;
 const RTM_DELRULE: u16 = 33;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
+/// The length of `struct rtmsg`.
+const RTMSG_LEN: usize = 12;
 
 /// The routing table of ordinary routes.
 pub const RT_TABLE_MAIN: u32 = 254;
@@ -152,7 +154,7 @@ impl RouteEntry {
     /// depends on the kernel's version and on the routes of other software.
     fn parse(payload: &[u8]) -> Option<Self> {
         let header = RouteHeader::parse(payload).ok()?;
-        let attributes = payload.get(header.buffer_len()..)?;
+        let attributes = payload.get(RTMSG_LEN..)?;
 
         let prefix = header.destination_prefix_length;
         let address = attributes::find(attributes, RTA_DST).and_then(|value| parse_ip(value).ok());
@@ -256,7 +258,7 @@ impl RoutingRule {
         attributes.extend(self.protocol.map(RuleAttribute::Protocol));
         attributes.extend(self.priority.map(RuleAttribute::Priority));
         attributes.extend(self.mark.map(RuleAttribute::FwMark));
-        attributes.extend(self.input_interface.map(|name| RuleAttribute::Iifname(name.to_owned())));
+        attributes.extend(self.input_interface.map(|name| RuleAttribute::IifName(name.to_owned())));
         message
     }
 }
@@ -264,6 +266,8 @@ impl RoutingRule {
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
+    use netlink_packet_core::Emitable as _;
+
     use super::*;
     use crate::attributes::Attributes;
 
@@ -306,8 +310,8 @@ mod tests {
         const RTA_CACHEINFO: u16 = 12;
         let route = Route { interface: Some(7), ..Route::new(host("10.0.0.1")) };
         let message = route.message();
-        let mut payload = vec![0; message.buffer_len()];
-        message.emit(&mut payload);
+        let mut payload = Vec::new();
+        message.emit(&mut payload).unwrap();
         let unexpected = Attributes::new().bytes(RTA_CACHEINFO, &[1]).bytes(999, &[1, 2, 3]);
         payload.extend(unexpected.as_bytes());
 

@@ -7,15 +7,14 @@ pub(crate) mod os;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use netlink_packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_REQUEST, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader,
-};
+use netlink_packet_core::{Emitable, NLM_F_ACK, NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 
 /// The length of `struct nlmsghdr`.
-pub(crate) const NLMSG_HDRLEN: usize = 16;
+pub(crate) const NLMSG_HDRLEN: usize = NetlinkHeader::LEN;
 const NLMSG_ALIGNTO: usize = 4;
+const NLMSG_ERROR: u16 = 2;
 
 /// The maximum number of independent requests in one send call. Their responses must fit into the
 /// socket's queue.
@@ -43,8 +42,9 @@ impl Request {
     }
 
     pub(crate) fn from_message(kind: u16, flags: u16, message: &impl Emitable) -> Self {
-        let mut payload = vec![0; message.buffer_len()];
-        message.emit(&mut payload);
+        let mut payload = Vec::new();
+        // An attribute beyond 64 KiB leaves the payload empty, so the kernel rejects the request.
+        let _ = message.emit(&mut payload);
         Self::new(kind, flags, payload)
     }
 
@@ -61,8 +61,9 @@ impl Request {
         header.flags = self.flags;
         header.sequence_number = sequence;
 
-        let mut bytes = vec![0; NLMSG_HDRLEN];
-        header.emit(&mut bytes);
+        let mut bytes = Vec::new();
+        // A header has only numbers, so encoding it cannot fail.
+        let _ = header.emit(&mut bytes);
         bytes.extend_from_slice(&self.payload);
         bytes
     }
@@ -187,7 +188,7 @@ impl Netlink {
 /// Splits a datagram into its messages. Stops at the first malformed message.
 fn parse_responses(mut datagram: &[u8]) -> Vec<Response> {
     let mut responses = Vec::new();
-    while let Ok(message) = NetlinkBuffer::new_checked(datagram) {
+    while let Ok(message) = NetlinkBuffer::new(datagram) {
         let payload = message.payload();
         responses.push(Response {
             kind: message.message_type(),

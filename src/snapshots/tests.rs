@@ -54,7 +54,7 @@ impl RepositoryFiles for Link {
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
         let left = self
             .writes_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         left.map_err(|_| io::Error::other("the link is down"))?;
         self.directory.write(kind, id, content)
     }

@@ -754,9 +754,8 @@ impl Engine {
             Some(login) => request.header("x-registry-auth", login),
             None => request,
         };
-        let request = request
-            .body(body.map(ToString::to_string).unwrap_or_default())
-            .map_err(io::Error::other)?;
+        let request =
+            request.body(body.map_or_default(ToString::to_string)).map_err(io::Error::other)?;
         sender.send_request(request).await.map_err(io::Error::other)
     }
 
@@ -867,7 +866,6 @@ pub fn percent_encode(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixListener;
 
     use super::*;

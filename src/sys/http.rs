@@ -6,10 +6,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder, Url};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the cryptography for TLS connections. It has no post-quantum key exchange.
+#[expect(
+    deprecated,
+    reason = "the alternative, aws-lc-rs, would be a second C library beside ring"
+)]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Returns a builder for an HTTP client. With `bypass_proxy`, the client ignores the proxy settings
 /// of the environment.
@@ -37,8 +47,7 @@ pub fn client_builder_with_roots(root: &str) -> Result<ClientBuilder, rustls::Er
     for root in CertificateDer::pem_slice_iter(root.as_bytes()).flatten() {
         roots.add(root)?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = rustls::ClientConfig::builder_with_provider(provider)
+    let tls = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();

@@ -35,7 +35,7 @@ impl Timeline {
     pub fn record(&self, machine: Option<usize>, text: impl Display) {
         let mut state = lock(&self.0);
         let seconds = state.now.as_secs_f64();
-        let name = machine.map(|index| format!("m{}", index + 1)).unwrap_or_default();
+        let name = machine.map_or_default(|index| format!("m{}", index + 1));
         for line in text.to_string().lines() {
             writeln!(state.text, "{seconds:8.3} {name:3} {line}").unwrap();
         }

@@ -92,7 +92,7 @@ async fn send(
         let request = CompareBans { digest: agent.bans.list().digest() };
         let theirs =
             timeout(REQUEST_TIMEOUT, agent.api.call(node, &request)).await.map_err(timed_out)??;
-        lacking = theirs.map(|theirs| agent.bans.list().differing(&theirs)).unwrap_or_default();
+        lacking = theirs.map_or_default(|theirs| agent.bans.list().differing(&theirs));
         lacking.as_slice()
     };
     for page in entries.chunks(PAGE_SIZE) {

@@ -773,7 +773,7 @@ fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     let specs = current.chain(apps.values().flat_map(|record| record.all_specs()));
     let services = specs.flat_map(|spec| spec.services.values());
     let mut uses = services.flat_map(ServiceSpec::images_with_policy);
-    uses.find(|(used, _)| *used == image).map(|(_, policy)| policy).unwrap_or_default()
+    uses.find(|(used, _)| *used == image).map_or_default(|(_, policy)| policy)
 }
 
 /// How long an image is kept after the last app needed it.

@@ -259,7 +259,7 @@ impl Faults {
     }
 
     pub(crate) fn for_subsystem(&self, subsystem: Subsystem) -> &[Fault] {
-        self.0.get(&subsystem).map(Vec::as_slice).unwrap_or_default()
+        self.0.get(&subsystem).map_or_default(Vec::as_slice)
     }
 
     pub(crate) fn into_list(self) -> impl Iterator<Item = Fault> {

@@ -125,10 +125,9 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     }
 
     let number = u128::from_str_radix(digits, 16).ok()?;
-    let mut octets = [0; 16];
-    for (place, word) in octets.chunks_exact_mut(4).zip(number.to_be_bytes().chunks_exact(4)) {
-        let word = u32::from_be_bytes(*word.first_chunk::<4>()?);
-        place.copy_from_slice(&word.to_ne_bytes());
+    let mut octets = number.to_be_bytes();
+    for word in octets.as_chunks_mut::<4>().0 {
+        *word = u32::from_be_bytes(*word).to_ne_bytes();
     }
     Some(octets.into())
 }

@@ -177,9 +177,8 @@ fn summarise_record(
 ) -> StepSummary {
     let compute_type = record.compute_type.clone();
     let lifecycle = &record.lifecycle;
-    let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
-    let reason =
-        lifecycle.pending_removal().map(|mark| format!(": {}", mark.reason)).unwrap_or_default();
+    let rule = lifecycle.rule.as_ref().map_or_default(|rule| format!(", rule {rule}"));
+    let reason = lifecycle.pending_removal().map_or_default(|mark| format!(": {}", mark.reason));
     let details = format!(" ({compute_type}{rule}){reason}");
     StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
 }

@@ -128,7 +128,7 @@ impl CertificateSources {
             Err(error) => error.to_string(),
         };
         tracing::warn!(%error, "the settings for certificates cannot be read");
-        self.settings.clone().map(|(_, settings)| settings).unwrap_or_default()
+        self.settings.clone().map_or_default(|(_, settings)| settings)
     }
 
     fn record(&self, host: &str) -> CertificateRecord {

@@ -103,6 +103,6 @@ mod tests {
                        tcp dport { 80, 8000-8010 } accept";
         let read = |protocol| accepted_ports(rules, protocol).collect::<Vec<_>>();
         assert_eq!(read(PortProtocol::Tcp), [22..=22, 80..=80, 8000..=8010]);
-        assert_eq!(read(PortProtocol::Udp), [7946..=7946]);
+        assert_eq!(read(PortProtocol::Udp), [RangeInclusive::new(7946, 7946)]);
     }
 }

@@ -42,7 +42,7 @@ pub fn exit_on_panic(home: &Home) {
         first_panic.call_once(|| {
             // The message stays in the log. It may contain a secret, and all members see the
             // record.
-            let mut location = panic.location().map(ToString::to_string).unwrap_or_default();
+            let mut location = panic.location().map_or_default(ToString::to_string);
             if let Some(controller) = current_controller() {
                 location = format!("{location} (controller {controller})");
             }

@@ -233,7 +233,7 @@ impl Interface {
     /// Returns this machine's mesh addresses on the interface, IPv6 first. The list is empty
     /// without an interface.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        self.running.as_ref().map(|running| running.device.addresses()).unwrap_or_default()
+        self.running.as_ref().map_or_default(|running| running.device.addresses())
     }
 
     /// Returns a fault if the mesh's IPv4 range overlaps another network, in which case the

@@ -228,8 +228,7 @@ impl Core {
             interface_error: self.parts.interface.creation_error(),
             names: self.parts.names.report().summary,
             confinement: std::env::var_os(PARTIAL_SANDBOX_VARIABLE)
-                .map(|_| PARTIAL_SANDBOX_MESSAGE.to_owned())
-                .unwrap_or_default(),
+                .map_or_default(|_| PARTIAL_SANDBOX_MESSAGE.to_owned()),
             members: self.member_count(),
             links,
             recovery_keys: self.staged.recovery_keys.iter().cloned().collect(),
@@ -259,7 +258,7 @@ impl Core {
 
         let mut places = self.parts.saved_endpoints.iter().filter(|(node, _)| **node != self.me());
         let place = places.find_map(|(_, endpoints)| endpoints.first());
-        let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
+        let place = place.map_or_default(|place| format!(", for example {place},"));
         let name = self.own_name();
         let message = format!(
             "no other member is reachable at its last address{place} or in {name}'s networks: they or the \

@@ -59,8 +59,8 @@ impl Core {
             let known = MemberDetails {
                 name: admission.name.clone(),
                 status: status.unwrap_or(Status::Booting),
-                nat: facts.map(|facts| facts.nat).unwrap_or_default(),
-                link_mode: facts.map(|facts| facts.link_mode).unwrap_or_default(),
+                nat: facts.map_or_default(|facts| facts.nat),
+                link_mode: facts.map_or_default(|facts| facts.link_mode),
             };
             (*node, known)
         };

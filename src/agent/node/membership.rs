@@ -195,7 +195,7 @@ impl Core {
     /// `announced` and the cache.
     fn peer(&self, id: NodeId, announced: &[SocketAddr]) -> Peer {
         let facts = self.parts.gossip.facts(id);
-        let mut endpoints = facts.map(|facts| facts.endpoints.clone()).unwrap_or_default();
+        let mut endpoints = facts.map_or_default(|facts| facts.endpoints.clone());
         let saved_endpoints = self.parts.saved_endpoints.get(&id);
         for endpoint in announced.iter().chain(saved_endpoints.into_iter().flatten()) {
             if !endpoints.contains(endpoint) {
@@ -204,7 +204,7 @@ impl Core {
         }
         endpoints.truncate(PEER_ENDPOINTS_MAX);
         let gone = matches!(self.parts.gossip.status(id), Some(Status::Failed | Status::Left));
-        let link_mode = facts.map(|facts| facts.link_mode).unwrap_or_default();
+        let link_mode = facts.map_or_default(|facts| facts.link_mode);
         Peer { id, endpoints, alive: !gone, link_mode }
     }
 

@@ -168,7 +168,7 @@ impl Core {
         }
 
         let link_mode =
-            |node| self.parts.gossip.facts(node).map(|facts| facts.link_mode).unwrap_or_default();
+            |node| self.parts.gossip.facts(node).map_or_default(|facts| facts.link_mode);
         let members = &self.document_members().members;
         problems.extend(self.parts.link_policy.problem(members, self.me(), &name, link_mode));
 

@@ -59,10 +59,9 @@ impl Core {
                 name: record.name.clone(),
                 role: record.role,
                 status: status.unwrap_or(Status::Booting),
-                build: facts.map(|facts| sanitize(&facts.build)).unwrap_or_default(),
+                build: facts.map_or_default(|facts| sanitize(&facts.build)),
                 architecture: facts
-                    .map(|facts| sanitize(binary::normalise_architecture(&facts.arch)))
-                    .unwrap_or_default(),
+                    .map_or_default(|facts| sanitize(binary::normalise_architecture(&facts.arch))),
                 protocol: facts.map_or(0, |facts| facts.protocol),
                 takes_upgrades: facts.is_none_or(|facts| accept_config_of(facts).takes_upgrades()),
                 progress,

@@ -85,7 +85,7 @@ impl KnownApp {
             state,
             traffic: task.traffic,
             restarts: task.failures,
-            holds: target.map(|target| target.holds.clone()).unwrap_or_default(),
+            holds: target.map_or_default(|target| target.holds.clone()),
             problem: problem.clone(),
             program: task.program,
             age: task.age + member.age,
@@ -254,7 +254,7 @@ impl KnownApp {
             unpublished,
             engine_problems: engine_problems(app_tasks, service, Some(spec)),
             unreachable_nodes: BTreeSet::new(),
-            depends_on: target.map(|target| dependencies(app, target)).unwrap_or_default(),
+            depends_on: target.map_or_default(|target| dependencies(app, target)),
             note: notes.join("; "),
             tasks,
         }

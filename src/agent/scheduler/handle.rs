@@ -106,7 +106,7 @@ impl SchedulerHandle {
         let views = self.last_plan_input()?;
         let (views, members) = views.as_ref();
         let mut view = known.planner_view(app, &BTreeMap::new(), false);
-        view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
+        view.tasks = views.get(app).map_or_default(|view| view.tasks.clone());
         let possible = if members.is_empty() {
             Membership::from_observation(seen).assumed_member_views()
         } else {

@@ -108,9 +108,9 @@ impl ClusterMember {
             docker_problem: report
                 .and_then(|report| report.docker_problem.as_ref())
                 .map(ToString::to_string),
-            plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
+            plugins: report.map_or_default(|report| report.plugins.clone()),
             is_disk_full: self.is_disk_full,
-            architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
+            architecture: report.map_or_default(|report| report.architecture.clone()),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),
             reserved_bytes: 0,
             tasks: 0,

@@ -243,12 +243,8 @@ impl KnownTask {
             traffic: self.traffic,
             is_running: self.phase() == Some(&TaskPhase::Running),
             is_ready: matches!(self.state(now), TaskState::Ready { .. }),
-            ports: self.service().map(|service| service.ports.clone()).unwrap_or_default(),
-            addresses: self
-                .status
-                .as_ref()
-                .map(|status| status.addresses.clone())
-                .unwrap_or_default(),
+            ports: self.service().map_or_default(|service| service.ports.clone()),
+            addresses: self.status.as_ref().map_or_default(|status| status.addresses.clone()),
         }
     }
 
@@ -534,9 +530,7 @@ impl KnownTask {
             traffic: self.traffic,
             failures: self.restarts_since_stable(),
             last_output: self.last_output,
-            unnamed_volumes: status
-                .map(|status| status.unnamed_volumes.clone())
-                .unwrap_or_default(),
+            unnamed_volumes: status.map_or_default(|status| status.unnamed_volumes.clone()),
         }
     }
 
@@ -555,7 +549,7 @@ impl KnownTask {
             TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } => describe_exit(exit),
             TaskPhase::Running if self.is_ready => String::new(),
             _ if self.restarts_since_stable() > 0 && self.last_exit.is_some() => {
-                self.last_exit.as_ref().map(describe_exit).unwrap_or_default()
+                self.last_exit.as_ref().map_or_default(describe_exit)
             }
             TaskPhase::Starting => "starting".to_owned(),
             TaskPhase::Running if status.health == Health::Unhealthy => {
@@ -570,8 +564,7 @@ impl KnownTask {
     fn describe_pending_check(&self) -> String {
         let ports: Vec<String> = self.readiness_ports.iter().map(u16::to_string).collect();
         let ports = ports.join(" or ");
-        let test =
-            self.service().map(|service| service.healthcheck.test.clone()).unwrap_or_default();
+        let test = self.service().map_or_default(|service| service.healthcheck.test.clone());
         match test {
             // The image may define a health check.
             HealthTest::Default if !ports.is_empty() && self.runtime == RuntimeKind::Docker => {

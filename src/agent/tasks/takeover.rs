@@ -240,7 +240,7 @@ impl Takeovers {
             was_accepted: before
                 .as_ref()
                 .is_some_and(|earlier| earlier.was_accepted && earlier.takeover == *takeover),
-            stopped: before.as_ref().map(|earlier| earlier.stopped.clone()).unwrap_or_default(),
+            stopped: before.as_ref().map_or_default(|earlier| earlier.stopped.clone()),
         };
 
         let depths = dependency_depths(app);

@@ -234,5 +234,5 @@ fn exit_explanation(log: &[u8]) -> String {
     let mut lines =
         log.lines().rev().filter(|line| !line.is_empty() && !line.starts_with("note: "));
     let error = lines.clone().find_map(|line| line.strip_prefix("error: "));
-    error.or_else(|| lines.next()).map(|line| format!(": {line}")).unwrap_or_default()
+    error.or_else(|| lines.next()).map_or_default(|line| format!(": {line}"))
 }

@@ -354,8 +354,7 @@ impl MoveInProgress<'_> {
 
         let _no_failover = suspend_failover(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
-        let sent =
-            self.parent.as_ref().map(|snapshot| snapshot.volumes.clone()).unwrap_or_default();
+        let sent = self.parent.as_ref().map_or_default(|snapshot| snapshot.volumes.clone());
         let history = HistoryChangeBuilder { app, record: &record };
         let changes = plan.keys.iter().map(|key| {
             let name = data_name(app, key);

@@ -135,9 +135,8 @@ pub(super) async fn commit(
     names.dedup();
     let copies = plan.volumes.iter().filter(|volume| !restored.shared.contains(&volume.name));
     let oldest = copies.filter_map(|volume| Some(volume.copy.as_ref()?.2.current_at)).min();
-    let age = oldest
-        .map(|at| format!(", with the data of {} UTC", at.format_date_time()))
-        .unwrap_or_default();
+    let age =
+        oldest.map_or_default(|at| format!(", with the data of {} UTC", at.format_date_time()));
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
 

@@ -294,7 +294,7 @@ pub(super) fn is_needed_here(
     driver: VolumeDriver,
     name: &str,
 ) -> bool {
-    let data = own.apps.get(app).map(|record| app_data_locations(app, record)).unwrap_or_default();
+    let data = own.apps.get(app).map_or_default(|record| app_data_locations(app, record));
     data.contains(&(own.me, name.to_owned()))
         || own.uses(driver, name).iter().any(|volume| volume.node == Some(own.me))
 }
@@ -320,7 +320,7 @@ async fn remove_unused(
         }
     }
 
-    let known = own.apps.get(app).map(|app| ancestor_content_hashes(app)).unwrap_or_default();
+    let known = own.apps.get(app).map_or_default(|app| ancestor_content_hashes(app));
     let unsaved = save(agent, own, request, &unused, &known, restored).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
     for volume in &unused {

@@ -164,11 +164,7 @@ impl Partition {
     }
 
     fn record(&self, side: usize) -> AppRecord {
-        Records::read(&self.sides[side].1)
-            .apps
-            .get(APP)
-            .map(|app| AppRecord::clone(app))
-            .unwrap_or_default()
+        Records::read(&self.sides[side].1).apps.get(APP).map_or_default(|app| AppRecord::clone(app))
     }
 
     fn secrets(&self, side: usize) -> Secrets {

@@ -91,7 +91,7 @@ impl Report for DoctorReport {
             }
         }
         for ((node, reason), checks) in unchecked {
-            let place = node.as_ref().map(|node| format!(" of {node}")).unwrap_or_default();
+            let place = node.as_ref().map_or_default(|node| format!(" of {node}"));
             text.line(format!("not checked: {}{place}: {reason}", checks.join(", ")));
         }
         if self.diagnosis.findings.is_empty() {

@@ -112,7 +112,7 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
             link.endpoint.to_string(),
             link.mtu.to_string(),
             format_millis(link.rtt_ms),
-            link.loss.map(|loss| format!("{:.1} %", loss * 100.0)).unwrap_or_default(),
+            link.loss.map_or_default(|loss| format!("{:.1} %", loss * 100.0)),
             format_bytes(link.bytes_sent),
             format_bytes(link.bytes_received),
             display::format_duration(now.since(link.since)),
@@ -133,8 +133,8 @@ fn route_table(routes: &[RouteView], wide: bool) -> String {
     for route in routes {
         let mut cells = vec![
             route.node.to_string(),
-            route.via.as_ref().map(ToString::to_string).unwrap_or_default(),
-            route.hops.map(|hops| hops.to_string()).unwrap_or_default(),
+            route.via.as_ref().map_or_default(ToString::to_string),
+            route.hops.map_or_default(|hops| hops.to_string()),
             format_millis(route.rtt_ms),
         ];
         if wide {

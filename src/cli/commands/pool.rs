@@ -120,8 +120,8 @@ impl Report for Vec<SpareRow> {
             table.push([
                 row.destination.to_string(),
                 row.state.to_string(),
-                row.machine.as_ref().map(Name::to_string).unwrap_or_default(),
-                row.wake.map(String::from).unwrap_or_default(),
+                row.machine.as_ref().map_or_default(Name::to_string),
+                row.wake.map_or_default(String::from),
                 row.detail.clone(),
             ]);
         }

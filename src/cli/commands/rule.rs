@@ -164,7 +164,7 @@ fn table(rules: &ScalingRules) -> String {
                 Role::Worker => format!("workers {}", rule.select).trim_end().to_owned(),
             },
             rule.min.to_string(),
-            rule.max.map(|max| max.to_string()).unwrap_or_default(),
+            rule.max.map_or_default(|max| max.to_string()),
             if rule.compute_types.is_empty() {
                 rule.compute_type().unwrap_or(AUTO_COMPUTE_TYPE).to_owned()
             } else {

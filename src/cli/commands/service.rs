@@ -339,13 +339,11 @@ impl Report for Vec<TaskReport> {
         for task in self {
             table.push([
                 task.id.to_string(),
-                task.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+                task.node.as_ref().map_or_default(ToString::to_string),
                 task.state.name().to_owned(),
                 task.revision.to_string(),
                 task.restarts.to_string(),
-                task.started_at
-                    .map(|at| display::format_duration(now.since(at)))
-                    .unwrap_or_default(),
+                task.started_at.map_or_default(|at| display::format_duration(now.since(at))),
                 [task.problem.as_str(), task.note.as_str()]
                     .join("; ")
                     .trim_matches([';', ' '])
@@ -487,7 +485,7 @@ impl Report for Vec<CertificateStatus> {
 
 fn certificate_table(certificates: &[CertificateStatus]) -> String {
     let mut table = Table::new(["Host", "Issuer", "Ends", "Renewed", "Note"]);
-    let time = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
+    let time = |time: Option<Timestamp>| time.map_or_default(|time| time.to_string());
     for certificate in certificates {
         table.push([
             certificate.host.clone(),

@@ -144,7 +144,7 @@ fn statistics_table(all: &[Simulation]) -> String {
         }
     };
     add("k", |simulation| simulation.k.to_string());
-    add("p", |simulation| simulation.p.map(|p| p.to_string()).unwrap_or_default());
+    add("p", |simulation| simulation.p.map_or_default(|p| p.to_string()));
     add("Nodes", |simulation| simulation.statistics.nodes.to_string());
     add("Edges", |simulation| simulation.statistics.edges.to_string());
     add("Extra edges", |simulation| simulation.statistics.extra_edges.to_string());

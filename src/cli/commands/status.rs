@@ -55,7 +55,7 @@ impl Report for ClusterStatus {
         text.push_labelled(&render_problems(&self.agent.details));
         text.line("");
         text.push(render_agent_status(&self.agent, wall_clock()));
-        let plan = self.fleet.as_ref().map(ToString::to_string).unwrap_or_default();
+        let plan = self.fleet.as_ref().map_or_default(ToString::to_string);
         for line in plan.lines() {
             text.line(printable(line));
         }
@@ -190,7 +190,7 @@ fn links(status: &AgentStatus) -> String {
         table.push([
             link.name.as_ref().map_or_else(|| link.node.short(), ToString::to_string),
             link.endpoint.to_string(),
-            link.rtt_ms.map(|rtt| format!("{rtt:.1} ms")).unwrap_or_default(),
+            link.rtt_ms.map_or_default(|rtt| format!("{rtt:.1} ms")),
         ]);
     }
     table.render()

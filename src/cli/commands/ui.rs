@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use raptor_client::error::CommandError;
 use raptor_model::Timestamp;
 use raptor_sys::clock::wall_clock;
@@ -105,7 +106,7 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
         }
         Ok(())
     };
-    let serving = async { Ok::<_, CommandError>(Box::pin(server.run(listener)).await) };
+    let serving = Box::pin(server.run(listener)).map(Ok::<_, CommandError>);
     let (_file, (), never) = tokio::try_join!(opening, printing, serving)?;
     match never {}
 }

@@ -414,7 +414,7 @@ fn copy_cells(copy: &VolumeProtectionStatus) -> ReplicationCells {
         standbys: place,
         at_risk: age.unwrap_or_else(|| "all".to_owned()),
         pause: if copy.copied_at.is_some() { format!("{pause:.2}s") } else { String::new() },
-        sent_per_day: copy.sent_bytes_per_day.map(format_bytes).unwrap_or_default(),
+        sent_per_day: copy.sent_bytes_per_day.map_or_default(format_bytes),
         failover: failover.unwrap_or_else(|| "manual".to_owned()),
         backups: backups.collect::<Vec<_>>().join(", "),
     }
@@ -440,8 +440,8 @@ fn table(volumes: &[VolumeRow]) -> String {
             VolumeDriver::Docker => "docker",
             VolumeDriver::Directory => "directory",
         };
-        let node = volume.node.as_ref().map(ToString::to_string).unwrap_or_default();
-        let size = volume.size_bytes.map(format_bytes).unwrap_or_default();
+        let node = volume.node.as_ref().map_or_default(ToString::to_string);
+        let size = volume.size_bytes.map_or_default(format_bytes);
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {
@@ -453,7 +453,7 @@ fn table(volumes: &[VolumeRow]) -> String {
                 None if apps.is_empty() => "(no app)",
                 None => apps.as_str(),
             };
-            let mut cells = copy.as_ref().map(copy_cells).unwrap_or_default();
+            let mut cells = copy.as_ref().map_or_default(copy_cells);
             if !kept_copies.is_empty() {
                 cells.standbys = kept_copies.iter().map(Name::as_str).collect::<Vec<_>>().join(",");
             }

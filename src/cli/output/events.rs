@@ -18,7 +18,7 @@ fn event_line(event: &Event, is_wide: bool) -> String {
         EventKind::Problem => text.clone(),
         _ => format!("{who} {text}"),
     };
-    let error = error.as_ref().map(|error| format!(" (failed: {error})")).unwrap_or_default();
+    let error = error.as_ref().map_or_default(|error| format!(" (failed: {error})"));
     let proof = if is_wide { format!("{id}  {member}  ") } else { String::new() };
     let kind = serde_json::json!(kind);
     let kind = kind.as_str().unwrap_or_default();

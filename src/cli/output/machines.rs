@@ -43,7 +43,7 @@ impl Report for RunReport {
         match self.members.clone() {
             Some(Ok(members)) => {
                 let alive = members.iter().find(|member| member.status == Status::Alive);
-                let example = alive.map(|member| member.name.to_string()).unwrap_or_default();
+                let example = alive.map_or_default(|member| member.name.to_string());
                 Members::new(members).text(text);
                 if let Some(advice) = &self.advice {
                     text.note(format!("\n{advice}"));

@@ -137,8 +137,8 @@ fn inside_cell(member: &Member) -> String {
 fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
     vec![
         member.compute_type.clone(),
-        member.via.as_ref().map(ToString::to_string).unwrap_or_default(),
-        member.rtt_ms.map(|rtt| format!("{rtt:.1} ms")).unwrap_or_default(),
+        member.via.as_ref().map_or_default(ToString::to_string),
+        member.rtt_ms.map_or_default(|rtt| format!("{rtt:.1} ms")),
         display::format_duration(now.since(member.joined_at)),
     ]
 }

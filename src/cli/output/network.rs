@@ -6,7 +6,7 @@ use crate::cli::output::table::Table;
 
 /// Formats a time in milliseconds, or returns an empty string if the time is unknown.
 pub fn format_millis(millis: Option<f64>) -> String {
-    millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
+    millis.map_or_default(|millis| format!("{millis:.2} ms"))
 }
 
 pub fn hop_table(hops: &[TraceHop]) -> String {
@@ -18,7 +18,7 @@ pub fn hop_table(hops: &[TraceHop]) -> String {
         table.push([
             hop.distance.to_string(),
             hop.node.clone().unwrap_or_else(|| "*".to_owned()),
-            hop.address.map(|address| address.to_string()).unwrap_or_default(),
+            hop.address.map_or_default(|address| address.to_string()),
             hop.error.clone().unwrap_or_else(|| rtts.join("  ")),
         ]);
     }

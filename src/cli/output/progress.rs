@@ -225,8 +225,7 @@ impl<W: Write> PlainProgress<W> {
         let rate = bytes.saturating_sub(last.bytes) / passed.as_secs();
         *last = TransferSample { at: now, bytes };
 
-        let of =
-            total.map(|total| format!(" of {}", display::format_bytes(total))).unwrap_or_default();
+        let of = total.map_or_default(|total| format!(" of {}", display::format_bytes(total)));
         let left = total.and_then(|total| total.saturating_sub(bytes).checked_div(rate));
         let left =
             left.map(|left| format!(", {} left", format_duration(Duration::from_secs(left))));

@@ -19,7 +19,7 @@ use crate::cli::output::{Report, ReportText, Table};
 impl Report for Vec<HistoryRow> {
     fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Time (UTC)", "Snapshot", "Size", "Owner", "Copy on", "Name"]);
-        let name = |name: &Option<Name>| name.as_ref().map(Name::to_string).unwrap_or_default();
+        let name = |name: &Option<Name>| name.as_ref().map_or_default(Name::to_string);
         for row in self {
             let damaged = if row.is_damaged { " (damaged)" } else { "" };
             let incomplete = if row.is_incomplete { " (incomplete)" } else { "" };

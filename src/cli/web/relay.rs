@@ -258,7 +258,7 @@ impl Relay {
         cluster: Option<&Name>,
         error: &CommandError,
     ) {
-        let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+        let hint = error.hint().map_or_default(|hint| format!("; {hint}"));
         let message = error.on_one_line() + &hint;
         if self.set_state(state, cluster, None, Some(&message)) {
             globals.note(&printable(&message));

@@ -45,7 +45,7 @@ pub struct PreDeploySnapshot {
 /// failover, when `spec` replaces the running revision of `record`.
 pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
-    let before = running.map(copy_exclusions_by_name).unwrap_or_default();
+    let before = running.map_or_default(copy_exclusions_by_name);
 
     let mut lines = Vec::new();
     for (name, exclusion) in copy_exclusions_by_name(spec) {
@@ -273,7 +273,7 @@ pub async fn describe_new_replication(
         return Ok(Vec::new());
     };
     let before = before.filter(|record| record.observed.last_good.is_some());
-    let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
+    let known = before.map_or_default(|record| volume_groups(app, record));
     let known: Vec<&String> =
         known.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name).collect();
     let members = client.members().await?;

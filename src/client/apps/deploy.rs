@@ -323,7 +323,7 @@ impl PreparedDeploy {
         }
         // If the placement of the tasks is unknown, the user is asked for consent about more
         // members.
-        let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
+        let steps = self.plan().await.map_or_default(|plan| plan.steps);
         let Self { record, spec, networks, .. } = &*self;
         self.exposure = exposure::plan(session, record.as_ref(), spec, networks, &steps);
         self.warnings.extend(exposure::unknown_member_warnings(&self.spec, &self.networks));
@@ -397,7 +397,7 @@ impl PreparedDeploy {
         let mut changes = changes_with_order(&record, old, &self.spec, jobs);
         for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Add) {
             let unsealed = self.added.iter().find(|unsealed| unsealed.service == change.service);
-            change.details = unsealed.map(|unsealed| unsealed.details.clone()).unwrap_or_default();
+            change.details = unsealed.map_or_default(|unsealed| unsealed.details.clone());
         }
         for job in changes.iter_mut().filter(|change| jobs.contains(&change.service)) {
             job.details.push("runs once".to_owned());

@@ -113,7 +113,7 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
             state,
             error,
             changes,
-            images: spec.map(images).unwrap_or_default(),
+            images: spec.map_or_default(images),
         });
     }
     rows

@@ -40,7 +40,7 @@ pub(super) async fn find_live_merges(
     data: &DataPlan,
 ) -> Result<Vec<String>, CommandError> {
     let apps = all_app_records(&client.app_sections().await?);
-    let mut record = apps.get(&spec.name).map(|known| AppRecord::clone(known)).unwrap_or_default();
+    let mut record = apps.get(&spec.name).map_or_default(|known| AppRecord::clone(known));
     data.add_to(&mut record);
 
     let scan = Scan::new(directory)?;

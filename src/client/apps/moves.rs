@@ -87,8 +87,7 @@ impl SizedMove {
     /// Describes the move in one line, for a plan.
     pub fn describe(&self) -> String {
         let DataMove { source_name, target_name, volumes, .. } = &self.plan;
-        let size =
-            self.size_bytes.map(|size| format!(" ({})", format_bytes(size))).unwrap_or_default();
+        let size = self.size_bytes.map_or_default(|size| format!(" ({})", format_bytes(size)));
         let data = if volumes.is_empty() {
             String::new()
         } else {

@@ -30,7 +30,7 @@ pub(super) fn rootless_risks(
                 risks.push(Risk::new(Consent::Privileged, action));
             }
 
-            let known = old.map(|old| open_container_ports(old, &attributes)).unwrap_or_default();
+            let known = old.map_or_default(|old| open_container_ports(old, &attributes));
             if !open_container_ports(service, &attributes).is_subset(&known) {
                 let action = format!(
                     "publish the ports of {name} on {host}, whose agent is not root and cannot follow DOCKER-USER"

@@ -26,7 +26,7 @@ pub(crate) async fn open_host(
 /// Returns the SSH target for a login that the user has specified.
 fn ssh_target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
     let mut target = SshTarget::new(ssh.destination.clone(), session.known_hosts_path());
-    target.via = ssh.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
+    target.via = ssh.via.as_ref().map_or_default(|via| via.hosts().to_vec());
     target.identity_file.clone_from(&ssh.identity_file);
     target
 }

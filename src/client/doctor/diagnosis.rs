@@ -548,7 +548,7 @@ impl<'a> Checker<'a> {
             effect = "kills the agent so that it restarts";
         } else {
             let error = machine.survey_section("last_line").filter(|line| !line.is_empty());
-            let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
+            let error = error.map_or_default(|line| format!("; its log has: {line}"));
             message = format!("the agent of {name} is not running{error}");
             command = if machine.target.is_on_this_host() {
                 format!("{raptor} agent start")
@@ -599,7 +599,7 @@ impl<'a> Checker<'a> {
         let is_alone = |agent: &AgentStatus| agent.links.is_empty() && has_others;
         let is_unreachable_member = machine.target.member.is_some() && !machine.target.is_alive();
         if machine.agent.as_ref().is_some_and(|agent| is_unreachable_member || is_alone(agent)) {
-            let port = machine.port().map(|port| format!(" {port}")).unwrap_or_default();
+            let port = machine.port().map_or_default(|port| format!(" {port}"));
             let message = format!(
                 "the agent of {name} is running, but cannot reach the other members over UDP"
             );
@@ -751,7 +751,7 @@ impl<'a> Checker<'a> {
             let names: Vec<&str> = others.iter().map(|view| view.node.as_str()).collect();
             format!("{} reaches {} only through other members", mesh.node, names.join(", "))
         };
-        let port = machine.port().map(|port| format!(" {port}")).unwrap_or_default();
+        let port = machine.port().map_or_default(|port| format!(" {port}"));
         if !behind_nat.is_empty() {
             let message = format!("{}, because NAT is on both sides", detour(&behind_nat));
             let command = format!("{} config set mesh.port_mapping true", self.cluster.raptor);

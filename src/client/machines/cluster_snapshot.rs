@@ -313,8 +313,7 @@ impl ClusterSnapshot {
             let none_left = gone.len() == self.state.machines.len()
                 && outcomes.len() >= self.state.members.len();
             if all_done && none_left && self.connection.is_none() {
-                unreached =
-                    contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();
+                unreached = contexts.contexts.get(&self.cluster).map_or_default(added_hosts);
             }
             if all_done && none_left && unreached.is_empty() {
                 let was_known = contexts.remove_cluster(&self.cluster);

@@ -118,7 +118,7 @@ pub async fn plan_machine_destruction(
     let (removal, plan) = match Removal::plan_destroy(session, &request, force).await {
         Ok(planned) => planned,
         Err(_) if is_all && is_nothing_left().await? => {
-            let name = session.cluster.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
+            let name = session.cluster.as_ref().map_or_default(|name| format!(" {name}"));
             session.remark(&format!("there is no cluster{name}, so there is nothing to destroy"));
             return Ok(DestroyWork::Nothing);
         }

@@ -114,7 +114,7 @@ impl Expiry {
     }
 
     fn path(&self, home: &Path) -> PathBuf {
-        let first = self.machines.first().map(ToString::to_string).unwrap_or_default();
+        let first = self.machines.first().map_or_default(ToString::to_string);
         expiry_directory(home).join(format!(
             "{}.{first}.{}.json",
             self.cluster,

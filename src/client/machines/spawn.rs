@@ -100,7 +100,7 @@ pub async fn plan(
 }
 
 fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {
-    let ttl = ttl.map(|ttl| format!(" --ttl {}s", ttl.as_secs())).unwrap_or_default();
+    let ttl = ttl.map_or_default(|ttl| format!(" --ttl {}s", ttl.as_secs()));
     format!(
         "this cluster has one machine. To get three, run:\n  \
          raptor spawn --compute-type {} --server-type {} --count 2{ttl}\n\

@@ -543,7 +543,7 @@ fn drill_removal_command(session: &Session) -> String {
 /// Returns `raptor` with the options that select the drill's cluster.
 fn drill_command(session: &Session) -> String {
     let home = quote(&session.home.display().to_string());
-    let cluster = session.cluster.as_ref().map(Name::as_str).unwrap_or_default();
+    let cluster = session.cluster.as_ref().map_or_default(Name::as_str);
     format!("raptor --home {home} -c {cluster}")
 }
 

@@ -355,7 +355,7 @@ mod tests {
     fn binary_must_speak_the_protocol_of_the_oldest_member() {
         let rejection = |protocols, of_member| {
             let checked = check_protocols(&binary(protocols), &view("1.0.0", "x86_64", of_member));
-            checked.err().map(|error| error.message().to_owned()).unwrap_or_default()
+            checked.err().map_or_default(|error| error.message().to_owned())
         };
         assert_eq!([rejection("2-3", 2), rejection("2-3", 3)], ["", ""]);
         assert!(rejection("2-3", 1).contains("cannot work with raptor 1.0.0 on pi"));

@@ -289,7 +289,7 @@ pub(crate) fn no_snapshot_error(volume: &str, word: &str, target: Option<&String
         || format!("with the name or id {word:?}"),
         |time| format!("from {} or before", time.format_time_of_day(now)),
     );
-    let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
+    let from = target.map_or_default(|target| format!(" --from {target}"));
     let place = if target.is_some() { "" } else { " on any reachable member" };
     let unreachable = if target.is_some() { "" } else { " and the unreachable members" };
     CommandError::user(format!("{volume} has no snapshot {what}{place}")).with_hint(format!(

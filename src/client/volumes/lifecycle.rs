@@ -65,7 +65,7 @@ pub async fn remove(
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
     let client = &connection.client;
     let mut volumes = client.call(&ListVolumes).await?;
-    let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
     let is_selected = |owner: Option<&Name>| node.is_none() || owner == node.as_ref();
 
     // The document may remember a volume that was deleted by hand, or whose member has left.

@@ -167,7 +167,7 @@ pub(crate) fn find<'v>(
     let mut found = volumes.iter().filter(is_there);
     match (found.next(), found.next()) {
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
-            let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+            let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
             Err(CommandError::user(format!("the volume {name}{place}: {error}")).with_hint(
                 "run `raptor volume recover` to start from its copy, or `raptor volume create --node \
                  NAME` to start with an empty volume",

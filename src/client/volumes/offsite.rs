@@ -246,7 +246,7 @@ pub async fn plan_volume_backup(
         volume_targets(&document).into_iter().map(|(name, _)| name).collect();
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
     if targets.is_empty() {
-        let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
+        let which = target.map_or_default(|name| format!(" with the name {name:?}"));
         return Err(CommandError::user(format!("no backup target{which} stores volumes")).with_hint(
             format!("add a target, as in `raptor {ADD_TARGET_EXAMPLE}`, or set the target's `volumes` to true"),
         ));

@@ -44,8 +44,8 @@ fn compare_service(name: &str, found: &ServiceSpec, expected: &Value) {
         .ports
         .iter()
         .map(|port| {
-            let address = port.host_ip.map(|address| address.to_string()).unwrap_or_default();
-            let published = port.published.map(|port| port.to_string()).unwrap_or_default();
+            let address = port.host_ip.map_or_default(|address| address.to_string());
+            let published = port.published.map_or_default(|port| port.to_string());
             format!("{address} {published} {} {}", port.target, port.protocol)
         })
         .collect();

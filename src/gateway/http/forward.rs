@@ -172,7 +172,7 @@ struct Routed<'a> {
 /// header.
 fn origin(scheme: &Scheme, host: &HeaderValue, other: &str) -> String {
     let port = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
-    format!("{scheme}://{other}{}", port.map(|port| format!(":{port}")).unwrap_or_default())
+    format!("{scheme}://{other}{}", port.map_or_default(|port| format!(":{port}")))
 }
 
 /// Applies the route's options to a request, sends it to a backend, and prepares the backend's
@@ -701,6 +701,7 @@ pub(super) enum Sender {
 
 impl Sender {
     /// Sends a request. The error contains the request if none of it was written.
+    #[expect(clippy::result_large_err, reason = "this is hyper's own result")]
     pub(super) async fn send(
         &mut self,
         request: Request<RequestBody>,

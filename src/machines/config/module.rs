@@ -338,7 +338,7 @@ pub enum OrderError {
 
 /// Returns `text` between `before` and `after`, or an empty string if there is no text.
 fn surround(before: &str, text: Option<&String>, after: &str) -> String {
-    text.map(|text| format!("{before}{text}{after}")).unwrap_or_default()
+    text.map_or_default(|text| format!("{before}{text}{after}"))
 }
 
 /// Returns the modules `names` and all modules that they require, each once and after its own requirements.

@@ -157,10 +157,7 @@ pub fn config_from_sections(layer: &Value, sections: &[&str]) -> Config {
     let base = serde_json::json!({ "compute_types": { "local": { "driver": "local" } },
         "server_types": { "headless": {} } });
     let layers = BaseLayers { base: &base, modules: &ModuleVariables::new() };
-    layers
-        .merge_dropping_invalid(&Value::Object(selected))
-        .map(|usable| usable.config)
-        .unwrap_or_default()
+    layers.merge_dropping_invalid(&Value::Object(selected)).map_or_default(|usable| usable.config)
 }
 
 /// Returns the problems that a write introduces, which are those in `after` that are not in

@@ -444,7 +444,7 @@ impl JoiningMachine<'_> {
         const STEP: &str = "bootstrap the cluster";
         self.batch.record_founder(self.job, state)?;
 
-        let mut init = self.spec.join.as_ref().map(|join| join.init.clone()).unwrap_or_default();
+        let mut init = self.spec.join.as_ref().map_or_default(|join| join.init.clone());
         init.insert("name".to_owned(), json!(name));
         init.insert("found".to_owned(), json!(self.batch.cluster_to_create(true)));
         let mut command = self.spec.layout.agent_command("init", self.needs_sudo);

@@ -343,7 +343,7 @@ impl<'a> ProvisionRun<'a> {
             let mut script = Script::new("rolling back", undo_script(layout, &actions));
             script.sudo = self.sudo;
             let output = self.host.script(script).await;
-            output.map(|output| parse_report(&output.stdout).applied).unwrap_or_default()
+            output.map_or_default(|output| parse_report(&output.stdout).applied)
         };
 
         let mut rollback = Rollback::default();

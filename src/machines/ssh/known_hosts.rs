@@ -242,7 +242,7 @@ fn login_in(config: &str) -> (Option<String>, Option<u16>) {
 /// Returns the existing private key files that ssh offers to `target`.
 pub(crate) async fn configured_identity_files(target: &SshTarget) -> Vec<PathBuf> {
     let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
-    let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
+    let home = std::env::var_os("HOME").map_or_default(PathBuf::from);
     let config = config.unwrap_or_default();
     let lines = config.lines().filter_map(|line| line.strip_prefix("identityfile "));
     let files = lines.map(|path| match path.strip_prefix("~/") {

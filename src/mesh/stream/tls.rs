@@ -83,6 +83,7 @@ impl TlsIdentity {
         let public_key = CertificateDer::from(public_key_info(key.node_id()));
         Ok(Self {
             certified: Arc::new(CertifiedKey::new(vec![public_key], signer)),
+            #[expect(deprecated, reason = "see `raptor_sys::http::crypto_provider`")]
             provider: Arc::new(ring::default_provider()),
         })
     }

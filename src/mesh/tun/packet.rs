@@ -149,14 +149,12 @@ pub(crate) fn parse_transport_header(packet: &[u8]) -> Option<(Transport, usize)
 /// Adds `bytes` to a ones' complement sum as 16-bit words, an odd last byte padded with zero.
 pub(crate) fn ones_complement_sum(start: u32, bytes: &[u8]) -> u32 {
     let mut total = u64::from(start);
-    let words = bytes.chunks_exact(2);
-    if let [last] = words.remainder() {
+    let (words, remainder) = bytes.as_chunks::<2>();
+    if let [last] = remainder {
         total += u64::from(u16::from_be_bytes([*last, 0]));
     }
     for word in words {
-        if let [high, low] = *word {
-            total += u64::from(u16::from_be_bytes([high, low]));
-        }
+        total += u64::from(u16::from_be_bytes(*word));
     }
     u32::from(fold64(total))
 }

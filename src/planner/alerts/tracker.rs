@@ -332,5 +332,5 @@ fn end_event(episode: &Episode, end: EpisodeEnd) -> NewEvent {
 }
 
 fn subject_name(key: &ProblemKey) -> String {
-    key.subject.as_ref().map(|subject| subject.name.clone()).unwrap_or_default()
+    key.subject.as_ref().map_or_default(|subject| subject.name.clone())
 }

@@ -248,7 +248,7 @@ fn member_reason(request: &PruneRequest, member: &KnownMember, is_named: bool) -
         return None;
     }
     let ago = member.status_for.or(member.restarting_for);
-    let ago = ago.map(|since| format!(" {} ago", format_seconds(since))).unwrap_or_default();
+    let ago = ago.map_or_default(|since| format!(" {} ago", format_seconds(since)));
     match member.status {
         Status::Failed => Some(format!("failed{ago}")),
         Status::Left => Some(format!("left{ago}")),

@@ -333,7 +333,7 @@ fn deduplicate(targets: &[SlaveTarget]) -> Result<Vec<&SlaveTarget>, SlavePlanEr
 
 /// Returns the labels of the known machine, overridden and extended by those of `target`.
 fn labels(target: &SlaveTarget, known: Option<&MachineRecord>) -> Labels {
-    let mut labels = known.map(|record| record.labels.clone()).unwrap_or_default();
+    let mut labels = known.map_or_default(|record| record.labels.clone());
     labels.extend(target.labels.clone());
     labels
 }

@@ -90,7 +90,7 @@ pub fn changes_with_order(
     jobs: &BTreeSet<String>,
 ) -> Vec<ServiceChange> {
     let planned = |spec: &AppSpec| service_targets(record, spec, &|_| String::new());
-    let before = old.map(planned).unwrap_or_default();
+    let before = old.map_or_default(planned);
     let after = planned(new);
     let mut found = changes(old, new);
 

@@ -134,7 +134,7 @@ fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a A
 /// Returns the copy policy of `volume`, or the default policy if no current revision declares the
 /// volume.
 pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> SnapshotPolicy {
-    declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
+    declaring_spec(record, volume).map_or_default(|spec| policy_in(spec, &volume.key))
 }
 
 /// The reason that [`exclusion_reason`] gives for a volume whose replication the user has switched

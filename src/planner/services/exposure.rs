@@ -121,7 +121,7 @@ pub(super) fn label(port: &PublishedPort) -> String {
         return format!("{number}/{}", port.protocol);
     };
     let scheme = if http.https { "https" } else { "http" };
-    let number = port.published.map(|number| format!(":{number}")).unwrap_or_default();
+    let number = port.published.map_or_default(|number| format!(":{number}"));
     format!("{scheme}://{}{number}{}", host(port).unwrap_or("*"), http.path)
 }
 

@@ -450,7 +450,7 @@ type DataUses<'a> = BTreeMap<String, DataUse<'a>>;
 /// good revision.
 fn data_uses<'a>(spec: &'a AppSpec, record: &AppRecord) -> DataUses<'a> {
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
-    let old = good.map(mounted).unwrap_or_default();
+    let old = good.map_or_default(mounted);
     let mut data_uses = mounted(spec);
     for (key, data_use) in &mut data_uses {
         data_use.is_new = old.get(key).is_none_or(|old| data_use.is_written && !old.is_written);

@@ -84,7 +84,7 @@ pub(super) fn app_network(
         key: key.to_owned(),
         name: network_name(cluster, app, networks, key),
         is_internal: networks.get(key).is_some_and(|network| network.internal),
-        labels: networks.get(key).map(|network| network.labels.clone()).unwrap_or_default(),
+        labels: networks.get(key).map_or_default(|network| network.labels.clone()),
     }
 }
 

@@ -400,7 +400,7 @@ impl DockerImages {
             arch: String,
         }
         let version: Option<Version> = self.engine().await?.get("/version").await?;
-        Ok(version.map(|version| version.arch).unwrap_or_default())
+        Ok(version.map_or_default(|version| version.arch))
     }
 
     /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if

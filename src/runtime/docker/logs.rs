@@ -427,7 +427,7 @@ mod tests {
             text.as_bytes().chunks(16 * 1024).map(|piece| (OUT, 1, piece)).collect();
         let lines = texts(false, &pieces);
         assert!(lines.iter().all(|line| line.len() <= LINE_LENGTH_MAX));
-        assert!(lines.concat() == text);
+        assert!(lines.concat() == text, "the lines differ from the text");
     }
 
     #[test]

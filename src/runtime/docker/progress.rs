@@ -89,7 +89,7 @@ impl<'a> OpaqueTransfer<'a> {
         loop {
             match timeout(MINUTE, step.changed()).await {
                 Ok(Ok(())) => minutes = 0,
-                Ok(Err(_)) => return pending().await,
+                Ok(Err(_)) => pending().await,
                 Err(_) if minutes < OPAQUE_MINUTES_MAX => {
                     minutes += 1;
                     let description = format!("{}, for {minutes} min", *step.borrow());

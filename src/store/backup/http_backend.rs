@@ -414,7 +414,7 @@ impl S3 {
             ));
         }
 
-        let mut words = credentials.map(Credentials::reveal).unwrap_or_default().split_whitespace();
+        let mut words = credentials.map_or_default(Credentials::reveal).split_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
             return Err(reject(
                 "it needs credentials: a key's id and its secret, separated by a space",

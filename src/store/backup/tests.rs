@@ -357,7 +357,7 @@ async fn backup_succeeds_when_old_backups_cannot_be_deleted() {
     for day in 1..=3 {
         let written =
             catalog::upload_archive_and_prune(&target, &head(day), &archive(day), 1).await.unwrap();
-        let left = written.left.map(|error| error.to_string()).unwrap_or_default();
+        let left = written.left.map_or_default(|error| error.to_string());
         assert_eq!((written.removed.len(), left.contains("403")), (0, day > 1), "{left}");
     }
     state.lock().unwrap().is_append_only = false;

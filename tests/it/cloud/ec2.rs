@@ -48,7 +48,7 @@ const ACTIONS: [(&str, &[&str]); 6] = [
 pub fn faults(request: &ApiRequest) -> Vec<String> {
     let mut faults = Vec::new();
     let form = &request.query;
-    let action = form.get("Action").map(String::as_str).unwrap_or_default();
+    let action = form.get("Action").map_or_default(String::as_str);
     if request.method != "POST" || request.path != "/" {
         faults.push(format!("{}: expected POST /", request.title()));
     }
@@ -156,7 +156,7 @@ pub fn error_response(error: ApiError) -> ApiResponse {
 
 pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let form = &request.query;
-    let part = |key: &str| form.get(key).map(String::as_str).unwrap_or_default();
+    let part = |key: &str| form.get(key).map_or_default(String::as_str);
     let number_of = |id: &str| id.strip_prefix("i-")?.parse::<u64>().ok();
     let inner = match part("Action") {
         "RunInstances" => run_instances(world, form)?,

@@ -69,7 +69,7 @@ fn hooks_run_when_machines_join_and_leave() {
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
     wait_until(LIMIT, "the hook for the removal", || {
         let events = received_events(&sandbox);
-        let last = events.last().map(|event| event["members"].clone()).unwrap_or_default();
+        let last = events.last().map_or_default(|event| event["members"].clone());
         let is_alone = last.as_array().is_some_and(|members| members.len() == 1);
         if events.len() > before && is_alone { Ok(()) } else { Err(format!("{events:?}")) }
     });

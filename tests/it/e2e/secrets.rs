@@ -181,7 +181,7 @@ fn binary_and_multi_line_secrets_reach_a_task_and_a_file_unchanged() {
     let shop = Shop::new(1);
     let sandbox = &shop.sandbox;
     let secrets = [
-        ("binary", (0..=u8::MAX).rev().chain([b'\n']).collect()),
+        ("binary", (0..=u8::MAX).rev().chain(*b"\n").collect()),
         ("lines", b"first\r\nsecond\n".to_vec()),
     ];
     for (name, value) in &secrets {

@@ -133,7 +133,7 @@ mod tests {
         let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let mut roots = rustls::RootCertStore::empty();
         roots.add(der(&root.chain)).unwrap();
-        let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+        let provider = raptor_sys::http::crypto_provider();
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
         let host = ServerName::try_from(host).unwrap();

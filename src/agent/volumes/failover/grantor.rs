@@ -418,7 +418,7 @@ fn describe_unreachable_owner(
     let standby = seen.members.get(&standby).filter(|member| member.status == Status::Alive);
     UnreachableOwner {
         lease: record.map(|record| record.lease),
-        silence: known.map(|known| known.granted_at.elapsed()).unwrap_or_default(),
+        silence: known.map_or_default(|known| known.granted_at.elapsed()),
         standby_reachable_for: standby.map(|member| member.status_for),
     }
 }
@@ -443,7 +443,7 @@ async fn fail_over(
         return Err(reject(&obstacle));
     }
 
-    let heard_at = granted.all().await.get(id).map(|known| known.heard_at).unwrap_or_default();
+    let heard_at = granted.all().await.get(id).map_or_default(|known| known.heard_at);
     let request =
         RevokeLease { repository: id.clone(), lease, silence: wall_clock().since(heard_at) };
     let standby = lease.terms.grantors.standby;

@@ -146,7 +146,7 @@ pub(crate) async fn fetch_app_files(
         let project = async {
             fetch(&backups, repository, &manifest).await?;
             let list = PackList::read(repository, &manifest).await;
-            for pack in list.map(|list| list.packs).unwrap_or_default().keys() {
+            for pack in list.map_or_default(|list| list.packs).keys() {
                 fetch(&backups, repository, pack).await?;
             }
             Ok::<_, AgentError>(())

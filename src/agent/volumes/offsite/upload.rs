@@ -486,8 +486,7 @@ impl<'a> Upload<'a> {
 
     async fn send_project(&mut self, manifest: &str) -> Result<(), AgentError> {
         let repository = &self.agent.project_files;
-        let list =
-            PackList::read(repository, manifest).await.map(|list| list.packs).unwrap_or_default();
+        let list = PackList::read(repository, manifest).await.map_or_default(|list| list.packs);
         for digest in list.keys().map(String::as_str).chain([manifest]) {
             self.send_file(repository, digest).await?;
         }

@@ -112,7 +112,7 @@ impl Repositories {
         let offered = self.catalog(repository).await?.offered_snapshots(target, selection);
         let listed = agent.api.call_with_timeout(LIST_TIMEOUT, target, &ListOwnSnapshots).await?;
         let found = listed.into_iter().find(|report| report.id == *repository);
-        let present = found.map(|report| report.snapshots).unwrap_or_default();
+        let present = found.map_or_default(|report| report.snapshots);
 
         let missing = missing_snapshots(&offered, &present);
         if !missing.is_empty() {

@@ -135,7 +135,7 @@ fn logins(session: &Session, request: &NewHosts) -> Result<Vec<SshTarget>, Comma
                 "the rule that adds the host to the cluster sets its name, labels and server type",
             ));
         }
-        let via = entry.via.map(|via| via.hosts().to_vec()).unwrap_or_default();
+        let via = entry.via.map_or_default(|via| via.hosts().to_vec());
         logins.push(SshTarget { via, ..login_with_user_settings(session, entry.destination)? });
     }
     Ok(logins)

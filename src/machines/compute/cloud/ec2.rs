@@ -108,7 +108,7 @@ impl Ec2 {
         parameters.push(("Version".to_owned(), VERSION.to_owned()));
         let body = encode_form(&parameters);
         let url = format!("{}/", self.client.base_url());
-        let host = reqwest::Url::parse(&url).map(|url| http::host_of(&url)).unwrap_or_default();
+        let host = reqwest::Url::parse(&url).map_or_default(|url| http::host_of(&url));
         let build = |http: &reqwest::Client| {
             let date = raptor_sys::sigv4::format_amz_date(http::unix_seconds());
             let mut headers = vec![("content-type", FORM), ("host", &host), ("x-amz-date", &date)];

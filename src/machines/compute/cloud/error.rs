@@ -283,7 +283,7 @@ fn code_and_message(body: &[u8]) -> (String, String) {
     }
     match &response["error"] {
         Value::Object(error) => {
-            let part = |key: &str| error.get(key).map(text).unwrap_or_default();
+            let part = |key: &str| error.get(key).map_or_default(text);
             (part("code"), part("message"))
         }
         Value::String(error) => (String::new(), error.clone()),

@@ -251,7 +251,7 @@ fn search_path(
     home_plugins: &Path,
     path: Option<&OsStr>,
 ) -> Vec<PathBuf> {
-    let path: Vec<PathBuf> = path.map(|path| env::split_paths(path).collect()).unwrap_or_default();
+    let path: Vec<PathBuf> = path.map_or_default(|path| env::split_paths(path).collect());
     // Relative directories are not safe, because they depend on the working directory.
     let path = path.into_iter().filter(|directory| directory.is_absolute());
     let first = configured.into_iter().chain([home_plugins]).map(Path::to_owned);

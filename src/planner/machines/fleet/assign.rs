@@ -155,7 +155,7 @@ impl DriverAccess<'_> {
     fn in_scope(&self, scope: Option<&str>) -> &[NodeId] {
         match scope {
             None => &self.anywhere,
-            Some(scope) => self.by_scope.get(scope).map(Vec::as_slice).unwrap_or_default(),
+            Some(scope) => self.by_scope.get(scope).map_or_default(Vec::as_slice),
         }
     }
 }

@@ -226,7 +226,7 @@ fn another_member_takes_over_creation_when_the_claimant_fails() {
     let make = || base().request(7, 2, SECOND).status(2, Status::Failed, 1);
     let lines = make().lines();
     assert_eq!(lines[0], "take over the creation of local-7 (rule default: local-2 is gone)");
-    assert!(make().plan().actions[0].by != node(2));
+    assert_ne!(make().plan().actions[0].by, node(2));
     let silent = base().request(7, 2, SECOND * 61).lines();
     assert_eq!(
         silent[0],

@@ -547,8 +547,7 @@ fn member_phase(
                 view.limits.replace_after_ms
             };
             let left = Duration::from_millis(millis).saturating_sub(member.status_for);
-            let grace =
-                record.map(|record| probe_grace_left(view, member, record)).unwrap_or_default();
+            let grace = record.map_or_default(|record| probe_grace_left(view, member, record));
             let left = left.max(grace);
             let responds_to_probe = !grace.is_zero();
             if is_stopped || left.is_zero() {

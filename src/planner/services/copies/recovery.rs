@@ -72,7 +72,7 @@ impl RecoveredVolume {
         }
 
         // The other app numbers its generations differently.
-        let parent = record.volume_generation(key).map(Generation::id).unwrap_or_default();
+        let parent = record.volume_generation(key).map_or_default(Generation::id);
         match self.in_use.clone() {
             Some(DataOrigin::Snapshot { content, taken_at, current_at, .. }) => {
                 DataOrigin::Snapshot { parent, content, taken_at, current_at }

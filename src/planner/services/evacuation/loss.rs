@@ -84,7 +84,7 @@ impl Loss {
             LossReason::OnlySnapshot { snapshot } => format!("the snapshot {snapshot} of "),
             _ => String::new(),
         };
-        let of_app = app.as_ref().map(|app| format!(" of {app}")).unwrap_or_default();
+        let of_app = app.as_ref().map_or_default(|app| format!(" of {app}"));
         format!("{part}{data}{of_app} on {member}")
     }
 }

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raptor_sys::http::crypto_provider;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, Stream};
 use serde_json::{Value, json};
@@ -240,7 +241,7 @@ impl Internet {
 
 fn visit(address: &str, host: &str) -> Result<(Vec<u8>, String), String> {
     let failed = |error: std::io::Error| error.to_string();
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -203,11 +203,11 @@ struct Content(u64);
 impl Content {
     fn next(&mut self) -> [u8; 8_192] {
         let mut bytes = [0; 8_192];
-        for chunk in bytes.chunks_exact_mut(8) {
+        for chunk in bytes.as_chunks_mut::<8>().0 {
             self.0 ^= self.0 << 13;
             self.0 ^= self.0 >> 7;
             self.0 ^= self.0 << 17;
-            chunk.copy_from_slice(&self.0.to_le_bytes());
+            *chunk = self.0.to_le_bytes();
         }
         bytes
     }
