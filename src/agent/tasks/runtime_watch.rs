@@ -194,8 +194,39 @@ impl RuntimeWatch {
     }
 
     /// Lists the tasks after every event, request or poll interval, and notifies `wake` each time.
-    /// The last listing is saved in `file` for the next agent. Never returns.
+    /// The last listing is saved in `file` for the next agent, and a hang is marked beside it. Never
+    /// returns.
     pub(crate) async fn run(self, file: PathBuf, wake: Arc<Notify>) {
+        let marker = file.with_extension("hangs");
+        let was_hanging = fs::read_to_string(&marker).is_ok_and(|boot| boot == boot_id());
+        tokio::join!(
+            self.mark_hangs(&marker, was_hanging),
+            self.list_repeatedly(&file, was_hanging, &wake)
+        );
+    }
+
+    /// Keeps the file `marker` in place for as long as the runtime hangs. Without it, the next agent
+    /// would call the runtime's tasks ready until it has noticed the hang again.
+    async fn mark_hangs(&self, marker: &Path, mut is_marked: bool) {
+        let mut hangs = self.is_hanging.subscribe();
+        while hangs.changed().await.is_ok() {
+            let is_hanging = *hangs.borrow_and_update();
+            if is_hanging == is_marked {
+                continue;
+            }
+
+            let changed =
+                if is_hanging { fs::write(marker, boot_id()) } else { fs::remove_file(marker) };
+            if let Err(error) = changed {
+                tracing::debug!(%error, "the next agent will not know whether the runtime hangs");
+            }
+            is_marked = is_hanging;
+        }
+    }
+
+    /// Does the listings of [`Self::run`]. `was_hanging` says whether the runtime hung for the previous
+    /// agent, in which case a slow first listing counts as a hang.
+    async fn list_repeatedly(&self, file: &Path, was_hanging: bool, wake: &Notify) {
         let mut events = self.runtime.changes();
         let mut requests = self.requests.subscribe();
         let mut interval = self.poll_interval.subscribe();
@@ -204,7 +235,7 @@ impl RuntimeWatch {
             wake.notify_one();
         };
 
-        let (boot, mut remembered) = read_listing(&file);
+        let (boot, mut remembered) = read_listing(file);
         let inherited = if boot == boot_id() { remembered.clone() } else { Vec::new() };
         let mut is_repetition = false;
         loop {
@@ -217,6 +248,7 @@ impl RuntimeWatch {
                 response
             } else {
                 if matches!(*self.listing(), Listing::Pending) {
+                    self.is_hanging.send_replace(was_hanging);
                     publish(Listing::Remembered(remembered.clone()));
                 }
                 if let Ok(response) = timeout_at(hangs_at, &mut list).await {
@@ -243,7 +275,7 @@ impl RuntimeWatch {
             match response {
                 Ok(tasks) => {
                     if tasks != remembered {
-                        save_listing(&file, &tasks);
+                        save_listing(file, &tasks);
                         remembered.clone_from(&tasks);
                     }
                     publish(Listing::Listed { tasks, request, requested_at });

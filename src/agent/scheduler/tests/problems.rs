@@ -40,6 +40,30 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hang_of_an_engine_stays_known_when_the_agent_restarts() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    let restart_and_watch = async |expected: &str| {
+        cluster.kill_agent(0);
+        cluster.start_agent(0);
+        pass(5).await;
+        for second in 5..8 {
+            assert_eq!(member.states(), [expected], "after {second} s");
+            pass(1).await;
+        }
+    };
+    member.docker.hang(&Call::ALL);
+    pass(40).await;
+    restart_and_watch("shop.main.1.1 unknown").await;
+
+    // Once the engine has responded, a slow first listing is no hang.
+    member.docker.hang(&[]);
+    pass(5).await;
+    member.docker.hang(&[Call::List]);
+    restart_and_watch("shop.main.1.1 ready").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn agent_that_starts_beside_a_dead_engine_remembers_its_tasks() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
