@@ -149,7 +149,7 @@ pub(crate) async fn run(agent: &VolumeContext) {
         repositories::rekey::run(agent),
         agent.driver.run(repositories::RepositoryUpkeep::new(agent)),
         agent.driver.run(repositories::handover::HistoryHandover { agent: agent.clone() }),
-        agent.driver.run(kept::KeptCopies::new(agent)),
+        agent.driver.run(kept::KeptVolumeCopier::new(agent)),
         failover::run(agent),
         agent.driver.run(offsite::VolumeBackups { agent: agent.clone() })
     );

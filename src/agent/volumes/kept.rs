@@ -11,9 +11,9 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
 use raptor_model::{AppRecord, AppRecords, NodeId, Status};
 use raptor_planner::services::copies::{
-    KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup, assess_kept_group,
-    choose_kept_holder, holders_of_kept_volume, is_kept_with_copies, kept_volume_groups,
-    latest_copy,
+    KeptCopyState, KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup,
+    assess_kept_group, choose_kept_holder, holders_of_kept_volumes, is_kept_with_copies,
+    kept_copy_state, kept_volume_groups,
 };
 use raptor_planner::services::volumes::AppVolume;
 use tokio::sync::OwnedMutexGuard;
@@ -28,8 +28,10 @@ use crate::volumes::VolumeContext;
 /// How often to check whether an unreachable standby has been absent for long enough.
 const ABSENCE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the kept volumes on members that were replicated, but have no copy in `repositories`.
-pub(super) fn uncopied_volumes(
+/// Returns the kept volumes on members that were replicated, and whose copy in `repositories` is in
+/// this `state`.
+pub(super) fn volumes_whose_copy_is(
+    state: KeptCopyState,
     apps: &AppRecords,
     seen: &FleetObservation,
     repositories: &[RepositoryReport],
@@ -38,7 +40,7 @@ pub(super) fn uncopied_volumes(
     for (app, record) in apps {
         groups.extend(kept_volume_groups(app, record, |volume| {
             is_kept_with_copies(record, &volume.name)
-                && latest_copy(record, volume, repositories).is_none()
+                && kept_copy_state(record, volume, repositories) == state
         }));
     }
     groups.retain(|group| seen.members.contains_key(&group.owner));
@@ -52,8 +54,7 @@ pub(super) fn reachable_holders(
     volumes: &[AppVolume],
 ) -> Vec<NodeId> {
     let view = agent.cluster.view().current();
-    let mut holders: BTreeSet<NodeId> =
-        volumes.iter().flat_map(|volume| holders_of_kept_volume(record, &volume.name)).collect();
+    let mut holders = holders_of_kept_volumes(record, volumes);
     holders.retain(|node| {
         *node != view.me
             && view.document.admissions.members.contains_key(node)
@@ -148,14 +149,14 @@ fn storage_members(seen: &FleetObservation) -> StorageMembers<'_> {
 }
 
 /// The controller that keeps a copy of this member's kept volumes on another member.
-pub(super) struct KeptCopies {
+pub(super) struct KeptVolumeCopier {
     agent: VolumeContext,
     /// The last assessment that was acted on, by app name.
     handled: BTreeMap<String, KeptProtection>,
     announced: Vec<Fault>,
 }
 
-impl KeptCopies {
+impl KeptVolumeCopier {
     pub(super) fn new(agent: &VolumeContext) -> Self {
         Self { agent: agent.clone(), handled: BTreeMap::new(), announced: Vec::new() }
     }
@@ -176,7 +177,7 @@ impl KeptCopies {
     }
 }
 
-impl Controller for KeptCopies {
+impl Controller for KeptVolumeCopier {
     const NAME: &'static str = "kept-volumes";
     const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(300));
     /// The records of the apps that have kept snapshots, and the version of the membership.

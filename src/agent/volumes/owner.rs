@@ -48,7 +48,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(3);
 /// interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long another member's change of the document may take to arrive.
+/// How long a requested snapshot of a kept volume waits for the write that makes this member its owner.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many snapshots in a row must fail before the error is reported. A single failure is usually
@@ -413,6 +413,15 @@ pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId>
     record.ownership.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
+/// Returns whether the kept volume `name` is a Docker volume. A directory may have the same name, so
+/// the notes of the tasks that have used the volume decide.
+fn is_kept_in_docker(agent: &VolumeContext, name: &str) -> bool {
+    let guard = &agent.data_guard;
+    let was_used = |driver| !guard.note_files(&guard.volume_key(driver, name)).is_empty();
+    !agent.home.volumes_directory().join(name).exists()
+        || (was_used(VolumeDriver::Docker) && !was_used(VolumeDriver::Directory))
+}
+
 /// Returns those of the kept volumes `names` of `app` that this member owns.
 fn own_kept_volumes(
     agent: &VolumeContext,
@@ -423,7 +432,7 @@ fn own_kept_volumes(
     let groups = kept_volume_groups(app, record, |volume| names.contains(&volume.name));
     let mut group = groups.into_iter().find(|group| group.owner == agent.cluster.me())?;
     for volume in &mut group.volumes {
-        volume.is_docker_volume = !agent.home.volumes_directory().join(&volume.name).exists();
+        volume.is_docker_volume = is_kept_in_docker(agent, &volume.name);
     }
     Some(group)
 }

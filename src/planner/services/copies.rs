@@ -32,8 +32,9 @@ pub use failover::{
 pub(crate) use handover::unique_snapshots;
 pub use handover::{history_destinations, merge_history, missing_snapshots};
 pub use kept::{
-    KeptCopy, KeptProtection, StorageMembers, assess_kept_group, choose_kept_holder,
-    holders_of_kept_volume, is_kept_with_copies, kept_copies, kept_volume_groups, kept_volumes,
+    KeptCopy, KeptCopyState, KeptProtection, StorageMembers, assess_kept_group, choose_kept_holder,
+    holders_of_kept_volume, holders_of_kept_volumes, is_kept_with_copies, kept_copies,
+    kept_copy_state, kept_volume_groups, kept_volumes,
 };
 pub(crate) use project_paths::split_by_path;
 pub use project_paths::{paths_owned_by_author, written_paths_on};

@@ -14,7 +14,7 @@ use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::recovery_key::recipients;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{AppRecords, EventKind, Timestamp};
-use raptor_planner::services::copies::{kept_copies, volume_groups};
+use raptor_planner::services::copies::{KeptCopyState, kept_copies, volume_groups};
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random_bytes, wall_clock};
@@ -85,7 +85,12 @@ pub(super) async fn upload_all_apps(
 
     let apps = agent.cluster.apps_with_removed();
     let mut list = list_all_repositories(agent).await?;
-    let uncopied = kept::uncopied_volumes(&apps, &seen, &list.repositories);
+    let [uncopied, outdated] = [KeptCopyState::Missing, KeptCopyState::Outdated]
+        .map(|state| kept::volumes_whose_copy_is(state, &apps, &seen, &list.repositories));
+    for group in &outdated {
+        let taken = kept::take_snapshot(agent, &seen, group).await;
+        upload.record_error(&format!("the restored data of {}", group.app), taken);
+    }
     let saved: BTreeSet<String> = upload.catalog.latest_by_volume(&apps).into_keys().collect();
     for group in &uncopied {
         let taken = kept::take_snapshot(agent, &seen, group).await;
@@ -94,7 +99,7 @@ pub(super) async fn upload_all_apps(
             upload.record_error(&volume.name, taken);
         }
     }
-    if !uncopied.is_empty() {
+    if !uncopied.is_empty() || !outdated.is_empty() {
         list = list_all_repositories(agent).await?;
     }
     list.repositories.retain(|repository| !repository.snapshots.is_empty());

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
+use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind, SnapshotPolicy};
 use raptor_model::{AppRecord, NodeId};
 
 use crate::host_groups::HostGroups;
-use crate::services::copies::{VolumeGroup, latest_copy};
+use crate::services::copies::{VolumeGroup, current_epoch, latest_copy};
 use crate::services::volumes::{AppVolume, can_have_copies, data_name, volumes_of};
 
 /// The last snapshot of a kept volume, or of one path of a kept project directory.
@@ -64,6 +64,46 @@ pub fn kept_copies<'a>(
     })
 }
 
+/// How the latest snapshot of a kept volume relates to the volume's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeptCopyState {
+    /// The snapshot has the data.
+    Current,
+    /// A restore has replaced the data since the snapshot.
+    Outdated,
+    /// There is no snapshot.
+    Missing,
+}
+
+/// Judges the latest snapshot of the kept `volume` in `repositories`.
+///
+/// A restore on the owner first saves the old data, and a restore elsewhere starts a new epoch.
+pub fn kept_copy_state(
+    record: &AppRecord,
+    volume: &AppVolume,
+    repositories: &[RepositoryReport],
+) -> KeptCopyState {
+    let Some((_, latest)) = latest_copy(record, volume, repositories) else {
+        return KeptCopyState::Missing;
+    };
+    let epoch = latest.volumes.get(&volume.name).map(|taken| taken.epoch);
+
+    let of_owner = repositories.iter().filter(|repository| {
+        repository.id.app == volume.app && Some(repository.id.owner) == volume.node
+    });
+    let is_restored = of_owner.flat_map(|repository| &repository.snapshots).any(|snapshot| {
+        snapshot.kind == SnapshotKind::BeforeRestore
+            && snapshot.volumes.contains_key(&volume.name)
+            && snapshot.at > latest.current_at
+    });
+
+    if is_restored || epoch < Some(current_epoch(record, volume)) {
+        KeptCopyState::Outdated
+    } else {
+        KeptCopyState::Current
+    }
+}
+
 /// Returns the members that have recorded snapshots of the kept volume `name`, including members that
 /// are gone. The result is empty if the volume was never replicated.
 pub fn holders_of_kept_volume<'a>(
@@ -107,9 +147,9 @@ pub enum KeptProtection {
     },
 }
 
-/// Returns the members that have recorded snapshots of any kept volume in `group`.
-fn holders_of_group(record: &AppRecord, group: &VolumeGroup) -> BTreeSet<NodeId> {
-    group.volumes.iter().flat_map(|volume| holders_of_kept_volume(record, &volume.name)).collect()
+/// Returns the members that have recorded snapshots of any of the kept `volumes`.
+pub fn holders_of_kept_volumes(record: &AppRecord, volumes: &[AppVolume]) -> BTreeSet<NodeId> {
+    volumes.iter().flat_map(|volume| holders_of_kept_volume(record, &volume.name)).collect()
 }
 
 /// Chooses the member that stores a snapshot of the kept volumes in `group`. Another host is best,
@@ -119,7 +159,7 @@ pub fn choose_kept_holder(
     group: &VolumeGroup,
     members: &StorageMembers<'_>,
 ) -> Option<NodeId> {
-    let holders = holders_of_group(record, group);
+    let holders = holders_of_kept_volumes(record, &group.volumes);
     members.available.iter().copied().min_by_key(|node| {
         let is_beside = members.host_groups.are_on_same_host(*node, group.owner);
         (is_beside, *node == group.owner, !holders.contains(node))
@@ -132,7 +172,7 @@ pub fn assess_kept_group(
     group: &VolumeGroup,
     members: &StorageMembers<'_>,
 ) -> KeptProtection {
-    let holders = holders_of_group(record, group);
+    let holders = holders_of_kept_volumes(record, &group.volumes);
     if !holders.is_disjoint(&members.awaited) {
         return KeptProtection::AwaitsHolder;
     }

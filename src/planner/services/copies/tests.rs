@@ -188,6 +188,25 @@ fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
 }
 
 #[test]
+fn snapshot_of_a_kept_volume_is_outdated_by_a_restore() {
+    let state = |record: AppRecord, repositories: &[RepositoryReport]| {
+        let removed = AppRecord { intent: AppIntent::default(), ..record };
+        let groups = kept_volume_groups("shop", &removed, |volume| volume.name == "shop_db");
+        kept_copy_state(&removed, &groups[0].volumes[0], repositories)
+    };
+    let saved = Snapshot { kind: SnapshotKind::BeforeRestore, ..snapshot(7, 0) };
+    let on_standby = |snapshots| [repository(1, 2, snapshots)];
+
+    assert_eq!(state(recovered(&[]), &[]), KeptCopyState::Missing);
+    assert_eq!(state(recovered(&[]), &on_standby(vec![snapshot(5, 0)])), KeptCopyState::Current);
+    let restored = on_standby(vec![snapshot(5, 0), saved.clone()]);
+    assert_eq!(state(recovered(&[]), &restored), KeptCopyState::Outdated);
+    let copied_again = on_standby(vec![snapshot(5, 0), saved, snapshot(8, 0)]);
+    assert_eq!(state(recovered(&[]), &copied_again), KeptCopyState::Current);
+    assert_eq!(state(recovered(&[(1, 1, 3)]), &copied_again), KeptCopyState::Outdated);
+}
+
+#[test]
 fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
     let assess = |holders: &[u64], available: &[u64], awaited: &[u64]| {
         let mut removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };

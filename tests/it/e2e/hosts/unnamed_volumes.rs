@@ -149,3 +149,25 @@ fn recovery_of_a_replica_that_was_scaled_away_waits_for_no_task() {
 
     recover.limit(CONVERGENCE_LIMIT).success().stdout_contains("is recovered on third");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn snapshot_of_a_kept_docker_volume_ignores_a_directory_of_the_same_name() {
+    let app = Database { shop: Shop::new(1), name: format!("twinned{}", std::process::id()) };
+    docker(&["tag", &image_with("VOLUME /var/lib/db"), &app.name]);
+    let sandbox = &app.shop.sandbox;
+    app.deploy("one");
+    app.shell("echo real >/var/lib/db/f");
+    sandbox.raptor(["service", "rm", &app.name]).success();
+    let volumes = app.list(&["volume", "ls"]);
+    let volume = volumes.iter().find(|name| name.contains("_db_1_db_")).unwrap();
+    let directories = sandbox.machine("local-1").join("volumes");
+    fs::create_dir_all(directories.join(volume)).unwrap();
+    fs::write(directories.join(volume).join("f"), "stray\n").unwrap();
+
+    sandbox.raptor(["volume", "snapshot", volume, "later"]).success();
+    let restore = ["volume", "restore", volume, "--at", "later", "--as", "copy"];
+    sandbox.raptor(restore).args(["--driver", "directory", "--yes"]).success();
+
+    assert_eq!(fs::read_to_string(directories.join("copy/f")).unwrap(), "real\n");
+}
