@@ -102,6 +102,9 @@ pub async fn prepare(
     let mut deployment = PreparedDeploy::prepare(session, connection, reading, &only).await?;
     deployment.plan_ports(session).await;
     session.warn_all(&deployment.warnings);
+    if session.dry_run {
+        release_former_port_rules(session, &client, &app.name).await?;
+    }
     let Some(deployed) = deployment.result_if_unchanged().await? else {
         let mut risks = find_risks(&client, &directory, &selected, &deployment).await?;
         risks.extend(deployment.abandoned_volume_risks(session).await);
@@ -122,7 +125,7 @@ pub async fn prepare(
 }
 
 /// Frees the ports of `app` from the `DOCKER-USER` rules of former members, if the user has allowed
-/// that. Nobody can edit those rules any more.
+/// that. Nobody can edit those rules any more. A dry run only announces it.
 async fn release_former_port_rules(
     session: &Session,
     client: &ApiClient,
@@ -134,11 +137,17 @@ async fn release_former_port_rules(
 
     let document = client.sections(&port_rules::SECTIONS).await?;
     let changes = port_rules::release_changes(&document, app);
-    if !changes.is_empty() {
-        let note = format!("drop the DOCKER-USER rules of former members for {app}");
-        client.write_document(&WriteRequest { note, changes }).await?;
-        session.note(&format!("the DOCKER-USER rules of former members no longer apply to {app}"));
+    if changes.is_empty() {
+        return Ok(());
     }
+
+    let note = format!("drop the DOCKER-USER rules of former members for {app}");
+    if session.dry_run {
+        session.note(&format!("warning: this deploy would {note}"));
+        return Ok(());
+    }
+    client.write_document(&WriteRequest { note, changes }).await?;
+    session.note(&format!("the DOCKER-USER rules of former members no longer apply to {app}"));
     Ok(())
 }
 
@@ -247,7 +256,7 @@ pub async fn perform(
     let mut deployed = deployment.perform(session, detach, progress.as_ref(), interrupt).await?;
     drop(progress);
     deployed.snapshot = snapshot.or(deployed.snapshot);
-    if !deployed.result.is_given_up() {
+    if deployed.result.is_success() {
         release_former_port_rules(session, &pending.client, &deployed.app).await?;
     }
     deployment.warn_of_unreachable_ports(session, &deployed).await;

@@ -143,6 +143,8 @@ fn rules_of_a_lost_cluster_apply_after_a_restore_until_they_are_dropped() {
     assert!(status().contains("rules of the former member old still restrict"), "{}", status());
 
     deploy(&new, file);
+    let plan = new.sh("raptor deploy --dry-run --allow-firewall-bypass /shop/compose.yaml 2>&1");
+    assert!(plan.contains("would drop the DOCKER-USER rules of former members"), "{plan}");
     assert!(!reaches(&stranger, &endpoint));
     new.sh("raptor deploy --yes --allow-firewall-bypass /shop/compose.yaml");
     wait_for_access(&stranger, &endpoint, true);
