@@ -278,7 +278,8 @@ impl ServiceReport {
     /// Returns true if the service is no job, and none of its wanted tasks is known to be ready.
     pub fn is_down(&self) -> bool {
         self.job.is_none()
-            && self.counts.is_some_and(|counts| counts.ready == 0 && counts.replicas > 0)
+            && self.wants_tasks()
+            && self.counts.is_some_and(|counts| counts.ready == 0)
     }
 
     /// Returns true if the service is known to want at least one task.

@@ -116,11 +116,11 @@ pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
     reading.directory.clone_from(&request.directory);
     reading.files.clone_from(&request.files);
     if name.is_empty() {
-        let reason = "the app has no name, and the directory's name has no characters that are valid in an app name";
+        let reason = "the app has no usable name: the name that was given, or else the directory's name, has no letter from a to z and no digit";
         diagnostics.reject(
             Location::default(),
             reason,
-            "Add `name: NAME`, or: raptor deploy --app NAME",
+            "Set `name: NAME`, or: raptor deploy --app NAME",
         );
     }
 

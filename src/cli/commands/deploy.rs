@@ -290,7 +290,7 @@ fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
             Some(format!("raptor keeps trying; {more}, or run `raptor service rm {app}` to remove the app"))
         }
         DeployResult::ServiceDown => Some(format!(
-            "{running} is deployed, but has not repaired this; run `raptor status` to see what will"
+            "{running} is deployed, but the service was down before; run `raptor status` for the cause and the remedy"
         )),
         DeployResult::PortTaken => Some(
             "the tasks are ready, but cannot be reached on that port: free the port, change `ports`, or \

@@ -45,9 +45,9 @@ impl Declaration {
         match self {
             Self::Present | Self::NotDownloaded => None,
             Self::Absent => Some(loss),
-            Self::Unreadable(reason) => {
-                Some(format!("possibly {loss}, because the new image cannot be checked ({reason})"))
-            }
+            Self::Unreadable(reason) => Some(format!(
+                "{loss}, if the new image lacks that path; the new image cannot be checked ({reason})"
+            )),
         }
     }
 }
