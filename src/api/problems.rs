@@ -51,6 +51,10 @@ pub fn cluster_problems(
 
     problems.sort();
     problems.dedup();
+    // The same fault can be a problem for one service and a warning for another.
+    let urgent = problems.iter().filter(|problem| !problem.is_warning());
+    let redundant: BTreeSet<Problem> = urgent.cloned().map(Problem::into_warning).collect();
+    problems.retain(|problem| !redundant.contains(problem));
     let apps = apps.unwrap_or_default();
     group_by_cause(&problems, &dependencies(apps), &unobservable_services(apps))
 }

@@ -48,8 +48,9 @@ use crate::scheduler::decisions::{
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::MemberLink;
 use crate::scheduler::member_trouble::{
-    add_full_disk_notes, firewall_warning, gateway_problem, note_unreachable_members,
-    plugin_warnings, privilege_warnings, process_runtime_problem, security_warnings,
+    add_full_disk_notes, engine_warnings, firewall_warning, gateway_problem,
+    note_unreachable_members, plugin_warnings, privilege_warnings, process_runtime_problem,
+    security_warnings,
 };
 use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::term::{
@@ -463,6 +464,7 @@ impl Coordinator {
                     .problems
                     .extend(members.values().filter_map(|member| firewall_warning(app, member)));
                 report.problems.extend(plugin_warnings(app, record, members));
+                report.problems.extend(engine_warnings(app, seen, members));
             }
             add_full_disk_notes(&mut report, plan, seen);
             note_unreachable_members(&mut report, record, seen, members);

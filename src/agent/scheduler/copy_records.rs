@@ -321,6 +321,7 @@ mod tests {
             is_flapping: false,
             is_drained: false,
             is_disk_full: false,
+            had_engine: true,
             host: node,
             is_stand_in: false,
         };

@@ -96,6 +96,25 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
     ))
 }
 
+/// Warns of members that could take over containers of `app` if their Docker engine worked. Without
+/// this, a failed engine would go unnoticed until the member is needed.
+pub(super) fn engine_warnings(
+    app: &AppSpec,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Vec<Problem> {
+    if app.services.values().all(|service| service.runtime == Runtime::Process) {
+        return Vec::new();
+    }
+    let warning = |(node, known): (&NodeId, &KnownReport)| {
+        let member = seen.members.get(node)?;
+        let problem = known.report.docker_problem.as_ref()?;
+        let is_relied_on = member.had_engine && !member.is_drained && !member.rejects_tasks;
+        is_relied_on.then(|| problem.to_engine_problem(&known.name).into_warning())
+    };
+    reports.iter().filter_map(warning).collect()
+}
+
 /// Returns a warning if the firewall of `member` blocks published ports of `app`.
 pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
     let blocked = member.report.blocked_ports.iter();
@@ -118,12 +137,11 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
         let rule: String = rule.replace(is_forbidden, " ").chars().take(200).collect();
         message = format!(
             "{} keeps ports of {} closed ({list}), because raptor does not understand a rule in \
-             DOCKER-USER: {rule}",
+             DOCKER-USER, there or on a member that has run the app: {rule}",
             member.name, app.name
         );
-        remedy = "add the rule to INPUT on every member, with both iptables and ip6tables, and with the \
-                  published port as its --dport; then skip it in DOCKER-USER with `iptables -I DOCKER-USER \
-                  -p tcp -m conntrack --ctorigdstport PORT -j RETURN`";
+        remedy = "replace it with rules that test only addresses, interfaces, protocols and ports; \
+                  docs/guides/ports.md shows how to keep another condition";
     }
     let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
     Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())

@@ -82,6 +82,8 @@ pub(crate) struct ClusterMember {
     pub(crate) is_drained: bool,
     /// Whether the member's disk is full.
     pub(crate) is_disk_full: bool,
+    /// Whether a container engine has ever worked on the member.
+    pub(crate) had_engine: bool,
 }
 
 impl ClusterMember {
@@ -139,6 +141,7 @@ impl Membership {
                 is_flapping: seen.flapping.contains(node),
                 is_drained: seen.drained.contains(node),
                 is_disk_full: seen.with_full_disk.contains(node),
+                had_engine: member.has_engine,
             };
             members.insert(*node, member);
         }

@@ -681,6 +681,7 @@ impl MemberLink for Cluster {
                 is_restarting: member.is_restarting.load(Ordering::Relaxed),
                 is_drained: false,
                 is_disk_full: member.is_disk_full.load(Ordering::Relaxed),
+                had_engine: true,
                 host: member.id,
                 is_stand_in: false,
             };

@@ -272,6 +272,34 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engine_of_an_idle_member_is_a_warning_for_apps_with_containers() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", db("one"));
+    cluster.deploy("tool", process("one"));
+    pass(1).await;
+    let warnings = |app: &str| -> Vec<String> {
+        let reports = cluster.members[0].scheduler().reports.borrow().clone().unwrap();
+        let of_engines = reports.by_app[app].problems.iter().filter(|problem| {
+            problem.reason == raptor_model::Reason::EngineUnreachable && problem.is_warning()
+        });
+        of_engines.map(|problem| problem.message.clone()).collect()
+    };
+    let idle = cluster.members.iter().position(|member| member.docker.tasks().is_empty()).unwrap();
+    let docker = &cluster.members[idle].docker;
+    assert_eq!(warnings("shop"), NONE);
+
+    docker.hang(&[Call::List]);
+    docker.change_tasks(|_| {});
+    pass(40).await;
+    assert_eq!(warnings("shop"), [format!("Docker is not responding on m{idle}: it hangs")]);
+    assert_eq!(warnings("tool"), NONE);
+
+    docker.hang(&[]);
+    pass(5).await;
+    assert_eq!(warnings("shop"), NONE);
+}
+
+#[tokio::test(start_paused = true)]
 async fn tasks_of_a_runtime_that_fails_are_not_gone() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];

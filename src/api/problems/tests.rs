@@ -181,6 +181,17 @@ fn silent_engine_is_named_once_and_before_its_services() {
 }
 
 #[test]
+fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
+    let engine = crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap());
+    let problems = vec![engine.clone().into_warning()];
+    let blog = AppStatus { app: "blog".to_owned(), problems, ..app("ready", &json!({})) };
+    assert_eq!(kinds(&of_apps(std::slice::from_ref(&blog))), ["Warning Engine"]);
+
+    let shop = app("ready", &json!({"engine_problems": [engine]}));
+    assert_eq!(kinds(&of_apps(&[blog, shop])), ["Problem Engine"]);
+}
+
+#[test]
 fn service_behind_a_hung_engine_is_down_only_if_no_container_was_running() {
     let engine = crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap());
     let started_at = json!("2026-11-21T07:30:00Z");

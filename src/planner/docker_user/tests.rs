@@ -101,6 +101,8 @@ fn rule_that_is_not_understood_closes_the_ports_that_it_may_concern() {
         ("-m comment --comment \"two\nlines\" -j DROP", EVERYBODY),
         ("-p tcp -m tcp --dport 22 -m recent --update -j DROP", ""),
         ("-m conntrack --ctorigdstport 8080 -j RETURN; -m set --match-set bad src -j DROP", ""),
+        ("-m conntrack ! --ctorigdstport 8080 -m set --match-set bad src -j DROP", ""),
+        ("-m conntrack ! --ctorigdstport 9090 -m set --match-set bad src -j DROP", EVERYBODY),
     ] {
         let parsed = parse(rules);
         assert_eq!(rejected(&parsed, &port()), expected, "{rules}");
