@@ -160,7 +160,12 @@ impl Diagnostics {
             return Some(name.to_owned());
         }
         if !name.is_empty() {
-            self.reject_value(location, name, "host name", "Use letters, digits, `.`, `_` and `-`");
+            self.reject_value(
+                location,
+                name,
+                "host name",
+                "Use the letters a to z, digits, `.`, `_` and `-`",
+            );
         }
         None
     }

@@ -366,7 +366,8 @@ fn check_name(diagnostics: &mut Diagnostics, name: &str, location: Location) {
     let has_start = name.starts_with(|first: char| first.is_ascii_alphanumeric());
     if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_allowed) {
         let reason = format!("{name:?} is not a valid service name");
-        let advice = "Use letters, digits, `.`, `_` and `-`, and begin with a letter or digit";
+        let advice =
+            "Use the letters a to z, digits, `.`, `_` and `-`, and begin with a letter or digit";
         diagnostics.reject(location, reason, advice);
     }
 }

@@ -80,7 +80,7 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
         // user.
         let is_valid = volume.name.as_deref().map_or(is_plain_name(key), is_valid_name);
         if !is_valid && !is_unmanaged(&volume) {
-            let remedy = "Use letters, digits, '_', '.' and '-', and begin with a letter or digit";
+            let remedy = "Use the letters a to z, digits, '_', '.' and '-', and begin with a letter or digit";
             reader.diagnostics.reject(node.location, "the volume has an invalid name", remedy);
         }
         reader.reading.app.volumes.insert(key.clone(), volume);

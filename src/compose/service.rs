@@ -262,7 +262,7 @@ fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<Stri
             diagnostics.reject(
                 node.location,
                 format!("invalid option {key:?}"),
-                "Use letters, digits, - and _",
+                "Use the letters a to z, digits, - and _",
             );
         } else if let Some(value) = diagnostics.parse_text(node)
             && variables.insert(format!("RAPTOR_OPTION_{suffix}"), value).is_some()

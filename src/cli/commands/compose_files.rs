@@ -214,10 +214,12 @@ impl InvalidComposeReport {
         let app = reading.app.name.clone();
         let count = reading.errors.len();
         let reasons = if count == 1 { "reason" } else { "reasons" };
+        // The name is empty if it is among the errors.
+        let subject = if app.is_empty() { "the app".to_owned() } else { format!("the app {app}") };
         let error = FormatError {
             details: reading.errors.iter().map(ToString::to_string).collect(),
             kind: "format_error",
-            message: format!("the app {app} cannot be deployed: {count} {reasons}"),
+            message: format!("{subject} cannot be deployed: {count} {reasons}"),
         };
         Self { app, error, result: () }
     }

@@ -9,6 +9,7 @@ use raptor_client::machines::RunReport;
 use raptor_client::recovery::restore::{
     RestoreKind, RestoreOptions, RestoreOutcome, RestorePlan, Restored, plan_restore,
 };
+use raptor_machines::compute::LOCAL_DRIVER;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome, PlanWithRisks};
@@ -111,6 +112,11 @@ impl Report for Restored {
         self.apps.remarks(text);
         if let Some(next_steps) = &self.drill {
             text.note(next_steps);
+        } else if self.members.iter().all(|member| member.compute_type == LOCAL_DRIVER) {
+            text.note(
+                "all members are local, so apps accept connections only from this computer. To serve \
+                 visitors, add servers with `raptor slave`, then run `raptor drain` on the local members",
+            );
         }
     }
 

@@ -850,6 +850,11 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
              access without a password",
         );
     }
+    if attempts.len() > 1 {
+        const LOST: &str =
+            "if all members are lost, `raptor restore` rebuilds the cluster from a backup";
+        return error.with_local_hint(format!("{ELSEWHERE}; {LOST}"));
+    }
     error.with_local_hint(ELSEWHERE)
 }
 

@@ -266,7 +266,7 @@ fn unreachable_endpoints_are_listed_each_with_its_own_hint() {
         "error: no member of the cluster is reachable\n",
         "  - root@a: raptor is not installed there; run `raptor slave root@a` to install it\n",
         "  - root@b: no response within 20 s\n",
-        "USER@ADDRESS members`\n",
+        "USER@ADDRESS members`; if all members are lost, `raptor restore` rebuilds",
     ] {
         assert!(both.contains(line), "{line} in {both}");
     }
