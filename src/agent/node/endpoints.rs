@@ -205,23 +205,26 @@ impl Core {
     }
 
     /// Returns what a new member needs to join. Its list of peers starts with this member, followed
-    /// by the reachable members and then by those that are still booting.
+    /// by the reachable members, those that are still booting, and those that are away.
+    ///
+    /// The new member may outlive everybody else who knows the address of a member that is away.
     pub(crate) fn bootstrap_info(&self, name: Name, peers_max: usize) -> BootstrapInfo {
         let me = BootstrapPeer { id: self.me(), endpoints: self.endpoints() };
         let living = self.other_alive_members();
-        let may_be_booting = |status| !matches!(status, Some(Status::Failed | Status::Left));
         let admissions = &self.document_members().members;
-        let booting = admissions.iter().filter(|(node, _)| {
-            **node != me.id
-                && !living.contains(node)
-                && may_be_booting(self.parts.gossip.status(**node))
+        let unreachable =
+            admissions.keys().filter(|node| **node != me.id && !living.contains(node));
+        let (away, booting): (Vec<NodeId>, Vec<NodeId>) = unreachable.partition(|node| {
+            matches!(self.parts.gossip.status(**node), Some(Status::Failed | Status::Left))
         });
-        let booting = booting.map(|(node, _)| *node);
-        let others = living.iter().copied().chain(booting).filter_map(|id| {
-            let facts = self.parts.gossip.facts(id).map(|facts| facts.endpoints.clone());
-            let admitted = || admissions.get(&id).map(|admission| admission.endpoints.clone());
-            let endpoints = facts.or_else(admitted)?;
-            if endpoints.is_empty() { None } else { Some(BootstrapPeer { id, endpoints }) }
+        let others = living.iter().copied().chain(booting).chain(away).filter_map(|id| {
+            let newest_first = [
+                self.parts.gossip.facts(id).map(|facts| &facts.endpoints),
+                self.parts.saved_endpoints.get(&id),
+                admissions.get(&id).map(|admission| &admission.endpoints),
+            ];
+            let endpoints = newest_first.into_iter().flatten().find(|known| !known.is_empty())?;
+            Some(BootstrapPeer { id, endpoints: endpoints.clone() })
         });
         let peers = std::iter::once(me.clone()).chain(others).take(peers_max).collect();
         BootstrapInfo { genesis: self.parts.genesis.clone(), name, peers }

@@ -32,3 +32,23 @@ async fn returning_member_finds_a_successor_of_a_successor() {
             .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn successors_find_a_member_whose_address_only_their_admitter_had_saved() {
+    let mut machines = cluster(2).await;
+    let [away, admitter] = &mut machines[..] else { unreachable!() };
+    away.crash().await;
+    // The document has no address of the founder, and a restart loses the gossip about it.
+    admitter.crash().await;
+    admitter.start().await;
+
+    let mut second = successor_of(admitter, "second", Role::Full).await;
+    admitter.crash().await;
+    until("the admitter counts as dead", async || second.alive().await == 1).await;
+    let third = successor_of(&second, "third", Role::Full).await;
+    second.crash().await;
+
+    away.start().await;
+    until("they see each other", async || away.alive().await == 2 && third.alive().await == 2)
+        .await;
+}
