@@ -255,7 +255,13 @@ impl DockerRuntime {
         if profile.is_podman {
             self.create_volumes(spec).await?;
         }
-        self.run_create(&container).await.map_err(TaskErrorCause::from_create_error)
+
+        let Err(error) = self.run_create(&container).await else { return Ok(()) };
+        // A concurrent call, or that of a previous agent, may have created the container meanwhile.
+        if let Ok(Some(_)) = self.engine().await?.get::<Container>(&path).await {
+            return Ok(());
+        }
+        Err(TaskErrorCause::from_create_error(error))
     }
 
     /// Returns the name of the newest running container of `service`, so that another container can
@@ -431,11 +437,7 @@ impl TaskRuntime for DockerRuntime {
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        match self.create_container(spec).await {
-            // If the name is taken, a concurrent call has already created this task's container.
-            Ok(()) | Err(TaskErrorCause::Docker(DockerError::NameTaken)) => Ok(()),
-            Err(cause) => Err(TaskError::new(spec.id.clone(), START_STEP)(cause)),
-        }
+        self.create_container(spec).await.map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {

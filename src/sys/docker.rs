@@ -7,6 +7,8 @@
 //! Calls of the client have a timeout and a limit on their output. Dropping a call kills the
 //! `docker` process.
 
+mod diagnosis;
+
 use std::fmt;
 use std::io::{self, PipeReader, PipeWriter};
 use std::path::{Path, PathBuf};
@@ -66,9 +68,6 @@ pub enum DockerError {
         /// Docker's error message.
         message: String,
     },
-    /// Another container already has the requested name.
-    #[error("the container's name is already in use by something else")]
-    NameTaken,
     /// The engine has responded to a request on its socket with an error status.
     #[error("`docker: {request}` failed with status {}: {message}", status.as_u16())]
     Refused {
@@ -126,7 +125,6 @@ impl DockerError {
                 )
             }
             Self::Unsupported(reason) => reason.hint().to_owned(),
-            Self::NameTaken => "remove or rename that container".to_owned(),
             // The error has only the first words of the command, so the user cannot be told to
             // repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
@@ -145,6 +143,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const OUTPUT_SIZE_MAX: usize = 64 * 1024 * 1024;
 /// The maximum number of bytes that [`DockerClient::run_until_line`] reads.
 const LINES_SIZE_MAX: u64 = 64 * 1024;
+
+/// The template with which `docker context inspect` prints the engine's address.
+const ENDPOINT_FORMAT: &str = "{{.Endpoints.docker.Host}}";
 
 /// A wrapper around the `docker` command, or around a compatible command such as `podman`.
 #[derive(Debug)]
@@ -220,7 +221,15 @@ impl DockerClient {
     ///
     /// Fails if `docker context inspect` fails, as it does with Podman 4.
     pub async fn endpoint(&self) -> Result<String, DockerError> {
-        self.run_for_text(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await
+        let call = DockerCommand::new(&["context", "inspect", "--format", ENDPOINT_FORMAT]);
+        let command = self.command_text(&call);
+        // The client reads only its own files, so the engine has no part in a failure.
+        let DockerOutput { status, stdout, stderr } = self.call(call).await?;
+        if status != Some(0) {
+            let stderr = last_lines(&stderr);
+            return Err(SystemError::Command { command, exit_code: status, stderr }.into());
+        }
+        Ok(String::from_utf8_lossy(&stdout).trim_end().to_owned())
     }
 
     /// Runs a command, and returns its standard output without trailing line breaks.
@@ -262,7 +271,10 @@ impl DockerClient {
     pub async fn run(&self, call: DockerCommand<'_>) -> Result<Vec<u8>, DockerError> {
         let command = self.command_text(&call);
         let DockerOutput { status, stdout, stderr } = self.call(call).await?;
-        if status == Some(0) { Ok(stdout) } else { Err(classify(command, status, &stderr)) }
+        if status != Some(0) {
+            return Err(self.diagnose(command, status, &stderr).await);
+        }
+        Ok(stdout)
     }
 
     /// Runs a command, and calls `on_line` for each line of its standard output as soon as the line
@@ -300,7 +312,10 @@ impl DockerClient {
 
             let ((), stderr) = read.map_err(|source| self.failed(source))?;
             let status = status.map_err(|source| self.failed(source))?.code();
-            if status == Some(0) { Ok(()) } else { Err(classify(command.clone(), status, &stderr)) }
+            if status != Some(0) {
+                return Err(self.diagnose(command.clone(), status, &stderr).await);
+            }
+            Ok(())
         };
         let what = format!("`{command}`");
         tokio::time::timeout(after, work)
@@ -352,7 +367,7 @@ impl DockerClient {
         let is_disk_full =
             result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         if status != Some(0) && !is_disk_full {
-            return Err(classify(command, status, &stderr));
+            return Err(self.diagnose(command, status, &stderr).await);
         }
         Ok(result.map_err(|source| SystemError::io("use the archive of", &self.program, source))?)
     }
@@ -367,7 +382,7 @@ impl DockerClient {
         let command = self.command_text(&call);
         let DockerOutput { status, mut stdout, stderr } = self.call(call).await?;
         if status != Some(0) {
-            return Err(classify(command, status, &stderr));
+            return Err(self.diagnose(command, status, &stderr).await);
         }
         stdout.extend(stderr);
         Ok(last_lines(&stdout))
@@ -410,20 +425,23 @@ impl DockerClient {
     ///
     /// # Errors
     ///
-    /// Fails if the command fails for another reason than a missing object, or if its output cannot
-    /// be parsed.
+    /// Fails if the engine is unreachable, or if the command prints no such array.
     pub async fn inspect<T: DeserializeOwned>(
         &self,
         call: DockerCommand<'_>,
     ) -> Result<Vec<T>, DockerError> {
         let command = self.command_text(&call);
         let DockerOutput { status, stdout, stderr } = self.call(call).await?;
-        let absent =
-            || mentions(&stderr, &["no such container", "no such object", "no such image"]);
-        if status != Some(0) && !absent() {
-            return Err(classify(command, status, &stderr));
+        let found = parse_json(command.clone(), &stdout);
+        if status == Some(0) {
+            return found;
         }
-        parse_json(command, &stdout)
+
+        // If an object is missing, the command fails but still prints the other objects.
+        match self.diagnose(command, status, &stderr).await {
+            DockerError::System(SystemError::Command { .. }) if found.is_ok() => found,
+            error => Err(error),
+        }
     }
 
     /// Returns the engine's version for use in a message, or "of an unknown version" if it reports
@@ -551,38 +569,6 @@ async fn read_bounded(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<
 fn parse_json<T: DeserializeOwned>(command: String, json: &[u8]) -> Result<T, DockerError> {
     serde_json::from_slice(json)
         .map_err(|source| SystemError::UnreadableOutput { command, source }.into())
-}
-
-/// Converts the error output of a failed command to a specific error. The phrases are those of
-/// Docker 20.10 to 28, and of Podman 4 and 5.
-fn classify(command: String, status: Option<i32>, stderr: &[u8]) -> DockerError {
-    let message = last_lines(stderr);
-    let mentions = |phrases: &[&str]| mentions(stderr, phrases);
-    if mentions(&["no space left on device", "disk quota exceeded"]) {
-        SystemError::NoSpace { message }.into()
-    } else if mentions(&["permission denied while trying to connect", "connect: permission denied"])
-    {
-        DockerError::EngineDenied { message }
-    } else if mentions(&[
-        "cannot connect to the docker daemon",
-        "is the docker daemon running",
-        "error during connect",
-        "unable to connect to podman",
-    ]) {
-        DockerError::EngineUnreachable { message }
-    } else if mentions(&["is already in use by container", "name is already in use"]) {
-        DockerError::NameTaken
-    } else if mentions(&["no such image", "unable to find image", "image not known"]) {
-        DockerError::ImageUnavailable { image: "of the container".to_owned(), message }
-    } else {
-        SystemError::Command { command, exit_code: status, stderr: message }.into()
-    }
-}
-
-/// Returns whether `stderr` contains any of the lower-case `phrases`, ignoring case.
-fn mentions(stderr: &[u8], phrases: &[&str]) -> bool {
-    let text = String::from_utf8_lossy(stderr).to_ascii_lowercase();
-    phrases.iter().any(|phrase| text.contains(phrase))
 }
 
 /// The time after which an engine that has not responded is assumed to hang.
@@ -870,44 +856,6 @@ mod tests {
 
     use super::*;
 
-    fn cause_of(stderr: &str) -> DockerError {
-        classify("docker run".to_owned(), Some(125), stderr.as_bytes())
-    }
-
-    #[test]
-    fn docker_error_messages_are_mapped_to_causes() {
-        assert!(matches!(
-            cause_of(
-                "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. \
-                 Is the docker daemon running?"
-            ),
-            DockerError::EngineUnreachable { .. }
-        ));
-        assert!(matches!(
-            cause_of("Got permission denied while trying to connect to the Docker daemon socket"),
-            DockerError::EngineDenied { .. }
-        ));
-        assert!(matches!(
-            cause_of(
-                "docker: Error response from daemon: Conflict. \
-                 The container name \"/raptor-x\" is already in use by container \"1\"."
-            ),
-            DockerError::NameTaken
-        ));
-        assert!(matches!(
-            cause_of("docker: Error response from daemon: No such image: nope:latest."),
-            DockerError::ImageUnavailable { .. }
-        ));
-        assert!(matches!(
-            cause_of("write /var/lib/docker/x: no space left on device"),
-            DockerError::System(SystemError::NoSpace { .. })
-        ));
-        assert!(matches!(
-            cause_of("unknown flag: --x"),
-            DockerError::System(SystemError::Command { .. })
-        ));
-    }
-
     #[tokio::test]
     async fn missing_hanging_and_failing_docker_clients_are_reported() {
         let missing = DockerClient::new("no-such-docker-client");
@@ -923,11 +871,7 @@ mod tests {
         assert!(matches!(error, DockerError::System(SystemError::TimedOut { .. })), "{error}");
 
         let failing = DockerCommand::new(&["-c", "yes stderr | head -c 1000000 >&2; exit 3"]);
-        let error = shell.run(failing).await.unwrap_err();
-        assert!(
-            matches!(error, DockerError::System(SystemError::Command { exit_code: Some(3), .. })),
-            "{error}"
-        );
+        assert_eq!(shell.call(failing).await.unwrap().status, Some(3));
 
         let variables = [("KEY".to_owned(), "k".to_owned())];
         let reading = DockerCommand::new(&["-c", "cat; echo \"$KEY\""])

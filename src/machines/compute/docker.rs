@@ -119,7 +119,7 @@ impl DockerDriver {
 
     /// Starts the container for `spec`, unless it exists already.
     ///
-    /// The image is only pulled or built after the engine has reported it missing, which saves a call per machine.
+    /// The image is only pulled or built after a first attempt has failed, which saves a call per machine.
     async fn start(&self, spec: &MachineSpec) -> Result<StartedContainer, FailedStep> {
         let keys = join_authorized_keys(&spec.authorized_keys)
             .map_err(|cause| FailedStep::new("start it", cause))?;
@@ -129,7 +129,12 @@ impl DockerDriver {
             .await
             .map_err(|cause| FailedStep::new("read its Dockerfile", cause))?;
         let mut result = self.run(spec, &name, &keys).await;
-        if matches!(result, Err(ComputeCause::Docker(DockerError::ImageUnavailable { .. }))) {
+        if matches!(&result, Err(ComputeCause::Docker(error)) if error.rejection_message().is_some())
+        {
+            if self.is_created(spec).await {
+                return Ok(StartedContainer::Existing);
+            }
+            self.remove_unstarted(spec).await;
             self.image
                 .ensure(&self.client)
                 .await
@@ -138,12 +143,18 @@ impl DockerDriver {
         }
         match result {
             Ok(id) => Ok(StartedContainer::New(id)),
-            Err(ComputeCause::Docker(DockerError::NameTaken)) => Ok(StartedContainer::Existing),
+            Err(_) if self.is_created(spec).await => Ok(StartedContainer::Existing),
             Err(cause) => {
                 self.remove_unstarted(spec).await;
                 Err(FailedStep::new("start its container", cause))
             }
         }
+    }
+
+    /// Returns whether the container for `spec` exists, and has not failed to start.
+    async fn is_created(&self, spec: &MachineSpec) -> bool {
+        let found = self.inspect(&[&container_name(spec.request_id)]).await;
+        found.is_ok_and(|found| found.iter().any(|container| container.state.error.is_empty()))
     }
 
     /// Removes a container that was created but not started. A running container stays, because there is no `--force`.
@@ -393,7 +404,21 @@ impl DockerDriver {
         }
         let mut arguments = vec!["inspect", "--type", "container"];
         arguments.extend(ids);
-        Ok(self.client.inspect(DockerCommand::new(&arguments)).await?)
+        let found: Vec<Container> = self.client.inspect(DockerCommand::new(&arguments)).await?;
+        if found.len() == ids.len() {
+            return Ok(found);
+        }
+
+        // The command also leaves out a container that the engine fails to describe.
+        let listing = self.client.run_for_text(&["ps", "--all", "--quiet", "--no-trunc"]).await?;
+        let is_found = |id: &str| found.iter().any(|container| container.id == id);
+        match listing.lines().find(|id| ids.contains(id) && !is_found(id)) {
+            Some(id) => {
+                let source = std::io::Error::other("the engine lists it, but does not describe it");
+                Err(ComputeCause::io("inspect the container", id, source))
+            }
+            None => Ok(found),
+        }
     }
 
     /// Converts `container` to a machine, which has no SSH access unless its sshd is ready. Returns `None` if the

@@ -14,6 +14,7 @@ use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::{DockerError, Engine};
+use raptor_sys::freezer::Freezer;
 use raptor_sys::process::are_sockets_outside_container;
 use raptor_sys::sockets::{self, Socket};
 use raptor_sys::sync::lock;
@@ -190,17 +191,26 @@ async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
 }
 
 async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
-    // Retry while the container is paused. The health check's timeout cancels this loop.
-    loop {
-        if let Some(has_succeeded) = exec(engine, container, argv).await? {
-            return Ok(has_succeeded);
-        }
+    if let Some(has_succeeded) = exec(engine, container, argv).await? {
+        return Ok(has_succeeded);
+    }
+
+    // No command starts while the container is paused for a snapshot, and the engine does not know
+    // of that pause. The health check's timeout cancels this loop.
+    while is_paused(container).await {
         tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
     }
+    Ok(exec(engine, container, argv).await? == Some(true))
 }
 
-/// Runs `argv` in the container, and returns whether it exited with status 0. Returns `None` if it
-/// could not run because the container is paused for a snapshot.
+async fn is_paused(container: &str) -> bool {
+    let id = container.to_owned();
+    let look = move || Freezer::of_container(&id).is_some_and(|freezer| freezer.is_frozen());
+    spawn_blocking(look).await.unwrap_or(false)
+}
+
+/// Runs `argv` in the container, and returns whether it exited with status 0. Returns `None` if the
+/// engine could not start it.
 async fn exec(
     engine: &Engine,
     container: &str,
@@ -215,6 +225,8 @@ async fn exec(
     #[serde(rename_all = "PascalCase")]
     struct FinishedExec {
         exit_code: Option<i32>,
+        #[serde(default)]
+        pid: u32,
     }
     let path = format!("/containers/{container}/exec");
     // Attach to the output, because its end shows that the command has exited.
@@ -223,17 +235,14 @@ async fn exec(
         engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
     let mut response = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
-    let mut is_paused = false;
-    while let Some(chunk) = response.next_chunk().await? {
-        let text = String::from_utf8_lossy(&chunk);
-        is_paused |= text.contains("OCI runtime") && text.contains("paused");
-    }
-    let ended: Option<FinishedExec> = engine.get(&format!("/exec/{id}/json")).await?;
-    let has_succeeded = ended.is_some_and(|ended| ended.exit_code == Some(0));
-    if is_paused && !has_succeeded {
-        return Ok(None);
-    }
-    Ok(Some(has_succeeded))
+    while response.next_chunk().await?.is_some() {}
+
+    Ok(match engine.get(&format!("/exec/{id}/json")).await? {
+        // The engine invents such a status for a command that never had a process.
+        Some(FinishedExec { exit_code: Some(126..), pid: 0 }) => None,
+        Some(FinishedExec { exit_code, .. }) => Some(exit_code == Some(0)),
+        None => Some(false),
+    })
 }
 
 /// How long a container's open ports are cached. This is shorter than the interval at which a new

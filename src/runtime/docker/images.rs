@@ -417,16 +417,10 @@ impl DockerImages {
     ///
     /// Fails if `docker image inspect` fails for another reason, or if its output cannot be parsed.
     pub async fn inspect_with_cli(&self, name: &str) -> Result<Option<Image>, DockerError> {
-        let arguments = ["image", "inspect", "--format", "{{json .}}", name];
-        let command = "docker image inspect".to_owned();
-        match self.shared.client.run(DockerCommand::new(&arguments)).await {
-            Ok(response) => match serde_json::from_slice::<Image>(&response) {
-                Ok(image) => Ok(Some(image.with_name(name))),
-                Err(source) => Err(SystemError::UnreadableOutput { command, source }.into()),
-            },
-            Err(DockerError::ImageUnavailable { .. }) => Ok(None),
-            Err(cause) => Err(cause),
-        }
+        let arguments = ["image", "inspect", name];
+        let mut found: Vec<Image> =
+            self.shared.client.inspect(DockerCommand::new(&arguments)).await?;
+        Ok(found.pop().map(|image| image.with_name(name)))
     }
 
     /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix

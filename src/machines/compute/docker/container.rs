@@ -34,6 +34,9 @@ pub(super) struct State {
     pub(super) status: String,
     #[serde(default)]
     pub(super) running: bool,
+    /// Why the engine could not start the container, or empty.
+    #[serde(default)]
+    pub(super) error: String,
 }
 
 #[derive(Debug, Clone, Deserialize)]
