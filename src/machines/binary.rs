@@ -2,8 +2,10 @@
 //! because it may be for another architecture.
 
 use std::env::consts::ARCH;
+use std::fs::File;
 use std::io::{BufRead as _, Read as _};
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use flate2::read::GzDecoder;
@@ -21,6 +23,13 @@ const VERSION_MARKER: &str =
 const PROTOCOL_MARKER: &str = "<raptor-protocols>1-2</raptor-protocols>";
 
 const VERSION_LENGTH_MAX: usize = 64;
+
+/// Advice for a dynamically linked binary that a machine cannot run.
+pub const STATIC_BUILD_HINT: &str = "run `cargo install --locked --path .` in a clone of raptor's \
+    repository, with RUSTFLAGS unset, to build a static binary that needs no libraries";
+
+/// How many bytes at the start of a binary contain its ELF header and its table of segments.
+const HEADERS_BYTES: u64 = 4096;
 
 const ELF_MAGIC: &[u8] = b"\x7fELF";
 /// The magic numbers of macOS binaries: for a single architecture, and for universal binaries.
@@ -59,7 +68,7 @@ pub fn artefact_name(architecture: &str) -> Name {
     Name::from_hostname(&format!("raptor-{architecture}"))
 }
 
-/// A statically linked raptor binary for Linux.
+/// A raptor binary for Linux.
 pub struct Binary {
     /// The content of the binary, unpacked if it came in an archive.
     pub bytes: Vec<u8>,
@@ -74,7 +83,7 @@ impl Binary {
     ///
     /// # Errors
     ///
-    /// Fails if the file is not a static raptor binary for Linux, or if it is not for the
+    /// Fails if the file is not a raptor binary for Linux, or if it is not for the
     /// architecture `wanted`.
     pub fn read(file: Vec<u8>, wanted: Option<&str>) -> Result<Self> {
         let bytes = extract_binary(&file).unwrap_or(file);
@@ -84,10 +93,6 @@ impl Binary {
         let found = header.architecture.context("it is for an unknown architecture")?;
         let wanted = wanted.map_or(found, normalise_architecture);
         ensure!(found == wanted, "it is for {found}, not for {wanted}");
-        ensure!(
-            !header.is_dynamic,
-            "it is not statically linked: it needs the machine's C library"
-        );
         let version =
             version_in(&bytes).context("it is not raptor, or too old to report its version")?;
         Ok(Self { bytes, architecture: found, version })
@@ -107,6 +112,14 @@ impl Binary {
 pub fn is_raptor(file: &[u8]) -> bool {
     let is_binary = file.starts_with(ELF_MAGIC) || is_mach_o(file);
     if is_binary { version_in(file).is_some() } else { extract_binary(file).is_some() }
+}
+
+/// Returns whether the file at `path` is a Linux binary that needs the machine's shared libraries.
+/// `cargo install --git` builds such a binary, because it ignores `.cargo/config.toml`.
+pub fn is_dynamically_linked(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(HEADERS_BYTES).read_to_end(&mut start));
+    read.is_ok() && elf_header(&start).is_some_and(|header| header.is_dynamic)
 }
 
 fn is_mach_o(file: &[u8]) -> bool {
@@ -196,18 +209,29 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn files_that_machines_cannot_run_are_refused_with_the_reason() {
-        let for_mac = [MACH_O_MAGICS[0], VERSION_MARKER.as_bytes()].concat();
-        let mut dynamic = binary(AARCH64, "1");
+    fn dynamically_linked_binary_is_recognised_and_accepted() {
+        let fixed = binary(AARCH64, "1");
+        let mut dynamic = fixed.clone();
         // One segment, which names the dynamic linker.
         dynamic[32] = 40;
         dynamic[54] = 4;
         dynamic[56] = 1;
         dynamic[40] = 3;
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (bytes, is_dynamic) in [(fixed, false), (dynamic, true)] {
+            std::fs::write(&file, &bytes).unwrap();
+            assert_eq!(is_dynamically_linked(file.path()), is_dynamic);
+            assert!(Binary::read(bytes, Some("arm64")).is_ok());
+        }
+    }
+
+    #[test]
+    fn files_that_machines_cannot_run_are_refused_with_the_reason() {
+        let for_mac = [MACH_O_MAGICS[0], VERSION_MARKER.as_bytes()].concat();
         for (file, wanted, is_recognised, reason) in [
             (archive("raptor-aarch64-macos/raptor", &for_mac), "arm64", true, "a macOS binary"),
             (for_mac, "arm64", true, "a macOS binary"),
-            (dynamic, "arm64", true, "not static"),
             (binary(AARCH64, "1"), "amd64", true, "for aarch64, not for x86_64"),
             (binary(AARCH64, "1"), "aarch64-apple-darwin", true, "not for aarch64-apple"),
             (binary(ARMV7, "1"), "armv6l", true, "not for armv6l"),

@@ -22,6 +22,7 @@ use raptor_model::{ClusterId, Genesis, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::binary::STATIC_BUILD_HINT;
 use crate::provision::probe::{HostProblem, ProbeError};
 use crate::provision::script::{ScriptError, UnsupportedHostError};
 use crate::ssh::{Host, HostError, InstallPaths, SshCause};
@@ -226,6 +227,9 @@ pub enum ProvisionCause {
     /// A command exited with this non-zero status.
     #[error("it exited with status {0}")]
     Status(i32),
+    /// The uploaded raptor binary needs shared libraries that the machine lacks.
+    #[error("this raptor binary is dynamically linked, and the machine lacks its libraries")]
+    MissingLibraries,
     /// The agent printed an error instead of starting.
     #[error("the agent failed to start: {message}")]
     AgentFault {
@@ -286,6 +290,7 @@ impl ProvisionError {
                 "remove the module from the server type, or add packages for this system to the module"
                     .to_owned()
             }
+            ProvisionCause::MissingLibraries => format!("{STATIC_BUILD_HINT}; then try again"),
             ProvisionCause::Busy => "wait until the other command finishes, then try again".to_owned(),
             _ => match &self.log_path {
                 Some(path) => format!("see {path} on {}, then try again", self.machine),

@@ -12,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use raptor_api::error::format_error_chain;
+use raptor_machines::binary::{STATIC_BUILD_HINT, is_dynamically_linked};
 use raptor_machines::config::Home;
 use raptor_sys::files::OWN_BINARY;
 use raptor_sys::task::spawn;
@@ -50,6 +51,12 @@ enum TrialError {
     TooManyStarts,
     #[error("the new binary does not start: {0}")]
     NotStarted(io::Error),
+    /// The new binary needs shared libraries that this machine lacks. The value is the reason.
+    #[error(
+        "the new binary is dynamically linked, and this machine lacks its libraries{0}; \
+         {STATIC_BUILD_HINT}"
+    )]
+    MissingLibraries(String),
     /// The new agent exited unexpectedly. `log` is the end of its standard error.
     #[error("the new binary exited ({status}){}", exit_explanation(log))]
     Exited { status: ExitStatus, log: Vec<u8> },
@@ -171,6 +178,8 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<ExitActi
     if trial.starts > STARTS_MAX {
         return Err(TrialError::TooManyStarts);
     }
+    let limit = Duration::from_millis(trial.timeout_ms);
+    check_shared_libraries(binary, limit).await?;
 
     let mut terminate = signal(SignalKind::terminate()).map_err(TrialError::NotStarted)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(TrialError::NotStarted)?;
@@ -182,7 +191,6 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<ExitActi
     let mut child = command.spawn().map_err(TrialError::NotStarted)?;
     let output = spawn(forward_stderr(child.stderr.take()));
 
-    let limit = Duration::from_millis(trial.timeout_ms);
     let has_timed_out = tokio::select! {
         status = child.wait() => {
             let status = status.map_err(TrialError::NotStarted)?;
@@ -206,6 +214,26 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<ExitActi
     }
     let fault = UpgradeState::load(home).trial.and_then(|trial| trial.fault);
     Err(TrialError::Unhealthy { limit, fault })
+}
+
+/// Checks that this machine can run `binary`, if it is dynamically linked. A binary that hangs for
+/// `limit` is left to its trial.
+async fn check_shared_libraries(binary: &Path, limit: Duration) -> Result<(), TrialError> {
+    if !is_dynamically_linked(binary) {
+        return Ok(());
+    }
+
+    let run = Command::new(binary).arg("version").stdin(Stdio::null()).kill_on_drop(true).output();
+    match timeout(limit, run).await {
+        // The file that is missing is the dynamic linker.
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+            Err(TrialError::MissingLibraries(String::new()))
+        }
+        Ok(Ok(output)) if !output.status.success() => {
+            Err(TrialError::MissingLibraries(exit_explanation(&output.stderr)))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Copies the child's standard error to that of this process, and returns the last [`OUTPUT_KEPT`]

@@ -19,6 +19,7 @@ use raptor_sys::files::OWN_BINARY;
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use crate::binary::is_dynamically_linked;
 use crate::provision::install::{
     AgentSetup, Checkpoint, Leftover, Rollback, STARTUP_ERROR_KEY, release_name, rollback_actions,
 };
@@ -32,6 +33,7 @@ use crate::provision::{
     AgentSpec, ProvisionCause, ProvisionError, ProvisionSpec, Provisioned, RaptorBinary,
     RemoteAgentInitResponse,
 };
+use crate::ssh::shell::quote;
 use crate::ssh::{
     CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, UploadOutcome,
 };
@@ -231,6 +233,7 @@ impl<'a> ProvisionRun<'a> {
             return Ok(None);
         }
 
+        self.check_shared_libraries().await?;
         self.checkpoint.installing = true;
         let mut first = 0;
         // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later
@@ -268,6 +271,30 @@ impl<'a> ProvisionRun<'a> {
         self.host.prewarm(1);
         self.progress.stage(self.host.name(), "joining the cluster");
         Ok(Some(response))
+    }
+
+    /// Checks that the machine can run a dynamically linked binary, before any module changes it.
+    async fn check_shared_libraries(&self) -> Result<(), ProvisionError> {
+        let Some(AgentSpec { binary, .. }) = &self.spec.join else { return Ok(()) };
+        if !is_dynamically_linked(&binary.path) {
+            return Ok(());
+        }
+
+        let release = release_name(&binary.version, &binary.sha256);
+        let uploaded =
+            format!("{}/releases/{release}/raptor", self.spec.layout.install_directory());
+        let mut script = Script::new("checking raptor", format!("{} version", quote(&uploaded)));
+        script.sudo = self.sudo;
+        let output = self.host.script(script).await;
+        let output = output.map_err(|error| self.failure("checking raptor", error))?;
+        if output.status == 0 {
+            return Ok(());
+        }
+        Err(ProvisionError {
+            exit_status: Some(output.status),
+            last_lines: vec![output.stderr_summary()],
+            ..self.failure("checking raptor", ProvisionCause::MissingLibraries)
+        })
     }
 
     /// Starts the agent with `bootstrap`, the cluster's response to its join request. Does nothing

@@ -1,7 +1,11 @@
 //! Tests `raptor upgrade` on installed members: a full member under systemd, and a worker under
 //! raptor's own supervisor.
 
-use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, wait_for_agreement};
+use std::fs;
+use std::process::Command;
+
+use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, traces, wait_for_agreement};
+use crate::source;
 use crate::support::binaries::NextBinary;
 use crate::support::container::Container;
 use crate::support::wait::wait_until;
@@ -91,4 +95,47 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
     near.sh("cd /usr/local/lib/raptor && ln -s ../$(readlink current) releases/99.0.0-0 && ln -sfn releases/99.0.0-0 current");
     let older = site.slave(&[&site.destination(&near)]).run().status(1);
     older.stderr_contains("it has raptor 99.0.0, which is newer");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn dynamically_linked_binary_works_or_names_the_static_build() {
+    const BUILD: &str = "cargo install --locked --path .";
+    let site = Site::new();
+    let binary = site.sandbox.path().join("raptor-dynamic");
+    let build =
+        Command::new(source::root().join("tests/support/dynamic-build.sh")).arg(&binary).status();
+    assert!(build.unwrap().success());
+    let raptor = |words: &[&str]| site.sandbox.program(&binary).args(words).limit(WORK_LIMIT);
+    let slave = |host: &Container| {
+        raptor(&["slave", &site.destination(host), "-i"]).arg(&site.key.secret).run()
+    };
+
+    let far = site.host("far");
+    slave(&far).success();
+    far.sh("ldd /usr/local/bin/raptor | grep libgcc_s");
+    for (name, text) in [("compose.yaml", APP), ("echo.pl", ECHO)] {
+        fs::write(site.sandbox.path().join(name), text).unwrap();
+    }
+    raptor(&["deploy", "--yes", "--app", "echo"]).current_dir(site.sandbox.path()).success();
+
+    // `upgrade` sends the binary that it was run with.
+    let mut bytes = fs::read(&binary).unwrap();
+    bytes[15] ^= 1;
+    fs::write(&binary, &bytes).unwrap();
+    raptor(&["upgrade", "--yes"]).success().stdout_contains("upgraded");
+    assert_eq!(
+        binaries(&far).trim(),
+        raptor_machines::config::artefact_directory::digest_of(&bytes)
+    );
+
+    let bare = site.host("bare");
+    bare.sh("rm /usr/lib/*/libgcc_s.so.1");
+    slave(&bare).status(1).stderr_contains("libgcc_s.so.1").stderr_contains(BUILD);
+    assert_eq!(traces(&bare), "");
+
+    site.slave(&[&site.destination(&bare)]).success();
+    wait_for_agreement(&[&far, &bare], 2);
+    raptor(&["upgrade", "--yes"]).run().status(1).stderr_contains(BUILD);
+    wait_for_agreement(&[&far, &bare], 2);
 }
