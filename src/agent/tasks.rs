@@ -22,6 +22,7 @@ pub(crate) mod manager;
 mod marker;
 mod migration;
 pub(crate) mod nested_mounts;
+mod noexec;
 mod one_off;
 pub(crate) mod project_directory;
 mod project_merge;

@@ -32,6 +32,13 @@ pub fn space(path: &Path) -> Option<DiskSpace> {
     })
 }
 
+/// Returns whether `path` is on a file system that is mounted with `noexec`.
+pub fn is_noexec(path: &Path) -> bool {
+    simulation::current().is_none()
+        && rustix::fs::statvfs(path)
+            .is_ok_and(|disk| disk.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC))
+}
+
 /// The extent of the data that [`flush`] makes durable.
 #[derive(Debug, Clone, Copy)]
 pub enum FlushScope {

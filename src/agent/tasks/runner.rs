@@ -41,6 +41,7 @@ use crate::tasks::gate::{StartGates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::marker::TaskMarker;
+use crate::tasks::noexec::{NoexecMount, has_executable_file};
 use crate::tasks::project_directory::TaskFiles;
 use crate::tasks::runner::error::{StartError, StepAbort};
 use crate::tasks::runtime_watch::{RuntimeWatch, format_runtime_error};
@@ -339,9 +340,13 @@ impl TaskRunner {
         let projects = &self.context.preparer.projects;
         self.update(|task| "preparing its files".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
+        let has_executables = has_executable_file(&manifest);
         let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
-        let TaskFiles { sources, notices } = files?;
+        let TaskFiles { sources, mut notices } = files?;
         spec.carried = sources;
+        if has_executables && let Some(mount) = self.noexec_mount(spec) {
+            notices.push(mount.to_string());
+        }
         self.update(|task| {
             task.stage = String::new();
             task.notices = notices;
@@ -376,7 +381,20 @@ impl TaskRunner {
             // The coordinator stops the task when it has seen the cancellation.
             return self.unless_stopped(pending()).await;
         }
-        Ok(self.watch.runtime.start(spec).await?)
+
+        let Err(error) = self.watch.runtime.start(spec).await else { return Ok(()) };
+        match self.noexec_mount(spec) {
+            Some(mount) => Err(StartError::Noexec { error, mount }.into()),
+            None => Err(error.into()),
+        }
+    }
+
+    /// Returns the mount that keeps the task from executing its project files, if it has any.
+    fn noexec_mount(&self, spec: &TaskSpec) -> Option<NoexecMount> {
+        if spec.carried.is_empty() {
+            return None;
+        }
+        NoexecMount::find(self.context.preparer.home.root())
     }
 
     /// Creates the task in its runtime, and records its volumes with the data guard.

@@ -1,5 +1,6 @@
 //! The errors that can prevent a task from starting.
 
+use raptor_api::error::format_error_chain;
 use raptor_runtime::{NO_LEASE_EXIT_REASON, TaskError};
 use tokio::task::JoinError;
 
@@ -7,6 +8,7 @@ use crate::process::file_job::FileJobError;
 use crate::tasks::data_guard::DataError;
 use crate::tasks::nested_mounts::PinError;
 use crate::tasks::nested_mounts::claims::MountConflict;
+use crate::tasks::noexec::NoexecMount;
 use crate::tasks::project_directory::FilesUnavailableError;
 use crate::tasks::runtime_watch::format_runtime_error;
 use crate::tasks::takeover::TakeoverError;
@@ -18,6 +20,9 @@ use crate::tasks::task_spec::SecretsError;
 pub(crate) enum StartError {
     #[error("{}", format_runtime_error(.0))]
     Runtime(TaskError),
+    /// The runtime has failed to start a task whose project files cannot be executed.
+    #[error("{}; {mount}", format_error_chain(error))]
+    Noexec { error: TaskError, mount: NoexecMount },
     #[error(transparent)]
     Files(#[from] FilesUnavailableError),
     #[error(transparent)]

@@ -6,8 +6,9 @@ use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
 use super::Containers;
+use crate::e2e::hosts::{WORK_LIMIT, images};
 use crate::e2e::services::Shop;
-use crate::support::docker::{LABEL, image, run_name};
+use crate::support::docker::{LABEL, image, run_name, small_image};
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
@@ -89,4 +90,30 @@ fn project_directory_is_copied_shared_merged_and_cleaned_up() {
     wait_for_entries("services/files", 0);
     let written = format!("volumes/{}.project/files/shared/new", app.name);
     assert_eq!(homes.iter().filter(|home| home.join(&written).exists()).count(), 1);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn home_directory_with_noexec_is_named_as_the_cause() {
+    const CAUSE: &str = "/var/lib/raptor is mounted with noexec";
+    let site = images::site();
+    let host = images::host(&site, "strict");
+    host.sh("mkdir /var/lib/raptor && mount --bind /var/lib/raptor /var/lib/raptor \
+             && mount -o remount,bind,noexec /var/lib/raptor");
+    images::add(&site, &[&host]);
+
+    let directory = site.sandbox.path().join("app");
+    fs::create_dir(&directory).unwrap();
+    raptor_sys::testing::write_script(&directory.join("run.sh"), "#!/bin/sh\nexec sleep 1000\n");
+    let deploy = |entrypoint: &str| {
+        let service = format!(
+            "{{image: '{}', init: false, volumes: ['./run.sh:/run.sh'], entrypoint: {entrypoint}}}",
+            small_image()
+        );
+        fs::write(directory.join("compose.yaml"), format!("services: {{web: {service}}}")).unwrap();
+        site.sandbox.raptor(["deploy", "--yes"]).current_dir(&directory).limit(WORK_LIMIT).run()
+    };
+
+    deploy("/run.sh").status(1).stderr_contains(CAUSE);
+    deploy("sh /run.sh").success().stderr_contains(CAUSE);
 }
