@@ -15,3 +15,4 @@ pub(crate) mod protected_paths;
 pub(crate) mod publish;
 pub(crate) mod published_ports;
 pub(crate) mod service_names;
+pub(crate) mod url_check;

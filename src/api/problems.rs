@@ -7,7 +7,7 @@ mod jobs;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use raptor_model::gateway::ListenerError;
+use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
 use raptor_model::{Name, Problem, Reason, Severity, Subject, SubjectKind};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 use raptor_planner::services::plan::Pace;
@@ -263,6 +263,11 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
     problems
 }
 
+/// The remedy if another web server has port 80 or 443.
+pub const SHARE_WEB_PORTS: &str = "stop the server that uses the port, or let it forward all other \
+    host names to the ports in certificates.http_port and certificates.https_port; the guide \"Run \
+    beside nginx or Caddy\" has the configuration";
+
 fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     let problem = |reason, place: &dyn Display, remedy: &str| {
         let members = port.members.iter().map(Subject::member);
@@ -271,6 +276,9 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     };
 
     match &port.cause {
+        ListenerError::Taken { port: port @ (HTTP_PORT | HTTPS_PORT), .. } => {
+            problem(Reason::PortTaken, port, SHARE_WEB_PORTS)
+        }
         ListenerError::Taken { port, .. } => problem(
             Reason::PortTaken,
             port,

@@ -24,9 +24,9 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{PathAndQuery, Scheme};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT};
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT, PROBE_HEADER};
 use raptor_sys::os::set_tcp_user_timeout;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -202,14 +202,17 @@ async fn serve_http1(
     builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await
 }
 
-/// Returns the response to an ACME challenge, or a redirect to HTTPS. Returns `None` if the request
-/// must be routed to a service.
+/// Returns the response to a probe or an ACME challenge, or a redirect to HTTPS. Returns `None` if
+/// the request must be routed to a service.
 fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<ResponseBody>> {
+    if connection.routes.client_kind() == ClientKind::Gateways {
+        return None;
+    }
+    if parts.method == Method::OPTIONS && parts.headers.contains_key(PROBE_HEADER) {
+        return probe_response(&connection.scheme, parts);
+    }
     let certificates = connection.guard.certificates();
-    if connection.scheme != Scheme::HTTP
-        || certificates.is_empty()
-        || connection.routes.client_kind() == ClientKind::Gateways
-    {
+    if connection.scheme != Scheme::HTTP || certificates.is_empty() {
         return None;
     }
 
@@ -227,6 +230,18 @@ fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<R
     }
     let port = if tls.port == HTTPS_PORT { String::new() } else { format!(":{}", tls.port) };
     redirect(&format!("https://{host}{port}"), parts)
+}
+
+/// Returns the response to a request with the [`PROBE_HEADER`]. Every host name gets one, so that
+/// the response does not reveal private routes.
+fn probe_response(scheme: &Scheme, parts: &Parts) -> Option<Response<ResponseBody>> {
+    let host = headers::host_name(&headers::host(parts).ok()?);
+    let origin = HeaderValue::try_from(format!("{scheme}://{host}")).ok()?;
+
+    let mut response = Response::new(text(String::new()));
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response.headers_mut().insert(PROBE_HEADER, origin);
+    Some(response)
 }
 
 /// Returns a permanent redirect to the same path and query at `origin`.

@@ -14,6 +14,7 @@ use raptor_model::gateway::{
     Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
     GatewayStatus, GatewayTls, HandedSocket, HashBalancing, HashReplica, Listener, ListenerError,
     ListenerReport, MemberPort, Protocol, RouteTotals, RoutingTablePart, SAME_PORT_AS_CLIENT,
+    UrlCheck,
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::process::boot_id;
@@ -313,6 +314,7 @@ impl State {
                 name: listener.name.clone(),
                 address: self.address(&key),
                 error: self.errors.get(&key).or(conflict).cloned(),
+                url_check: UrlCheck::default(),
             }
         };
         part.listeners.iter().map(report).collect()
@@ -348,6 +350,7 @@ impl State {
             name: format!("{protocol:?}").to_ascii_lowercase(),
             address: self.listening.get(&key).map(|listening| listening.address),
             error: self.errors.get(&key).cloned(),
+            url_check: UrlCheck::default(),
         };
         WebPorts::of(&self.tls).sockets().map(report).into()
     }

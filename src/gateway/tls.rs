@@ -44,7 +44,7 @@ const HTTP2: &[u8] = b"h2";
 /// comes last, and takes precedence.
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
-/// Replaces the TLS settings of `owner`, or removes them if they have no hostnames.
+/// Replaces the TLS settings of `owner`, or removes them if they are empty.
 pub(crate) fn replace_member_settings(
     parts: &mut TlsParts,
     owner: String,
@@ -54,7 +54,7 @@ pub(crate) fn replace_member_settings(
         return Err(PartError::TooManyTlsHosts);
     }
     parts.retain(|(other, _)| *other != owner);
-    if !tls.hosts.is_empty() {
+    if !tls.is_empty() {
         parts.push((owner, tls));
     }
     Ok(())
@@ -69,7 +69,7 @@ pub(crate) fn without_keys(parts: &TlsParts) -> TlsParts {
 }
 
 /// The local ports that receive what visitors send to ports 80 and 443. They differ if a router
-/// forwards those ports to others.
+/// or another web server forwards those ports to others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WebPorts {
     http: u16,
@@ -107,11 +107,15 @@ impl WebPorts {
                 && !listener.routes.iter().any(|route| route.options.is_exact_port)
         };
         for listener in part.listeners.iter_mut().filter(is_web) {
-            listener.port = listener.port.map(|port| match port {
+            let port = listener.port.map(|port| match port {
                 HTTP_PORT => self.http,
                 HTTPS_PORT => self.https,
                 other => other,
             });
+            for route in &mut listener.routes {
+                route.access.is_moved = port != listener.port;
+            }
+            listener.port = port;
         }
         part
     }
@@ -119,7 +123,7 @@ impl WebPorts {
     /// Adds listening sockets for the HTTP and HTTPS ports unless a service already uses them,
     /// because any gateway may receive an ACME challenge.
     pub(crate) fn add_missing_sockets(self, parts: &TlsParts, merged: &mut MergedTable) {
-        if parts.is_empty() {
+        if parts.iter().all(|(_, tls)| tls.hosts.is_empty()) {
             return;
         }
         for (key, protocol) in self.sockets() {

@@ -140,6 +140,10 @@ pub struct RouteAccess {
     /// That is safe only if other hosts cannot reach those addresses.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_mesh_exempt: bool,
+    /// Whether the gateway has moved the route away from port 80 or 443. A proxy on the host may
+    /// then have that port, and forward all host names without knowing which are private.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_moved: bool,
 }
 
 impl RouteAccess {
@@ -183,11 +187,18 @@ impl RouteAccess {
     /// Returns whether a request that `proxy` forwards for `client` may use the route.
     ///
     /// A load balancer has a private address, but must not give the internet access to a private
-    /// route. A proxy on loopback is exempt, because it was put in front of the route on purpose.
+    /// route. A proxy on loopback is exempt, because it was put in front of the route on purpose,
+    /// unless the route [is moved](Self::is_moved).
     pub fn admits_forwarded(&self, proxy: IpAddr, client: IpAddr) -> bool {
-        self.scope != Scope::Private
-            || proxy.to_canonical().is_loopback()
-            || !(is_public(client) || client.is_unspecified())
+        let is_local_proxy = proxy.to_canonical().is_loopback();
+        if is_local_proxy && !self.is_moved {
+            return true;
+        }
+        match self.scope {
+            Scope::Loopback | Scope::Public => true,
+            Scope::Mesh => !is_local_proxy || client.is_loopback(),
+            Scope::Private => !is_public(client) && !client.is_unspecified(),
+        }
     }
 }
 
@@ -286,6 +297,22 @@ mod tests {
             let access = RouteAccess { scope, ..RouteAccess::default() };
             let admits = access.admits_forwarded(proxy.parse().unwrap(), client.parse().unwrap());
             assert_eq!(admits, expected, "{scope:?} {proxy} {client}");
+        }
+    }
+
+    #[test]
+    fn proxy_on_the_standard_ports_opens_no_private_route() {
+        for (scope, client, expected) in [
+            (Scope::Public, "203.0.113.9", true),
+            (Scope::Private, "203.0.113.9", false),
+            (Scope::Private, "192.168.1.7", true),
+            (Scope::Mesh, "192.168.1.7", false),
+            (Scope::Mesh, "127.0.0.1", true),
+        ] {
+            let access = RouteAccess { scope, is_moved: true, ..RouteAccess::default() };
+            let proxy = "127.0.0.1".parse().unwrap();
+            let admits = access.admits_forwarded(proxy, client.parse().unwrap());
+            assert_eq!(admits, expected, "{scope:?} {client}");
         }
     }
 

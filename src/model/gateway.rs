@@ -452,7 +452,7 @@ pub enum GatewayResponse {
 }
 
 /// The result of opening one [`Listener`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListenerReport {
     /// The [`Listener::name`] that this report is about.
     pub name: String,
@@ -461,6 +461,27 @@ pub struct ListenerReport {
     pub address: Option<SocketAddr>,
     /// Why the listener is not open, or why the gateway ignores one of its routes.
     pub error: Option<ListenerError>,
+    /// Whether the URL of the listener's route leads to a gateway. The agent fills this in.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub url_check: UrlCheck,
+}
+
+/// The header of an `OPTIONS` request that asks whether a URL leads to a gateway. A gateway responds
+/// with the same header, whose value is the request's `SCHEME://HOST` as the gateway has received it.
+pub const PROBE_HEADER: &str = "raptor-probe";
+
+/// Whether the URL of a route on port 80 or 443 leads to a gateway. That is in doubt only on a member
+/// whose gateway does not listen on that port itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UrlCheck {
+    /// Nothing was found that keeps the URL from the gateway.
+    #[default]
+    Passed,
+    /// The URL cannot be checked, or has not been checked yet.
+    Unchecked,
+    /// The URL leads to another server, or to a closed port.
+    Failed,
 }
 
 /// Why the gateway cannot open a listener or use one of its routes.
@@ -616,6 +637,13 @@ impl Default for GatewayTls {
             http_port: HTTP_PORT,
             https_port: HTTPS_PORT,
         }
+    }
+}
+
+impl GatewayTls {
+    /// Returns whether the settings change nothing: they have no host name, and the standard ports.
+    pub fn is_empty(&self) -> bool {
+        self.hosts.is_empty() && self.http_port == HTTP_PORT && self.https_port == HTTPS_PORT
     }
 }
 

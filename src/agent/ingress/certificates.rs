@@ -100,6 +100,14 @@ impl CertificateSources {
         https_hosts(&self.view.apps())
     }
 
+    /// Returns whether any service has an `http` or `https` route.
+    fn has_routes(&self) -> bool {
+        let apps = self.view.apps();
+        let specs = apps.values().flat_map(|app| app.current_specs());
+        let mut services = specs.flat_map(|spec| spec.services.values());
+        services.any(|service| service.http_routes().next().is_some())
+    }
+
     fn own_certificates(&self) -> BTreeMap<String, UserCertificate> {
         own_certificates(&self.view.apps())
     }

@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::gateway::{Gateway, GatewayTable};
 use crate::ingress::fence_notice::FenceNotice;
+use crate::ingress::url_check::UrlChecks;
 use crate::process::program::is_systemd_unit;
 use crate::process::supervisor;
 
@@ -97,6 +98,7 @@ pub(crate) struct GatewayLink {
     problem: watch::Sender<Option<String>>,
     is_root: watch::Sender<bool>,
     peer_ports: watch::Sender<BTreeSet<u16>>,
+    url_checks: UrlChecks,
 }
 
 /// The kind of traffic that must finish before a task counts as drained.
@@ -129,6 +131,7 @@ impl GatewayLink {
             problem: watch::Sender::default(),
             is_root: watch::Sender::default(),
             peer_ports: watch::Sender::default(),
+            url_checks: UrlChecks::default(),
         }
     }
 
@@ -148,6 +151,16 @@ impl GatewayLink {
 
     pub(crate) fn last_publish_outcome(&self) -> Arc<PublishOutcome> {
         Arc::clone(&self.published.borrow())
+    }
+
+    /// Returns the reports in `published`, with the results of [`Self::check_urls`].
+    pub(crate) fn checked_reports(&self, published: &PublishOutcome) -> Vec<ListenerReport> {
+        self.url_checks.reports(published)
+    }
+
+    /// Keeps checking the URLs whose ports the gateway does not have. Never returns.
+    pub(crate) async fn check_urls(self, wake: Arc<Notify>) {
+        self.url_checks.clone().run(self.published.subscribe(), wake).await;
     }
 
     /// Returns the gateway's lasting failure, if any. See

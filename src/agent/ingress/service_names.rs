@@ -553,7 +553,7 @@ mod tests {
                 network,
             };
             let report =
-                ListenerReport { name: String::new(), address: address.parse().ok(), error: None };
+                ListenerReport { address: address.parse().ok(), ..ListenerReport::default() };
             PublishOutcome {
                 table: 1,
                 listeners: vec![listener],

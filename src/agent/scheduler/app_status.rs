@@ -8,8 +8,8 @@ use raptor_api::{
     TaskStateSummary, UnpublishedPort,
 };
 use raptor_model::exposure::OpenPorts;
-use raptor_model::gateway::ListenerError;
-use raptor_model::service::Runtime;
+use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError, UrlCheck};
+use raptor_model::service::{PublishedPort, Runtime};
 use raptor_model::{
     AppRecord, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, TaskId,
     Timestamp,
@@ -451,6 +451,7 @@ fn port_status(
     let mut places = Vec::new();
     let mut open = Vec::new();
     let mut problems = BTreeMap::<&ListenerError, BTreeSet<Name>>::new();
+    let mut unforwarded = BTreeMap::<ForwardedPort, BTreeSet<Name>>::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
         let reports = members.iter().filter_map(|(node, member)| {
@@ -470,6 +471,7 @@ fn port_status(
 
         let is_open = reports.clone().any(|(.., report)| report.address.is_some());
         let has_failed = reports.clone().any(|(.., report)| report.error.is_some());
+        let is_url_wrong = reports.clone().any(|(.., report)| report.url_check == UrlCheck::Failed);
         for (site, member, report) in reports {
             let network = &member.report.network;
             // All members try an address, because it may move between them.
@@ -488,7 +490,22 @@ fn port_status(
             }
             let Some(address) = report.address else { continue };
             open.push((site, port));
-            let place = public_url(port, address, network, has_failed);
+            if report.url_check == UrlCheck::Failed {
+                let is_https = port.http.as_ref().is_some_and(|route| route.https);
+                let public = if is_https { HTTPS_PORT } else { HTTP_PORT };
+                let forwarded = ForwardedPort { public, local: address.port() };
+                unforwarded.entry(forwarded).or_default().insert(member.name.clone());
+            }
+
+            let place = if report.url_check != UrlCheck::Passed {
+                // The port on which the gateway listens needs no forwarding.
+                let direct = PublishedPort { published: Some(address.port()), ..port.clone() };
+                public_url(&direct, address, network, has_failed)
+            } else if is_url_wrong {
+                continue;
+            } else {
+                public_url(port, address, network, has_failed)
+            };
             if !places.contains(&place) {
                 places.push(place);
             }
@@ -503,9 +520,31 @@ fn port_status(
         };
         UnpublishedPort { message, cause: cause.clone(), members: names, awaits_old_task: false }
     };
-    PortStatus {
-        published: places,
-        open: exposure::summarise_open_ports(open),
-        unpublished: problems.into_iter().map(unpublished).collect(),
+    let mut unpublished: Vec<UnpublishedPort> = problems.into_iter().map(unpublished).collect();
+    unpublished.extend(unforwarded.into_iter().map(|(port, names)| port.missing_on(names)));
+    PortStatus { published: places, open: exposure::summarise_open_ports(open), unpublished }
+}
+
+/// A port that visitors use, and the port to which it must be forwarded to reach the gateway.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ForwardedPort {
+    public: u16,
+    local: u16,
+}
+
+impl ForwardedPort {
+    /// Describes that `members` do not forward the port.
+    fn missing_on(self, members: BTreeSet<Name>) -> UnpublishedPort {
+        let Self { public, local } = self;
+        let names = members.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+        UnpublishedPort {
+            message: format!(
+                "port {public} of {names} does not lead to the app, because its requests are not \
+                 forwarded to raptor's port {local}"
+            ),
+            cause: ListenerError::Taken { port: public, by: None },
+            members,
+            awaits_old_task: false,
+        }
     }
 }

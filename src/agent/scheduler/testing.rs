@@ -361,7 +361,7 @@ impl Gateway for FakeGateway {
         drop(self.hangs.subscribe().wait_for(|hangs| !hangs).await);
         self.table.send_replace(table.clone());
         let names = table.listeners.iter().map(|listener| listener.name.clone());
-        Ok(names.map(|name| ListenerReport { name, address: None, error: None }).collect())
+        Ok(names.map(|name| ListenerReport { name, ..ListenerReport::default() }).collect())
     }
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {

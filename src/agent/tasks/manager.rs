@@ -341,6 +341,7 @@ impl TaskManager {
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)).boxed());
         watchers.spawn(gateway.clone().ping_periodically(Arc::clone(wake)).boxed());
+        watchers.spawn(gateway.clone().check_urls(Arc::clone(wake)).boxed());
         watchers.spawn(self.firewall.clone().watch_rules_file(Arc::clone(wake)).boxed());
 
         // The first report must list the plug-ins, or the planner would move their tasks away after
@@ -1034,7 +1035,7 @@ impl TaskManager {
                 metadata_problem: self.context.metadata.problem(),
                 tasks,
                 fetches: self.fetches.reports(),
-                listeners: published.reports.clone().unwrap_or_default(),
+                listeners: self.context.gateway.checked_reports(&published),
                 network: self.input.network.clone(),
                 copies: self.apps.copies.borrow().clone(),
                 stamp: self.input.stamp,

@@ -147,8 +147,9 @@ fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMat
         .real_client_address(&parts.headers, |address| connection.routes.is_trusted_proxy(address));
     let route = route.filter(|route| {
         let RouteKey { access, host, .. } = &route.key;
+        let checks_visitor = host.is_some() || access.is_moved;
         access.admits(source.ip(), destination.ip())
-            && (host.is_none() || access.admits_forwarded(source.ip(), client))
+            && (!checks_visitor || access.admits_forwarded(source.ip(), client))
     });
 
     match route {

@@ -17,6 +17,7 @@ pub(crate) mod port_mapping;
 mod privacy;
 pub(crate) mod topologies;
 mod traffic;
+mod web_servers;
 
 use std::fs;
 use std::path::PathBuf;

@@ -56,7 +56,7 @@ impl Gateway for Machine {
         let report = |listener: &Listener| ListenerReport {
             name: listener.name.clone(),
             address: Some(SocketAddr::new(listener.address, listener.port.unwrap_or(ANY_PORT))),
-            error: None,
+            ..ListenerReport::default()
         };
         Ok(table.listeners.iter().map(report).collect())
     }

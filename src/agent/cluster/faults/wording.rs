@@ -3,6 +3,7 @@
 use std::fmt;
 
 use raptor_api::bans::BanFault;
+use raptor_api::problems::SHARE_WEB_PORTS;
 use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
 use raptor_planner::services::forks::unpacking_remedy;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
@@ -36,9 +37,6 @@ const KEEP_IMAGE: &str = "no registry has this image; `raptor image ls` shows wh
 
 const CHECK_LOAD: &str =
     "check its CPU, memory and network; the warning expires after five stable minutes";
-
-const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in that member's \
-    configuration file, or stop the process that uses the port";
 
 const CHECK_TARGET: &str = "if the URL is wrong, replace it with `raptor notify add NAME URL`; this \
     warning stays until a notification or `raptor notify test` succeeds";
@@ -263,11 +261,11 @@ impl Fault {
 
             Self::ChallengesNotServed(error) => {
                 let text = format!("certificates cannot be ordered through {names}: {error}");
-                Wording::on_members(Reason::ChallengesNotServed, text).remedy(FREE_HTTP_PORTS)
+                Wording::on_members(Reason::ChallengesNotServed, text).remedy(SHARE_WEB_PORTS)
             }
             Self::HttpsNotServed(error) => {
                 let text = format!("{names} does not serve https: {error}");
-                Wording::on_members(Reason::HttpsNotServed, text).remedy(FREE_HTTP_PORTS)
+                Wording::on_members(Reason::HttpsNotServed, text).remedy(SHARE_WEB_PORTS)
             }
             Self::FleetStepFails { action, compute_type, cause } => {
                 let text = format!(

@@ -32,7 +32,7 @@ use crate::secrets::Vault;
 /// How often to check that the gateway still has the certificates, which it loses when it crashes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often to check the gateway while no host is published as `https`.
+/// How often to check the gateway while it needs no settings.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ impl Controller for CertificateDelivery {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let wanted = self.wanted().await;
-        let interval = if wanted.hosts.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL };
+        let interval = if wanted.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL };
         self.deliver(wanted).await.context("cannot pass the certificates to the gateway")?;
         Ok(Requeue::After(interval))
     }
@@ -124,6 +124,10 @@ impl CertificateDelivery {
         let offered: BTreeMap<_, _> = hosts.keys().filter_map(certificate).collect();
         let certificates =
             self.last_valid.update(&self.sources.vault, hosts.keys(), offered, wall_clock()).await;
+        // A gateway that has settings keeps running.
+        if !self.sources.has_routes() {
+            return GatewayTls::default();
+        }
         GatewayTls {
             certificates,
             hosts,
@@ -135,7 +139,7 @@ impl CertificateDelivery {
 
     async fn deliver(&mut self, wanted: GatewayTls) -> Result<(), GatewayClientError> {
         let running = self.client.status().await;
-        if wanted.hosts.is_empty() && running.is_err() {
+        if wanted.is_empty() && running.is_err() {
             self.delivered = None;
             return Ok(());
         }
