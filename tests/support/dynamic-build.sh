@@ -1,8 +1,16 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Usage: dynamic-build.sh FILE
 #
 # Links raptor dynamically, as `cargo install --git` does, and writes the binary to FILE. The static binary and the
 # compiled libraries stay as they are.
-set -eu
+set -euo pipefail
+
+# Other RUSTFLAGS would compile every library again. So this script also wraps rustc, and changes only the last call.
+if [ -n "${DYNAMIC_BUILD_OUTPUT:-}" ]; then
+    [[ $* = *"link=$DYNAMIC_BUILD_OUTPUT"* ]] || exec "$@"
+    exec "${@/+crt-static/-crt-static}"
+fi
+
 cd "$(dirname "$0")/../.."
-cargo rustc --locked --quiet --bin raptor -- -C target-feature=-crt-static --emit "link=${1:?the file is missing}"
+export DYNAMIC_BUILD_OUTPUT=${1:?the file is missing} RUSTC_WRAPPER=$PWD/tests/support/dynamic-build.sh
+cargo rustc --locked --quiet --bin raptor -- --emit "link=$DYNAMIC_BUILD_OUTPUT"
