@@ -1,14 +1,36 @@
-//! The TLS and URL handling that all HTTP clients of raptor share.
+//! The HTTP client for everything outside the cluster, and the TLS and URL handling that raptor
+//! shares.
+//!
+//! [`Client`] behaves like curl on the same machine. It uses the system's trust store and the proxy
+//! variables, gives up on silence and not on duration, and repeats what is safe to repeat:
+//!
+//! ```text
+//! let client = Client::new(Options::default())?;
+//! let response = client.send(|| client.request(Method::GET, url.clone())).await?;
+//! ```
+
+mod client;
+mod environment;
+mod error;
+mod proxy;
+mod retry;
+mod silence;
+#[cfg(test)]
+mod tests;
+mod trust;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder, Url};
+use reqwest::{ClientBuilder, Url};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+
+pub use self::client::{Client, Incoming, Options, Response};
+pub use self::environment::Environment;
+pub use self::error::Error;
+pub use self::retry::{Failure, RetryPolicy, RetryReason};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -21,44 +43,35 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Returns a builder for an HTTP client. With `bypass_proxy`, the client ignores the proxy settings
-/// of the environment.
+/// Returns a builder for a client that never uses a proxy, and follows no redirects. It is for
+/// probes, which must reach exactly the address that they name. Use [`Client`] for anything else.
 ///
-/// The client follows no redirects, because a redirect could send credentials elsewhere. It trusts
-/// Mozilla's root certificates, which are built into the binary because a new machine may have
-/// none.
+/// # Errors
+///
+/// Fails if rustls rejects the TLS configuration.
+pub fn direct_client_builder() -> Result<ClientBuilder, rustls::Error> {
+    Ok(builder(&Environment::default(), "")?.no_proxy())
+}
+
+/// Returns a builder like [`direct_client_builder`]. Without `bypass_proxy`, its client uses the
+/// proxy variables.
 ///
 /// # Errors
 ///
 /// Fails if rustls rejects the TLS configuration.
 pub fn client_builder(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error> {
-    let builder = client_builder_with_roots("")?;
-    Ok(if bypass_proxy { builder.no_proxy() } else { builder })
+    if bypass_proxy { direct_client_builder() } else { builder(&Environment::current(), "") }
 }
 
-/// Returns a builder like [`client_builder`] that also trusts the root certificates in the PEM text
-/// `root`, which may be empty.
-///
-/// # Errors
-///
-/// Fails if `root` contains a certificate that rustls rejects.
-pub fn client_builder_with_roots(root: &str) -> Result<ClientBuilder, rustls::Error> {
-    let mut roots = rustls::RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-    for root in CertificateDer::pem_slice_iter(root.as_bytes()).flatten() {
-        roots.add(root)?;
-    }
-    let tls = rustls::ClientConfig::builder_with_provider(crypto_provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Client::builder()
-        .tls_backend_preconfigured(tls)
+fn builder(environment: &Environment, extra_roots: &str) -> Result<ClientBuilder, rustls::Error> {
+    Ok(reqwest::Client::builder()
+        .tls_backend_preconfigured(trust::tls_config(environment, extra_roots)?)
         .user_agent(concat!("raptor/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .redirect(Policy::none()))
 }
 
-/// Why a string is not a URL that [`client_builder`] can call. The message never repeats the
+/// Why a string is not a URL that [`Client`] can call. The message never repeats the
 /// string, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum UrlError {

@@ -95,9 +95,6 @@ pub fn is_connection_of(users: &[u32], client: SocketAddr, server: SocketAddr) -
 
 /// Finds the user that owns the socket from `client` to `server` in a TCP table.
 fn user_of_connection(table: impl BufRead, client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    let is_same = |field: &str, address: SocketAddr| {
-        parse_address(field) == Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
-    };
     table.lines().map_while(Result::ok).find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_, local, remote, _, _, _, _, user, _, inode, ..] = fields[..] else { return None };
@@ -107,6 +104,26 @@ fn user_of_connection(table: impl BufRead, client: SocketAddr, server: SocketAdd
         }
         user.parse().ok()
     })
+}
+
+/// Returns how many bytes the TCP sockets with these local addresses have yet to deliver to their
+/// peers. Returns 0 on a system without `/proc`. This blocks.
+pub fn unsent_bytes(locals: &[SocketAddr]) -> u64 {
+    let lines = tables("tcp").flat_map(|table| table.lines().map_while(Result::ok));
+    let queued = lines.filter_map(|line| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [_, local, _, _, queues, ..] = fields[..] else { return None };
+        if !locals.iter().any(|address| is_same(local, *address)) {
+            return None;
+        }
+        u64::from_str_radix(queues.split_once(':')?.0, 16).ok()
+    });
+    queued.sum()
+}
+
+/// Returns whether a `field` of a table is `address`.
+fn is_same(field: &str, address: SocketAddr) -> bool {
+    parse_address(field) == Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
 }
 
 /// Parses an address such as `0100007F:0050`. Each group of eight digits is a number in the byte

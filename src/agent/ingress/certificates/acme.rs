@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Full};
 use hyper::http::Request;
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
@@ -24,7 +24,7 @@ use crate::ingress::certificates::IssuedCertificate;
 
 pub(crate) use raptor_model::secret::ACME_ACCOUNT_SECRET;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often and for how long the ACME server is polled for the state of an order.
 const POLLING: RetryPolicy = RetryPolicy::new()
@@ -42,9 +42,7 @@ pub(super) enum AcmeError {
     #[error(transparent)]
     Credentials(#[from] serde_json::Error),
     #[error(transparent)]
-    TrustRoots(#[from] rustls::Error),
-    #[error(transparent)]
-    Client(#[from] reqwest::Error),
+    Client(#[from] http::Error),
 }
 
 /// The public identity of the ACME account, which every member may read. It is stored as
@@ -202,30 +200,29 @@ fn explain(error: &Error) -> String {
 }
 
 fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeError> {
-    let builder = http::client_builder_with_roots(&settings.directory_root)?;
-    Ok(Box::new(AcmeHttp(builder.timeout(REQUEST_TIMEOUT).build()?)))
+    let options = http::Options {
+        silence_timeout: SILENCE_TIMEOUT,
+        extra_roots: settings.directory_root.clone(),
+        ..http::Options::default()
+    };
+    Ok(Box::new(AcmeHttp(http::Client::new(options)?)))
 }
 
 /// An adapter that lets `instant-acme` use the same HTTP client as the rest of raptor.
-struct AcmeHttp(reqwest::Client);
+struct AcmeHttp(http::Client);
 
 impl HttpClient for AcmeHttp {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let http = self.0.clone();
+        let client = self.0.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            let request = Request::from_parts(parts, body.to_bytes());
-            let request = reqwest::Request::try_from(request).map_err(to_acme_error)?;
-            let response = http.execute(request).await.map_err(to_acme_error)?;
-            Ok(BytesResponse::from(hyper::http::Response::<reqwest::Body>::from(response)))
+            let sent = client.send_request(Request::from_parts(parts, body.to_bytes())).await;
+            let response = sent.map_err(|error| Error::Other(Box::new(error)))?;
+            Ok(BytesResponse::from(response.into_http().map(Full::new)))
         })
     }
-}
-
-fn to_acme_error(error: reqwest::Error) -> Error {
-    Error::Other(Box::new(error))
 }

@@ -101,7 +101,7 @@ async fn send_challenge(
     thumbprint: &str,
 ) -> Result<HttpProbeResult, RequestError> {
     let token = HEXLOWER.encode(&random_bytes::<16>()?);
-    let client = http::client_builder(true)?
+    let client = http::direct_client_builder()?
         .resolve(host, SocketAddr::new(address, HTTP_PORT))
         .timeout(REQUEST_TIMEOUT)
         .build()?;
