@@ -42,7 +42,6 @@ use crate::compute::plugin::{PluginCause, PluginDriver, PluginSettings};
 use crate::compute::pool::{PoolDriver, PoolError, PoolSettings};
 use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
-pub(crate) use cloud::BOOT_TIMEOUT_DEFAULT;
 pub use conformance::{CheckResult, ConformanceOptions};
 pub use local::SupervisorRecord;
 pub use private_file::PrivateFileError;
@@ -95,6 +94,12 @@ pub trait Driver: Send + Sync {
     /// A machine with another request id or cluster is never touched. After an error the machine
     /// may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
+
+    /// Removes what was created for a request whose machine [`Self::find`] does not find, such as
+    /// a firewall. Fails if something is left, or if the machine may still appear.
+    async fn destroy_remains(&self, _request_id: RequestId) -> Result<(), ComputeError> {
+        Ok(())
+    }
 
     /// Reads the marker files that say which data the disk of a machine holds, even if the machine
     /// is stopped or unreachable. Returns `None` if this driver cannot read the disk.
@@ -289,7 +294,7 @@ pub fn create_driver(
         }
         cloud if cloud::DRIVERS.contains(&cloud) => {
             let settings: CloudSettings = deserialize_settings(parameters).map_err(reject)?;
-            settings.check().map_err(reject)?;
+            settings.check(cloud).map_err(reject)?;
             match cloud::open(compute_type, cloud, settings, secrets) {
                 Some(opened) => Ok(Box::new(opened)),
                 None => Err(reject(ComputeCause::UnknownDriver { driver })),

@@ -49,11 +49,9 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::cluster_key::{CLUSTER_SSH_KEY_SECRET, full_members};
-use crate::compute::cloud::DRIVERS as CLOUD_DRIVERS;
+use crate::compute::cloud::{DRIVERS as CLOUD_DRIVERS, default_boot_timeout};
 use crate::compute::pool::{PoolDriver, spare_hosts};
-use crate::compute::{
-    self, BOOT_TIMEOUT_DEFAULT, ComputeError, Driver, LOCAL_DRIVER, SecretLookup,
-};
+use crate::compute::{self, ComputeError, Driver, LOCAL_DRIVER, SecretLookup};
 use crate::config::schema::SshConfig;
 use crate::config::{Config, Home, Modules};
 use crate::infrastructure::Infrastructure;
@@ -251,7 +249,7 @@ impl MachineExecutor {
             return Duration::ZERO;
         };
         let configured_ms = settings.parameters.get("boot_timeout_ms").and_then(Value::as_u64);
-        configured_ms.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
+        configured_ms.map_or(default_boot_timeout(&settings.driver), Duration::from_millis)
     }
 
     /// Returns whether machines of this compute type are rented from a cloud provider. The provider

@@ -29,7 +29,7 @@ use serde_json::Value;
 
 use self::description::Description;
 use self::faults::{Fault, Weather};
-use self::world::World;
+use self::world::{World, text};
 
 const DIGITALOCEAN: &str = include_str!("../descriptions/digitalocean.json");
 const HETZNER: &str = include_str!("../descriptions/hetzner.json");
@@ -59,6 +59,14 @@ pub enum ApiError {
     Broken,
     Quota,
     SoldOut,
+    /// The location does not offer the size, or is closed to this account.
+    NotOffered,
+    /// The server cannot be deleted until the provider has finished working on it.
+    Locked,
+    /// The provider has blocked the account.
+    Blocked,
+    /// An error with a code that only one provider has.
+    Coded(&'static str),
     Absent,
     Taken,
     Invalid(String),
@@ -163,6 +171,14 @@ impl Stub {
         self.inner.world.lock().unwrap()
     }
 
+    /// Returns the rules of the security group of the newest instance at EC2.
+    pub fn admitted(&self) -> Vec<String> {
+        let world = self.world();
+        let id = ec2::group_of(world.servers.last().unwrap());
+        let group = world.groups.iter().find(|group| group.id == id);
+        group.map_or_default(|group| group.rules.clone())
+    }
+
     /// Counts the servers that have not been destroyed and have `part` in one of their tags.
     pub fn rented(&self, part: &str) -> usize {
         let world = self.world();
@@ -199,19 +215,24 @@ async fn handle(
 ) -> Response {
     let reply = inner.handle_request(&method, &uri, headers, &body);
     match reply {
-        Some(reply) => respond(reply),
+        Some(reply) => respond(inner.dialect, reply),
         None => std::future::pending().await,
     }
 }
 
-fn respond(reply: ApiResponse) -> Response {
+fn respond(dialect: Dialect, reply: ApiResponse) -> Response {
     let status = StatusCode::from_u16(reply.status).unwrap();
     let mut response = match reply.body {
         Value::Null => status.into_response(),
         Value::String(text) => (status, text).into_response(),
         body => (status, axum::Json(body)).into_response(),
     };
-    if reply.status == 429 {
+    if dialect == Dialect::Hetzner {
+        // Hetzner sends no `Retry-After`. Every response says when the whole quota is available
+        // again, although one request returns each second.
+        let refilled_at = raptor_sys::http::unix_seconds() + 3600;
+        response.headers_mut().insert("ratelimit-reset", refilled_at.into());
+    } else if reply.status == 429 {
         response.headers_mut().insert("retry-after", "0".parse().unwrap());
     }
     response
@@ -249,7 +270,12 @@ impl Inner {
             return Some(self.error_response(ApiError::Invalid(faults.join("; "))));
         }
         let before: Vec<u64> = world.servers.iter().map(|server| server.number).collect();
-        let fault = world.weather.fault(self.is_create(&request));
+        if let Some(refusal) = self.refusal(&mut world, &request) {
+            return Some(self.error_response(refusal));
+        }
+        let is_create = self.is_create(&request);
+        let planned = if is_create { world.create_faults.pop_front() } else { None };
+        let fault = planned.or_else(|| world.weather.fault(is_create));
         let reply = match fault {
             Some(Fault::Limited) => return Some(self.error_response(ApiError::Limited)),
             Some(Fault::BrokenBefore) => return Some(self.error_response(ApiError::Broken)),
@@ -264,11 +290,54 @@ impl Inner {
                 Dialect::Vultr => vultr::handle_request(&mut world, &request),
             },
         };
+        for server in world.servers.iter_mut().skip(before.len()) {
+            self.location(&request).clone_into(&mut server.location);
+            server.order = match self.dialect {
+                Dialect::Ec2 => serde_json::json!(request.query),
+                _ => request.body.clone(),
+            };
+        }
         self.sync_machines(&mut world, &before);
         match fault {
             Some(Fault::BrokenAfter) => Some(self.error_response(ApiError::Broken)),
             Some(Fault::SilentAfter) => None,
             _ => Some(reply.unwrap_or_else(|error| self.error_response(error))),
+        }
+    }
+
+    /// Returns the error with which the state of the account or of the provider answers a request.
+    fn refusal(&self, world: &mut World, request: &ApiRequest) -> Option<ApiError> {
+        if world.limited_requests > 0 {
+            world.limited_requests -= 1;
+            return Some(ApiError::Limited);
+        }
+        if self.is_delete(request) && world.locked_deletions > 0 {
+            world.locked_deletions -= 1;
+            return Some(ApiError::Locked);
+        }
+        if !self.is_create(request) {
+            return None;
+        }
+
+        world.create_requests += 1;
+        let location = self.location(request);
+        if world.is_blocked {
+            Some(ApiError::Blocked)
+        } else if world.sold_out.contains(location) {
+            Some(ApiError::SoldOut)
+        } else if world.not_offering.contains(location) {
+            Some(ApiError::NotOffered)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the location that a create request names.
+    fn location<'r>(&self, request: &'r ApiRequest) -> &'r str {
+        match self.dialect {
+            Dialect::Ec2 => ec2::subnet_of(&request.query),
+            Dialect::Hetzner => text(&request.body, "location"),
+            _ => text(&request.body, "region"),
         }
     }
 
@@ -296,16 +365,30 @@ impl Inner {
     }
 
     fn is_create(&self, request: &ApiRequest) -> bool {
-        let path = match self.dialect {
-            Dialect::Ec2 => {
-                return request.query.get("Action").is_some_and(|action| action == "RunInstances");
+        match self.servers_path() {
+            Some(path) => request.method == "POST" && request.path == path,
+            None => request.query.get("Action").is_some_and(|action| action == "RunInstances"),
+        }
+    }
+
+    fn is_delete(&self, request: &ApiRequest) -> bool {
+        match self.servers_path() {
+            Some(path) => request.method == "DELETE" && request.path.starts_with(path),
+            None => {
+                request.query.get("Action").is_some_and(|action| action == "TerminateInstances")
             }
-            Dialect::DigitalOcean => "/v2/droplets",
-            Dialect::Hetzner => "/servers",
-            Dialect::Linode => "/linode/instances",
-            Dialect::Vultr => "/instances",
-        };
-        request.method == "POST" && request.path == path
+        }
+    }
+
+    /// Returns the path of the list of servers. EC2 has none.
+    fn servers_path(&self) -> Option<&'static str> {
+        match self.dialect {
+            Dialect::Ec2 => None,
+            Dialect::DigitalOcean => Some("/v2/droplets"),
+            Dialect::Hetzner => Some("/servers"),
+            Dialect::Linode => Some("/linode/instances"),
+            Dialect::Vultr => Some("/instances"),
+        }
     }
 
     fn error_response(&self, error: ApiError) -> ApiResponse {

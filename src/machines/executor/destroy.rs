@@ -109,13 +109,16 @@ pub enum DestroyResult {
 ///
 /// # Errors
 ///
-/// Fails if the driver cannot look up or destroy the machine.
+/// Fails if the driver cannot look up or destroy the machine, or what it has created for the machine.
 pub async fn destroy_instance(
     driver: &dyn Driver,
     request_id: RequestId,
     cluster: Option<ClusterId>,
 ) -> Result<DestroyResult, ComputeError> {
-    let Some(machine) = driver.find(request_id).await? else { return Ok(DestroyResult::NotFound) };
+    let Some(machine) = driver.find(request_id).await? else {
+        driver.destroy_remains(request_id).await?;
+        return Ok(DestroyResult::NotFound);
+    };
     if cluster.is_some_and(|cluster| machine.cluster != cluster) {
         return Ok(DestroyResult::OfOtherCluster(machine.cluster));
     }

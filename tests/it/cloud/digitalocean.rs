@@ -14,6 +14,9 @@ pub fn faults(request: &ApiRequest) -> Vec<String> {
     let tags = texts(&request.body["tags"]);
     let mut faults: Vec<String> =
         tags.iter().filter(|tag| !is_valid(tag)).map(|tag| format!("tag {tag:?}")).collect();
+    if request.query.contains_key("tag_name") && request.query.contains_key("type") {
+        faults.push("tag_name cannot be combined with type".to_owned());
+    }
     if text(&request.body, "user_data").len() > 65_536 {
         faults.push("user_data is longer than 64 KiB".to_owned());
     }
@@ -31,6 +34,10 @@ pub fn error_response(error: ApiError) -> ApiResponse {
             "creating this/these droplet(s) will exceed your droplet limit",
         ),
         ApiError::SoldOut => (422, "unprocessable_entity", "Size is not available in this region."),
+        ApiError::NotOffered => (422, "unprocessable_entity", "Region is not available"),
+        ApiError::Locked => (422, "unprocessable_entity", "Droplet already has a pending event."),
+        ApiError::Blocked => (403, "forbidden", "Your account is blocked, contact support"),
+        ApiError::Coded(code) => (400, code, "request failed"),
         ApiError::Absent => {
             (404, "not_found", "The resource you were accessing could not be found.")
         }
@@ -68,8 +75,13 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
         ("POST", ["droplets"]) => Ok(create(world, &request.body)),
         ("GET", ["droplets"]) => {
             let tag = request.query.get("tag_name");
-            let is_selected =
-                |server: &&Server| server.is_listed() && tag.is_none_or(|tag| server.has_tag(tag));
+            // A list has either the droplets with GPUs, or the others.
+            let wants_gpus = request.query.get("type").is_some_and(|kind| kind == "gpus");
+            let is_selected = |server: &&Server| {
+                server.is_listed()
+                    && text(&server.order, "size").starts_with("gpu-") == wants_gpus
+                    && tag.is_none_or(|tag| server.has_tag(tag))
+            };
             let droplets: Vec<Value> =
                 world.servers.iter().filter(is_selected).map(droplet).collect();
             Ok(paged(request, "droplets", &droplets))
@@ -83,13 +95,22 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
             let removed = number.parse().is_ok_and(|number| world.remove(number));
             if removed { Ok(ApiResponse::new(204, Value::Null)) } else { Err(ApiError::Absent) }
         }
-        ("DELETE", ["tags", _]) => Ok(ApiResponse::new(204, Value::Null)),
+        ("DELETE", ["tags", deleted]) => {
+            // This would remove the tag from a droplet that still exists, and nobody could find it.
+            for server in world.servers.iter().filter(|server| server.is_rented()) {
+                if server.has_tag(deleted) {
+                    world.violations.push(format!("droplet {} has lost {deleted}", server.number));
+                }
+            }
+            Ok(ApiResponse::new(204, Value::Null))
+        }
         ("GET", [kind @ ("regions" | "sizes" | "images")]) => {
             let offers = several(5, |number| {
                 json!({
                     "slug": format!("{kind}-{number}"), "name": "a place", "available": number < 5,
                     "vcpus": 1, "memory": 1024, "disk": 25, "price_monthly": 6.0,
                     "price_hourly": 0.00893, "description": "an image", "distribution": "Debian",
+                    "regions": [if number == 4 { "eu-2" } else { "eu-1" }],
                 })
             });
             Ok(paged(request, kind, &offers))

@@ -8,14 +8,22 @@ use data_encoding::{BASE64, HEXLOWER};
 use ring::{digest, hmac};
 use serde_json::Value;
 
-use super::world::{Server, World, page};
+use super::world::{Group, Server, World, page, text};
 use super::{ApiError, ApiRequest, ApiResponse, TOKEN};
 
 /// The accepted access key.
 pub const ACCESS_KEY_ID: &str = "AKIDEXAMPLE";
 
+/// The subnets with their VPC and zone. Only those of the default VPC assign public addresses unasked.
+const SUBNETS: [(&str, &str, &str); 4] = [
+    ("subnet-b", "vpc-default", "eu-1b"),
+    ("subnet-a", "vpc-default", "eu-1a"),
+    ("subnet-c", "vpc-default", "eu-1c"),
+    ("subnet-own", "vpc-own", "eu-1a"),
+];
+
 /// The parameters of each action, from the EC2 API reference. `.N` stands for a number.
-const ACTIONS: [(&str, &[&str]); 6] = [
+const ACTIONS: [(&str, &[&str]); 11] = [
     (
         "RunInstances",
         &[
@@ -28,6 +36,15 @@ const ACTIONS: [(&str, &[&str]); 6] = [
             "SubnetId",
             "SecurityGroupId.N",
             "Ipv6AddressCount",
+            "NetworkInterface.N.DeviceIndex",
+            "NetworkInterface.N.SubnetId",
+            "NetworkInterface.N.SecurityGroupId.N",
+            "NetworkInterface.N.AssociatePublicIpAddress",
+            "NetworkInterface.N.Ipv6AddressCount",
+            "NetworkInterface.N.DeleteOnTermination",
+            "BlockDeviceMapping.N.DeviceName",
+            "BlockDeviceMapping.N.Ebs.VolumeSize",
+            "BlockDeviceMapping.N.Ebs.DeleteOnTermination",
             "MetadataOptions.HttpTokens",
             "MetadataOptions.HttpPutResponseHopLimit",
             "TagSpecification.N.ResourceType",
@@ -42,7 +59,30 @@ const ACTIONS: [(&str, &[&str]); 6] = [
     ("TerminateInstances", &["InstanceId.N"]),
     ("DescribeRegions", &[]),
     ("DescribeInstanceTypes", &["Filter.N.Name", "Filter.N.Value.N", "MaxResults", "NextToken"]),
-    ("DescribeImages", &["Owner.N", "Filter.N.Name", "Filter.N.Value.N", "NextToken"]),
+    ("DescribeImages", &["ImageId.N", "Owner.N", "Filter.N.Name", "Filter.N.Value.N", "NextToken"]),
+    ("DescribeSubnets", &["SubnetId.N", "Filter.N.Name", "Filter.N.Value.N", "NextToken"]),
+    ("DescribeSecurityGroups", &["Filter.N.Name", "Filter.N.Value.N", "NextToken"]),
+    (
+        "CreateSecurityGroup",
+        &[
+            "GroupName",
+            "GroupDescription",
+            "VpcId",
+            "TagSpecification.N.ResourceType",
+            "TagSpecification.N.Tag.N.Key",
+            "TagSpecification.N.Tag.N.Value",
+        ],
+    ),
+    (
+        "AuthorizeSecurityGroupIngress",
+        &[
+            "GroupId",
+            "IpPermissions.N.IpProtocol",
+            "IpPermissions.N.IpRanges.N.CidrIp",
+            "IpPermissions.N.Ipv6Ranges.N.CidrIpv6",
+        ],
+    ),
+    ("DeleteSecurityGroup", &["GroupId"]),
 ];
 
 pub fn faults(request: &ApiRequest) -> Vec<String> {
@@ -73,6 +113,15 @@ pub fn faults(request: &ApiRequest) -> Vec<String> {
             if form.get(needed).is_none_or(String::is_empty) {
                 faults.push(format!("RunInstances lacks {needed}"));
             }
+        }
+        let has_interface = form.keys().any(|key| key.starts_with("NetworkInterface."));
+        if has_interface != form.contains_key("NetworkInterface.1.DeviceIndex") {
+            faults.push("a network interface needs DeviceIndex".to_owned());
+        }
+        if has_interface
+            && ["SubnetId", "SecurityGroupId.1"].iter().any(|key| form.contains_key(*key))
+        {
+            faults.push("the subnet and the groups belong into the network interface".to_owned());
         }
         if form.get("ClientToken").is_some_and(|token| token.len() > 64) {
             faults.push("ClientToken is longer than 64".to_owned());
@@ -133,6 +182,15 @@ pub fn error_response(error: ApiError) -> ApiResponse {
         ApiError::SoldOut => {
             (500, "InsufficientInstanceCapacity", "We do not have capacity".to_owned())
         }
+        ApiError::NotOffered => {
+            (400, "Unsupported", "The instance type is not supported in this zone".to_owned())
+        }
+        // EC2 does not lock instances, but can fail for a while.
+        ApiError::Locked => (503, "Unavailable", "The instance is locked".to_owned()),
+        ApiError::Blocked => {
+            (400, "Blocked", "This account is blocked, contact support".to_owned())
+        }
+        ApiError::Coded(code) => (400, code, "The request failed".to_owned()),
         ApiError::Absent => {
             (400, "InvalidInstanceID.NotFound", "The instance ID does not exist".to_owned())
         }
@@ -185,6 +243,8 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
             world.remove(number);
             "<instancesSet/>".to_owned()
         }
+        "DescribeSubnets" => describe_subnets(world, part("SubnetId.1"))?,
+        action if action.contains("SecurityGroup") => handle_group_action(world, action, form)?,
         "DescribeRegions" => {
             let item = |n| {
                 format!(
@@ -208,7 +268,9 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
         _ => {
             let item = |n| {
                 format!(
-                    "<item><imageId>ami-{n}</imageId><name>debian-13-{n}</name><creationDate>2026-0{n}-01T00:00:00.000Z</creationDate></item>"
+                    "<item><imageId>ami-{n}</imageId><name>debian-13-{n}</name><creationDate>2026-0{n}-01T00:00:00.000Z</creationDate>\
+                     <rootDeviceName>/dev/xvda</rootDeviceName><blockDeviceMapping><item><deviceName>/dev/xvda</deviceName>\
+                     <ebs><volumeSize>8</volumeSize></ebs></item></blockDeviceMapping></item>"
                 )
             };
             format!("<imagesSet>{}</imagesSet>", (1..=5).map(item).collect::<String>())
@@ -226,10 +288,128 @@ fn next_token(more: bool, number: usize) -> String {
     if more { format!("<nextToken>{}</nextToken>", number + 1) } else { String::new() }
 }
 
+/// Returns the subnet in which `RunInstances` with these parameters starts an instance.
+pub fn subnet_of(form: &BTreeMap<String, String>) -> &str {
+    let named = form.get("NetworkInterface.1.SubnetId").or(form.get("SubnetId"));
+    named.map_or("subnet-a", String::as_str)
+}
+
+/// Describes the subnet with this id, or the default subnets if the id is empty.
+fn describe_subnets(world: &World, wanted: &str) -> Result<String, ApiError> {
+    let mut items = String::new();
+    for (id, vpc, zone) in SUBNETS {
+        if id == wanted || (wanted.is_empty() && vpc == "vpc-default" && world.has_default_vpc) {
+            write!(
+                items,
+                "<item><subnetId>{id}</subnetId><vpcId>{vpc}</vpcId>\
+                 <availabilityZone>{zone}</availabilityZone><ipv6Native>false</ipv6Native></item>"
+            )
+            .unwrap();
+        }
+    }
+    if items.is_empty() && !wanted.is_empty() {
+        return Err(ApiError::Coded("InvalidSubnetID.NotFound"));
+    }
+    Ok(format!("<subnetSet>{items}</subnetSet>"))
+}
+
+/// Returns the index of a group. A new group is unknown to other requests for a while.
+fn find_group(world: &World, id: &str) -> Result<usize, ApiError> {
+    let found =
+        world.groups.iter().position(|group| group.id == id && group.found_at <= Instant::now());
+    found.ok_or(ApiError::Coded("InvalidGroup.NotFound"))
+}
+
+fn handle_group_action(
+    world: &mut World,
+    action: &str,
+    form: &BTreeMap<String, String>,
+) -> Result<String, ApiError> {
+    let part = |key: &str| form.get(key).map_or_default(String::as_str);
+    match action {
+        "CreateSecurityGroup" => {
+            let name = part("GroupName").to_owned();
+            let vpc = form.get("VpcId").map_or("vpc-default", String::as_str).to_owned();
+            if world.groups.iter().any(|group| group.name == name && group.vpc == vpc) {
+                return Err(ApiError::Coded("InvalidGroup.Duplicate"));
+            }
+            let id = format!("sg-{}", world.number());
+            let found_at = Instant::now() + world.weather.lag();
+            world.groups.push(Group { id: id.clone(), name, vpc, rules: Vec::new(), found_at });
+            Ok(format!("<groupId>{id}</groupId>"))
+        }
+        "DescribeSecurityGroups" => {
+            let mut items = String::new();
+            for Group { id, name, vpc, found_at, .. } in &world.groups {
+                let is_selected =
+                    part("Filter.1.Name") != "group-name" || part("Filter.1.Value.1") == name;
+                if is_selected && *found_at <= Instant::now() {
+                    write!(items, "<item><groupId>{id}</groupId><groupName>{name}</groupName><vpcId>{vpc}</vpcId></item>")
+                        .unwrap();
+                }
+            }
+            Ok(format!("<securityGroupInfo>{items}</securityGroupInfo>"))
+        }
+        "AuthorizeSecurityGroupIngress" => {
+            let index = find_group(world, part("GroupId"))?;
+            let protocol = part("IpPermissions.1.IpProtocol");
+            let ranges = form.iter().filter(|(key, _)| key.contains(".CidrIp"));
+            let added: Vec<String> =
+                ranges.map(|(_, range)| format!("{protocol} from {range}")).collect();
+            let rules = &mut world.groups[index].rules;
+            if added.iter().any(|rule| rules.contains(rule)) {
+                return Err(ApiError::Coded("InvalidPermission.Duplicate"));
+            }
+            rules.extend(added);
+            Ok("<return>true</return>".to_owned())
+        }
+        _ => {
+            let index = find_group(world, part("GroupId"))?;
+            // An instance keeps its groups until it has terminated.
+            let uses_group =
+                |server: &Server| group_of(server) == part("GroupId") && !server.is_gone();
+            if world.servers.iter().any(uses_group) {
+                return Err(ApiError::Coded("DependencyViolation"));
+            }
+            world.groups.remove(index);
+            Ok("<return>true</return>".to_owned())
+        }
+    }
+}
+
+/// Returns the id of an instance's security group, or an empty string for the default group, which
+/// admits nothing from outside.
+pub fn group_of(server: &Server) -> &str {
+    let named = server.order.get("NetworkInterface.1.SecurityGroupId.1");
+    named.and_then(Value::as_str).unwrap_or(text(&server.order, "SecurityGroupId.1"))
+}
+
+fn has_public_address(server: &Server) -> bool {
+    match text(&server.order, "NetworkInterface.1.AssociatePublicIpAddress") {
+        "" => server.location != "subnet-own",
+        asked => asked == "true",
+    }
+}
+
 fn run_instances(world: &mut World, form: &BTreeMap<String, String>) -> Result<String, ApiError> {
+    let subnet = SUBNETS.iter().find(|(id, ..)| *id == subnet_of(form));
+    let (_, vpc, _) = subnet.ok_or(ApiError::Coded("InvalidSubnetID.NotFound"))?;
+    if *vpc == "vpc-default" && !world.has_default_vpc {
+        return Err(ApiError::Coded("VPCIdNotSpecified"));
+    }
+    if let Some(id) =
+        form.get("NetworkInterface.1.SecurityGroupId.1").or(form.get("SecurityGroupId.1"))
+        && world.groups[find_group(world, id)?].vpc != *vpc
+    {
+        return Err(ApiError::Coded("InvalidParameter"));
+    }
+
     let token = form.get("ClientToken").cloned().unwrap_or_default();
     let user_data = decode_user_data(form).unwrap_or_default();
-    let existing = world.servers.iter().find(|server| !token.is_empty() && server.token == token);
+    // A token only counts within the zone of the subnet.
+    let existing = world.servers.iter().find(|server| {
+        !token.is_empty() && server.token == token && server.location == subnet_of(form)
+    });
     if let Some(existing) = existing {
         // A repeated request returns the same instance, whatever its state is.
         let same = existing.user_data == user_data;
@@ -266,7 +446,9 @@ fn instances(server: &Server) -> String {
         server.number,
         server.created()
     );
-    if let Some(address) = server.shown_address().filter(|_| server.gone_at.is_none()) {
+    if let Some(address) =
+        server.shown_address().filter(|_| server.is_rented() && has_public_address(server))
+    {
         write!(text, "<ipAddress>{address}</ipAddress>").unwrap();
     }
     text.push_str("<tagSet>");

@@ -26,7 +26,11 @@ pub fn error_response(error: ApiError) -> ApiResponse {
         }
         ApiError::Broken => (502, "bad_gateway", "bad gateway"),
         ApiError::Quota => (403, "resource_limit_exceeded", "server limit exceeded"),
-        ApiError::SoldOut => (412, "resource_unavailable", "error during placement"),
+        ApiError::SoldOut => (412, "resource_unavailable", "server location disabled"),
+        ApiError::NotOffered => (422, "invalid_input", "unsupported location for server type"),
+        ApiError::Locked => (423, "locked", "cannot perform operation because server is locked"),
+        ApiError::Blocked => (423, "resource_locked", "the project is blocked, contact support"),
+        ApiError::Coded(code) => (400, code, "request failed"),
         ApiError::Absent => (404, "not_found", "server not found"),
         ApiError::Taken => (409, "uniqueness_error", "server name is already used"),
         ApiError::Invalid(why) => {
@@ -85,6 +89,12 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
                 json!({
                     "id": number, "name": format!("{kind}-{number}"), "description": "one of them",
                     "cores": 2, "memory": 1.0, "disk": 40,
+                    "locations": [
+                        {"name": "eu-1", "available": number != 4, "deprecation": (number == 5).then(|| {
+                            json!({"unavailable_after": "2026-01-01T00:00:00+00:00"})
+                        })},
+                        {"name": "eu-2", "available": true, "deprecation": null},
+                    ],
                     "prices": [{"location": "eu-1", "price_monthly": {
                         "net": "3.2900000000", "gross": "3.9151000000000000"}}],
                 })

@@ -36,7 +36,15 @@ pub fn error_response(error: ApiError) -> ApiResponse {
         ApiError::Limited => (429, "Too many requests".to_owned()),
         ApiError::Broken => (500, "An unexpected error occured.".to_owned()),
         ApiError::Quota => (400, "Account Limit reached. Please open a support ticket.".to_owned()),
-        ApiError::SoldOut => (400, "This plan is currently unavailable in this region.".to_owned()),
+        ApiError::SoldOut => (
+            403,
+            "The Linode plan you chose is not currently available in the selected region."
+                .to_owned(),
+        ),
+        ApiError::NotOffered => (400, "region is not valid".to_owned()),
+        ApiError::Locked => (400, "Linode busy.".to_owned()),
+        ApiError::Blocked => (403, "Your account is blocked, contact support".to_owned()),
+        ApiError::Coded(code) => (400, code.to_owned()),
         ApiError::Absent => (404, "Not found".to_owned()),
         ApiError::Taken => (400, "Label must be unique among your linodes".to_owned()),
         ApiError::Invalid(why) => (400, why),
@@ -68,6 +76,10 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
             let removed = number.parse().is_ok_and(|number| world.remove(number));
             if removed { Ok(ApiResponse::new(200, json!({}))) } else { Err(ApiError::Absent) }
         }
+        ("GET", ["account", "settings"]) => {
+            let setting = world.linode_interfaces.ok_or(ApiError::Unauthorized)?;
+            Ok(ApiResponse::new(200, json!({"interfaces_for_new_linodes": setting})))
+        }
         ("GET", ["images"]) => Ok(paged(request, &offers())),
         ("GET", ["regions"] | ["linode", "types"]) => {
             let offers = offers();
@@ -89,7 +101,33 @@ fn offers() -> Vec<Value> {
     })
 }
 
+/// Checks that a create request keeps to one generation of network interfaces, and that the account
+/// allows this generation.
+fn check_interfaces(setting: &str, body: &Value) -> Result<(), ApiError> {
+    let reject = |why: &str| Err(ApiError::Invalid(why.to_owned()));
+    let is_new_by_default = setting.starts_with("linode_");
+    let is_new =
+        body["interface_generation"].as_str().map_or(is_new_by_default, |name| name == "linode");
+    if setting.ends_with("_only") && is_new != is_new_by_default {
+        return reject("the account does not allow this interface_generation");
+    }
+    if is_new && !body["firewall_id"].is_null() {
+        return reject("firewall_id is only for legacy interfaces");
+    }
+    for interface in body["interfaces"].as_array().into_iter().flatten() {
+        if interface["purpose"].is_string() == is_new {
+            return reject("the interface belongs to the other generation");
+        }
+        if is_new && interface.get("firewall_id").is_none() {
+            return reject("the account has no default firewall for this interface");
+        }
+    }
+    Ok(())
+}
+
 fn create(world: &mut World, body: &Value) -> Result<ApiResponse, ApiError> {
+    let setting = world.linode_interfaces.unwrap_or("linode_default_but_legacy_config_allowed");
+    check_interfaces(setting, body)?;
     let label = text(body, "label");
     if world.servers.iter().any(|server| server.name == label && !server.is_gone()) {
         return Err(ApiError::Taken);

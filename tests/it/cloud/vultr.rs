@@ -15,6 +15,10 @@ pub fn faults(request: &ApiRequest) -> Vec<String> {
         if sources.iter().filter(|key| !body[**key].is_null()).count() != 1 {
             faults.push("exactly one of os_id, image_id, snapshot_id, app_id".to_owned());
         }
+        // Marketplace applications have names, and snapshots have UUIDs.
+        if text(body, "image_id").split('-').map(str::len).eq([8, 4, 4, 4, 12]) {
+            faults.push("image_id is the id of a snapshot".to_owned());
+        }
         if decode_user_data(body).is_none() {
             faults.push("user_data is not base64".to_owned());
         }
@@ -37,6 +41,13 @@ pub fn error_response(error: ApiError) -> ApiResponse {
         ApiError::SoldOut => {
             (400, "Server add failed: plan is sold out in this location".to_owned())
         }
+        ApiError::NotOffered => (400, "Invalid plan chosen for this location.".to_owned()),
+        ApiError::Locked => (
+            500,
+            "Unable to destroy server: Unable to remove VM: Server is currently locked".to_owned(),
+        ),
+        ApiError::Blocked => (403, "Your account is blocked, contact support".to_owned()),
+        ApiError::Coded(code) => (400, code.to_owned()),
         ApiError::Absent => (404, "Invalid instance-id.".to_owned()),
         ApiError::Taken => (400, "It already exists".to_owned()),
         ApiError::Invalid(why) => (400, why),
@@ -99,6 +110,7 @@ pub fn handle_request(world: &mut World, request: &ApiRequest) -> Result<ApiResp
                 json!({
                     "id": format!("{kind}-{number}"), "city": "Frankfurt", "country": "DE",
                     "name": "Debian", "vcpu_count": 1, "ram": 1024, "disk": 25, "monthly_cost": 5,
+                    "locations": [if number > 3 { "eu-2" } else { "eu-1" }],
                 })
             });
             Ok(paged(request, kind, &offers))

@@ -1,12 +1,12 @@
 //! Holds a simulated provider's servers and keys, independent of its API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::faults::Weather;
+use super::faults::{Fault, Weather};
 
 /// A cloud server.
 #[derive(Debug, Clone)]
@@ -29,6 +29,22 @@ pub struct Server {
     pub gone_at: Option<Instant>,
     /// The IP address, once the server has one.
     pub address: Option<IpAddr>,
+    /// The region of the server, or its subnet at EC2.
+    pub location: String,
+    /// The body of the create request, or its parameters at EC2.
+    pub order: Value,
+}
+
+/// A security group at EC2.
+#[derive(Debug, Clone)]
+pub struct Group {
+    pub id: String,
+    pub name: String,
+    pub vpc: String,
+    /// The admitted traffic, as `PROTOCOL from RANGE`.
+    pub rules: Vec<String>,
+    /// When other requests can see the group.
+    pub found_at: Instant,
 }
 
 impl Server {
@@ -86,6 +102,29 @@ pub struct World {
     pub asked: BTreeMap<String, u32>,
     /// Whether the token is revoked.
     pub is_revoked: bool,
+    /// Whether the provider has blocked the account from creating servers.
+    pub is_blocked: bool,
+    /// The locations that have no capacity.
+    pub sold_out: BTreeSet<String>,
+    /// The locations that do not offer the size, or that are closed to this account.
+    pub not_offering: BTreeSet<String>,
+    /// The number of further requests to delete a server that fail because the server is locked.
+    pub locked_deletions: u32,
+    /// The number of further requests that exceed the rate limit.
+    pub limited_requests: u32,
+    /// The faults of the next create requests.
+    pub create_faults: VecDeque<Fault>,
+    /// The number of create requests so far.
+    pub create_requests: u32,
+    /// The delay that is added until a new server appears in lists.
+    pub list_delay: Duration,
+    /// The security groups at EC2, without the default group of each VPC.
+    pub groups: Vec<Group>,
+    /// Whether the account has a default VPC at EC2.
+    pub has_default_vpc: bool,
+    /// The account setting `interfaces_for_new_linodes`, or `None` if the token may not read the
+    /// settings of a new account.
+    pub linode_interfaces: Option<&'static str>,
     next_number: u64,
 }
 
@@ -98,6 +137,17 @@ impl World {
             violations: Vec::new(),
             asked: BTreeMap::new(),
             is_revoked: false,
+            is_blocked: false,
+            sold_out: BTreeSet::new(),
+            not_offering: BTreeSet::new(),
+            locked_deletions: 0,
+            limited_requests: 0,
+            create_faults: VecDeque::new(),
+            create_requests: 0,
+            list_delay: Duration::ZERO,
+            groups: Vec::new(),
+            has_default_vpc: true,
+            linode_interfaces: Some("linode_default_but_legacy_config_allowed"),
             next_number: 100,
         }
     }
@@ -121,11 +171,13 @@ impl World {
             tags,
             user_data,
             token: token.to_owned(),
-            listed_at: now + listed,
+            listed_at: now + listed + self.list_delay,
             found_at: now + found,
             runs_at: Some(now + found + runs),
             gone_at: None,
             address: None,
+            location: String::new(),
+            order: Value::Null,
         });
         number
     }

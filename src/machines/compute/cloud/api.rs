@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
-use raptor_model::MachineSpec;
+use raptor_model::{MachineSpec, RequestId};
 use ring::digest;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -26,8 +26,19 @@ pub(super) trait CloudApi: Send + Sync {
     /// for users.
     async fn account(&self) -> Result<String, CloudCause>;
 
-    /// Sends one request to create a machine, and returns the provider's id for the machine.
-    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause>;
+    /// Returns whether the configured image is one of the operating systems that the provider
+    /// offers to everybody, and not a snapshot or an appliance that somebody has set up.
+    fn has_stock_image(&self) -> bool;
+
+    /// Returns whether sending an [`Order`] twice creates at most one server.
+    fn rejects_duplicates(&self) -> bool;
+
+    /// Creates what a machine needs and what costs nothing, such as keys and a security group.
+    /// Returns an order for each location in which the machine may be, the preferred one first.
+    async fn prepare(&self, creation: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause>;
+
+    /// Requests a machine, and returns the provider's id for the machine.
+    async fn create(&self, request_id: RequestId, order: &Order) -> Result<String, CloudCause>;
 
     /// Returns the server with this id, or `None` if the provider does not know it or raptor did
     /// not create it.
@@ -39,7 +50,13 @@ pub(super) trait CloudApi: Send + Sync {
     /// Requests the deletion of a server. Returns `false` if the provider does not know the id.
     async fn delete(&self, id: &str) -> Result<bool, CloudCause>;
 
-    /// Removes what remains of a destroyed machine, such as its tags.
+    /// Removes what [`Self::prepare`] has created for this request alone. It waits while a server
+    /// that is being deleted still uses those objects.
+    async fn clean_up(&self, _request_id: RequestId) -> Result<(), CloudCause> {
+        Ok(())
+    }
+
+    /// Removes the tags of a server that is gone.
     async fn forget(&self, _server: &Server) -> Result<(), CloudCause> {
         Ok(())
     }
@@ -56,6 +73,26 @@ pub(super) struct CreateRequest<'a> {
     pub(super) tags: IdentityTags,
     /// The cloud-init configuration, which contains the machine's private host key.
     pub(super) user_data: Zeroizing<String>,
+}
+
+/// A complete request for a machine in one location.
+pub(super) struct Order {
+    /// The region, or the availability zone at EC2.
+    pub(super) location: String,
+    /// The body or the parameters of the provider's create request.
+    pub(super) body: Value,
+}
+
+impl Order {
+    /// Returns an order for each of `regions`, which consists of `body` with the region under `key`.
+    pub(super) fn in_regions(regions: &[&str], key: &str, body: &Value) -> Vec<Self> {
+        let in_region = |region: &&str| {
+            let mut body = body.clone();
+            body[key] = Value::from(*region);
+            Self { location: (*region).to_owned(), body }
+        };
+        regions.iter().map(in_region).collect()
+    }
 }
 
 /// The lifecycle state of a server at a cloud provider.
@@ -108,6 +145,11 @@ pub(super) fn id_to_json(text: &str) -> Value {
 /// Iterates over the items of a JSON list. Any other value counts as an empty list.
 pub(super) fn json_array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
+}
+
+/// Returns whether the JSON list `offered` contains one of `regions`.
+pub(super) fn is_offered_in(offered: &Value, regions: &[&str]) -> bool {
+    json_array_items(offered).filter_map(Value::as_str).any(|region| regions.contains(&region))
 }
 
 /// Parses IP addresses, ignoring any prefix length. Invalid and unspecified addresses (`0.0.0.0`)

@@ -159,7 +159,7 @@ impl ApiClient {
     pub(super) async fn send_json(&self, request: Request) -> Result<Value, CloudCause> {
         let token = self.token()?;
         let response = self
-            .send(request.is_repeatable, &request.title(), &|http| {
+            .send(request.is_repeatable, &request.title(), token, &|http| {
                 let mut builder = http.request(request.method.clone(), self.url(&request.path));
                 builder = builder.query(&request.query).bearer_auth(token.reveal());
                 for (key, value) in &request.headers {
@@ -170,8 +170,7 @@ impl ApiClient {
                     None => builder,
                 }
             })
-            .await
-            .map_err(|cause| redacted(cause, token))?;
+            .await?;
         if response.is_empty() {
             return Ok(Value::Null);
         }
@@ -231,18 +230,19 @@ impl ApiClient {
     }
 
     /// Sends the request that `build` creates, retries it according to the policy, and returns the
-    /// response body. `title` names the request in messages.
+    /// response body. `title` names the request in messages, from which `secret` is removed.
     pub(super) async fn send(
         &self,
         is_repeatable: bool,
         title: &str,
+        secret: &SecretString,
         build: &(dyn Fn(&reqwest::Client) -> reqwest::RequestBuilder + Send + Sync),
     ) -> Result<Vec<u8>, CloudCause> {
         let http = self.http()?;
         let mut attempts = 0;
         // The delay depends on the response, so the backoff iterator is empty and `adjust` supplies
         // each delay.
-        (|| self.attempt(build(http), title))
+        (|| self.attempt(build(http), title, secret))
             .retry(std::iter::empty::<Duration>())
             .adjust(|failure, _| {
                 attempts += 1;
@@ -260,6 +260,7 @@ impl ApiClient {
         &self,
         builder: reqwest::RequestBuilder,
         title: &str,
+        secret: &SecretString,
     ) -> Result<Vec<u8>, FailedAttempt> {
         let sent = builder.timeout(self.policy.response_timeout).send().await;
         let response = sent.map_err(|error| self.classify_send_error(title, &error))?;
@@ -267,7 +268,7 @@ impl ApiClient {
         let wait = {
             let header =
                 |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-            retry_after(header, http::unix_seconds())
+            header("retry-after").and_then(|text| text.trim().parse().ok()).map(Duration::from_secs)
         };
         let body = read_bounded(response).await;
         if (200..300).contains(&status) {
@@ -277,7 +278,9 @@ impl ApiClient {
                 FailedAttempt { reason: RetryReason::Unknown, cause }
             });
         }
-        Err(classify_error_response(status, &body.unwrap_or_default(), wait, title))
+        // The provider may have echoed the token, and errors are logged.
+        let body = secret.redact(&String::from_utf8_lossy(&body.unwrap_or_default()));
+        Err(classify_error_response(status, body.as_bytes(), wait, title))
     }
 
     /// Classifies a request that got no response. Only a failure to build the request or to connect
@@ -333,10 +336,8 @@ fn classify_error_response(
     let request = title.to_owned();
 
     let (reason, cause) = match kind {
-        ErrorKind::Busy => {
-            let after = wait.unwrap_or_default();
-            (RetryReason::NoEffect { wait }, CloudCause::RateLimited { after })
-        }
+        ErrorKind::Busy => (RetryReason::NoEffect { wait }, CloudCause::Busy { request, message }),
+        ErrorKind::Forbidden => (RetryReason::Rejected, CloudCause::Forbidden { request, message }),
         ErrorKind::ServerError => {
             (RetryReason::Unknown, CloudCause::ServerError { request, status, message })
         }
@@ -379,29 +380,6 @@ fn describe_error(error: &reqwest::Error) -> String {
         "it timed out".to_owned()
     } else {
         error::one_line(&innermost_message(error))
-    }
-}
-
-/// Removes the token from an error, because the provider may have echoed it and errors are logged.
-fn redacted(cause: CloudCause, token: &SecretString) -> CloudCause {
-    let clean = |message: String| token.redact(&message);
-    match cause {
-        CloudCause::Unauthorized { message } => {
-            CloudCause::Unauthorized { message: clean(message) }
-        }
-        CloudCause::Quota { message } => CloudCause::Quota { message: clean(message) },
-        CloudCause::SoldOut { message } => CloudCause::SoldOut { message: clean(message) },
-        CloudCause::NameTaken { message } => CloudCause::NameTaken { message: clean(message) },
-        CloudCause::NotFound { request, message } => {
-            CloudCause::NotFound { request, message: clean(message) }
-        }
-        CloudCause::ServerError { request, status, message } => {
-            CloudCause::ServerError { request, status, message: clean(message) }
-        }
-        CloudCause::Rejected { request, status, message } => {
-            CloudCause::Rejected { request, status, message: clean(message) }
-        }
-        other => other,
     }
 }
 
@@ -513,13 +491,14 @@ pub(super) struct RetryPolicy {
     pub(super) poll: Duration,
     /// How long a new machine may take to appear in the provider's lists and under its id.
     pub(super) settle: Duration,
-    /// How long a machine may take to start running, or to be destroyed.
+    /// How long a machine may take to start running.
     pub(super) ready: Duration,
+    /// How long a machine may take to be destroyed, including the time for which it is locked.
+    pub(super) removal: Duration,
 }
 
 impl RetryPolicy {
-    /// Returns the policy for real providers, in which a machine may take `ready` to start or to be
-    /// destroyed.
+    /// Returns the policy for real providers, in which a machine may take `ready` to start.
     pub(super) fn with_boot_time(ready: Duration) -> Self {
         Self {
             attempts: 6,
@@ -529,6 +508,7 @@ impl RetryPolicy {
             poll: Duration::from_secs(2),
             settle: Duration::from_secs(20),
             ready,
+            removal: Duration::from_mins(10),
         }
     }
 }
@@ -577,24 +557,6 @@ pub(super) fn retry_delay(
         Some(requested) => Some(requested.saturating_add(drawn.min(policy.backoff))),
         None => Some(drawn),
     }
-}
-
-/// Returns the delay that a response's headers ask for: `Retry-After` in seconds, or the time until
-/// the rate limit resets. DigitalOcean, Hetzner and Linode give that reset as seconds since 1970,
-/// and `unix_seconds` is the time now.
-pub(super) fn retry_after<'h>(
-    header: impl Fn(&str) -> Option<&'h str>,
-    unix_seconds: u64,
-) -> Option<Duration> {
-    let number = |name| header(name).and_then(|text: &str| text.trim().parse::<u64>().ok());
-    if let Some(seconds) = number("retry-after") {
-        return Some(Duration::from_secs(seconds));
-    }
-    let reset = number("ratelimit-reset").or_else(|| number("x-ratelimit-reset"))?;
-    // Some proxies and the draft standard send a duration instead of a time, which is a much
-    // smaller number.
-    let span = if reset < 1_000_000 { reset } else { reset.saturating_sub(unix_seconds) };
-    Some(Duration::from_secs(span))
 }
 
 #[cfg(test)]
@@ -710,20 +672,5 @@ mod tests {
         let wait = retry_delay(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
         assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
         assert_eq!(retry_delay(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
-    }
-
-    #[test]
-    fn retry_delay_is_read_from_the_response_headers() {
-        let delay = |name: &'static str, value: &'static str| {
-            retry_after(
-                move |header| if header == name { Some(value) } else { None },
-                1_700_000_000,
-            )
-        };
-        assert_eq!(delay("retry-after", "3"), Some(Duration::from_secs(3)));
-        assert_eq!(delay("ratelimit-reset", "1700000009"), Some(Duration::from_secs(9)));
-        assert_eq!(delay("ratelimit-reset", "1600000000"), Some(Duration::ZERO));
-        assert_eq!(delay("x-ratelimit-reset", "12"), Some(Duration::from_secs(12)));
-        assert_eq!(delay("retry-after", "Wed, 21 Oct 2026 07:28:00 GMT"), None);
     }
 }

@@ -6,21 +6,25 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use raptor_model::RequestId;
 use serde_json::{Value, json};
 
-use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
-    json_array_items, json_to_string, missing_field_error, parse_ip_addresses,
+    CloudApi, CreateRequest, Order, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
+    is_offered_in, json_array_items, json_to_string, missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
+use crate::compute::cloud::{CloudSettings, NetworkScope};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.digitalocean.com";
+
+/// The default region and its alternatives, which are all in the EU.
+const REGIONS: [&str; 2] = ["fra1", "ams3"];
 
 const TOKEN: TokenVariables = TokenVariables {
     variables: &["DIGITALOCEAN_TOKEN", "DIGITALOCEAN_ACCESS_TOKEN"],
@@ -43,6 +47,10 @@ impl DigitalOcean {
     ) -> Self {
         let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
+    }
+
+    fn regions(&self) -> Vec<&str> {
+        self.settings.regions(&REGIONS, NetworkScope::Region)
     }
 
     async fn list(&self, path: &str, items: &'static str) -> Result<Vec<Value>, CloudCause> {
@@ -125,27 +133,40 @@ impl CloudApi for DigitalOcean {
         Ok(format!("DigitalOcean account {who}, at most {limit} droplets"))
     }
 
-    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    fn has_stock_image(&self) -> bool {
+        // Only the slugs of distributions end with the architecture.
+        self.settings.image.ends_with("-x64")
+    }
+
+    fn rejects_duplicates(&self) -> bool {
+        false
+    }
+
+    async fn prepare(&self, creation: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause> {
         let mut tags = creation.tags.to_list();
         tags.extend(tags::label_tags(&creation.spec.labels, is_valid_tag));
         tags.extend(self.settings.tags.iter().cloned());
         let image = &self.settings.image;
         let mut body = json!({
-                    "name": creation.name,
-                    "region": self.settings.region,
-                    "size": self.settings.size,
-                    "image": id_to_json(image),
-                    "ssh_keys": self.key_ids(&creation.spec.authorized_keys).await?,
-                    "tags": tags,
-                    "user_data": creation.user_data.as_str(),
-                    "ipv6": self.settings.ipv6,
-        // The droplet agent's web console would be another way to log in.
-                    "with_droplet_agent": false,
-                });
+            "name": creation.name,
+            "size": self.settings.size,
+            "image": id_to_json(image),
+            "ssh_keys": self.key_ids(&creation.spec.authorized_keys).await?,
+            "tags": tags,
+            "user_data": creation.user_data.as_str(),
+            "ipv6": self.settings.ipv6,
+            // The droplet agent's web console would be another way to log in.
+            "with_droplet_agent": false,
+        });
         if let Some(network) = &self.settings.network {
             body["vpc_uuid"] = json!(network);
         }
-        let response = self.client.send_json(Request::post("/v2/droplets", body)).await?;
+        Ok(Order::in_regions(&self.regions(), "region", &body))
+    }
+
+    async fn create(&self, _request_id: RequestId, order: &Order) -> Result<String, CloudCause> {
+        let response =
+            self.client.send_json(Request::post("/v2/droplets", order.body.clone())).await?;
         match json_to_string(&response["droplet"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /v2/droplets", "droplet")),
             id => Ok(id),
@@ -160,7 +181,14 @@ impl CloudApi for DigitalOcean {
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let request = Request::get("/v2/droplets").query("tag_name", filter.tag());
-        let listed = self.client.fetch_all_pages(request, &paging("droplets")).await?;
+        let mut listed = self.client.fetch_all_pages(request, &paging("droplets")).await?;
+        // Droplets with GPUs have their own list, which cannot be filtered by tag.
+        if listed.is_empty() || matches!(filter, TagFilter::Cluster(_)) {
+            let request = Request::get("/v2/droplets").query("type", "gpus");
+            let mut with_gpus = self.client.fetch_all_pages(request, &paging("droplets")).await?;
+            with_gpus.retain(|droplet| listed.iter().all(|known| known["id"] != droplet["id"]));
+            listed.extend(with_gpus);
+        }
         Ok(listed.iter().filter_map(parse_server).collect())
     }
 
@@ -189,13 +217,15 @@ impl CloudApi for DigitalOcean {
         let request = Request::get("/v2/images").query("type", "distribution");
         let images = self.client.fetch_all_pages(request, &paging("images")).await?;
         let is_available = |entry: &&Value| entry["available"] == true;
+        let own_regions = self.regions();
+        let is_offered = |size: &&Value| is_offered_in(&size["regions"], &own_regions);
         Ok(Catalog {
             regions: regions
                 .iter()
                 .filter(is_available)
                 .map(|entry| catalog_entry(entry, "name"))
                 .collect(),
-            sizes: sizes.iter().filter(is_available).map(parse_size).collect(),
+            sizes: sizes.iter().filter(is_available).filter(is_offered).map(parse_size).collect(),
             images: images.iter().map(|entry| catalog_entry(entry, "description")).collect(),
         })
     }

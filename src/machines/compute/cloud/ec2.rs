@@ -3,6 +3,8 @@
 //!
 //! A client token, which is EC2's idempotency key, prevents two instances for one request.
 
+mod network;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
@@ -11,16 +13,21 @@ use async_trait::async_trait;
 use data_encoding::BASE64;
 use raptor_model::RequestId;
 use raptor_sys::http;
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{Credentials, SignableRequest};
 use raptor_sys::sync::lock;
 use roxmltree::{Document, Node};
+use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, missing_field_error, parse_ip_addresses,
+    CloudApi, CreateRequest, Order, Server, ServerState, json_to_string, missing_field_error,
+    parse_ip_addresses,
 };
 use crate::compute::cloud::client::{self, ApiClient, RetryPolicy, TokenSources, TokenVariables};
+use crate::compute::cloud::ec2::network::Subnet;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize};
@@ -33,6 +40,14 @@ const CREDENTIAL_VARIABLES: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY
 /// <https://wiki.debian.org/Cloud/AmazonEC2Image>
 const DEBIAN: &str = "136693071363";
 
+/// The default region. Its alternatives are its own availability zones, because every region has
+/// its own API, in which nobody would look for the machine.
+const REGION: &str = "eu-central-1";
+
+/// The default size of the root disk in GiB, as on the smallest servers of the other providers.
+/// Debian's images have 8 GiB.
+const DISK_GB: u64 = 25;
+
 const PAGES_MAX: u32 = 200;
 
 /// The maximum number of client tokens for one machine request. Each used token stands for an
@@ -42,10 +57,23 @@ const TOKENS_MAX: u32 = 50;
 pub(super) struct Ec2 {
     client: ApiClient,
     settings: CloudSettings,
+    region: String,
     environment: Arc<TokenSources>,
+    /// When the security group of each request was last requested. It may be unlisted for a while.
+    groups_requested: Mutex<BTreeMap<RequestId, Instant>>,
     /// The number of the next client token for each request. A destroyed instance's token cannot
     /// create another one.
     tokens: Mutex<BTreeMap<RequestId, u32>>,
+}
+
+/// An image from which instances start.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Image {
+    created: String,
+    id: String,
+    root_device: String,
+    /// The size of the root disk in GiB, or `None` if that disk is not an EBS volume.
+    root_gb: Option<u64>,
 }
 
 type QueryParameters = Vec<(String, String)>;
@@ -56,11 +84,19 @@ impl Ec2 {
         environment: Arc<TokenSources>,
         policy: RetryPolicy,
     ) -> Self {
-        let api = format!("https://ec2.{}.amazonaws.com", settings.region);
+        let region = settings.region.as_deref().unwrap_or(REGION).to_owned();
+        let api = format!("https://ec2.{region}.amazonaws.com");
         let source = TokenVariables { variables: &[], named: CREDENTIAL_VARIABLES };
         let client =
             ApiClient::new(&api, source, settings.clone(), Arc::clone(&environment), policy);
-        Self { client, settings, environment, tokens: Mutex::default() }
+        Self {
+            client,
+            settings,
+            region,
+            environment,
+            groups_requested: Mutex::default(),
+            tokens: Mutex::default(),
+        }
     }
 
     /// Reads the AWS credentials from the environment, or else from a secret or file. The secret or
@@ -123,7 +159,7 @@ impl Ec2 {
                     query: "",
                     headers: &headers,
                     body: body.as_bytes(),
-                    region: &self.settings.region,
+                    region: &self.region,
                     service: "ec2",
                     date: &date,
                 },
@@ -134,11 +170,26 @@ impl Ec2 {
             }
             builder.header("authorization", authorization)
         };
-        let response = self.client.send(is_repeatable, action, &build).await?;
+        let response = self.client.send(is_repeatable, action, &credentials.secret, &build).await?;
         String::from_utf8(response).map_err(|error| CloudCause::InvalidResponse {
             request: action.to_owned(),
             why: error.to_string(),
         })
+    }
+
+    /// Sends an action like [`Self::send_action`], and repeats it while an object that it names is
+    /// unknown. A new security group needs some time to reach all of EC2.
+    async fn send_action_once_known(
+        &self,
+        action: &str,
+        parameters: QueryParameters,
+        is_repeatable: bool,
+    ) -> Result<String, CloudCause> {
+        let policy = self.client.policy;
+        (|| self.send_action(action, parameters.clone(), is_repeatable))
+            .retry(Backoff::constant(policy.poll).delays_within(policy.settle))
+            .when(|cause| matches!(cause, CloudCause::NotFound { .. }))
+            .await
     }
 
     /// Fetches every page of a list, and returns all items. `read` extracts the items from one
@@ -167,67 +218,54 @@ impl Ec2 {
         Ok(items)
     }
 
-    /// Returns the AMI id of the configured image. A name is resolved to Debian's newest image that
-    /// matches it.
-    async fn image(&self) -> Result<String, CloudCause> {
+    /// Returns the configured image. A name is resolved to Debian's newest image that matches it.
+    async fn image(&self) -> Result<Image, CloudCause> {
         let name = &self.settings.image;
-        if name.starts_with("ami-") {
-            return Ok(name.clone());
-        }
-        let parameters =
-            pairs(&[("Owner.1", DEBIAN), ("Filter.1.Name", "name"), ("Filter.1.Value.1", name)]);
-        let images = self.fetch_pages("DescribeImages", parameters, |document| {
-            let items = list(document.root(), "imagesSet");
-            let part = |item, key| text(item, key).to_owned();
-            items
-                .into_iter()
-                .map(|item| (part(item, "creationDate"), part(item, "imageId")))
-                .collect()
-        });
-        let newest = images.await?.into_iter().max();
-        newest.map(|(_, id)| id).ok_or_else(|| CloudCause::NotFound {
+        let (parameters, owner) = if self.has_stock_image() {
+            let by_name =
+                [("Owner.1", DEBIAN), ("Filter.1.Name", "name"), ("Filter.1.Value.1", name)];
+            (pairs(&by_name), "Debian")
+        } else {
+            (pairs(&[("ImageId.1", name)]), self.region.as_str())
+        };
+        let images = self.fetch_pages("DescribeImages", parameters, image_details).await?;
+        images.into_iter().max().ok_or_else(|| CloudCause::NotFound {
             request: "DescribeImages".to_owned(),
-            message: format!("Debian has no image {name:?}"),
+            message: format!("{owner} has no image {name:?}"),
         })
     }
 
+    /// Returns the parameters of `RunInstances` that do not depend on the subnet.
     fn run_instances_parameters(
         &self,
         request: &CreateRequest<'_>,
-        image: &str,
-        token: &str,
+        image: &Image,
     ) -> QueryParameters {
         let user_data = BASE64.encode(request.user_data.as_bytes());
         let mut parameters = pairs(&[
-            ("ImageId", image),
+            ("ImageId", &image.id),
             ("InstanceType", &self.settings.size),
             ("MinCount", "1"),
             ("MaxCount", "1"),
-            ("ClientToken", token),
             ("UserData", &user_data),
             // These options keep containers on the machine from reading the user data.
             ("MetadataOptions.HttpTokens", "required"),
             ("MetadataOptions.HttpPutResponseHopLimit", "1"),
-            ("TagSpecification.1.ResourceType", "instance"),
         ]);
-        if let Some(subnet) = &self.settings.network {
-            parameters.extend(pairs(&[("SubnetId", subnet)]));
-            if self.settings.ipv6 {
-                parameters.extend(pairs(&[("Ipv6AddressCount", "1")]));
-            }
+        if let Some(image_gb) = image.root_gb {
+            let size = self.settings.disk_gb.unwrap_or(DISK_GB.max(image_gb));
+            parameters.extend(pairs(&[
+                ("BlockDeviceMapping.1.DeviceName", &image.root_device),
+                ("BlockDeviceMapping.1.Ebs.VolumeSize", &size.to_string()),
+                ("BlockDeviceMapping.1.Ebs.DeleteOnTermination", "true"),
+            ]));
         }
-        if let Some(group) = &self.settings.firewall {
-            parameters.extend(pairs(&[("SecurityGroupId.1", group)]));
-        }
+
         let mut tags = request.tags.to_pairs();
         tags.insert("Name".to_owned(), request.name.clone());
         tags.extend(tags::label_pairs(&request.spec.labels, |_, _| true));
         tags.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
-        for (number, (key, value)) in tags.into_iter().enumerate() {
-            let name = format!("TagSpecification.1.Tag.{}", number + 1);
-            parameters.push((format!("{name}.Key"), key));
-            parameters.push((format!("{name}.Value"), value));
-        }
+        parameters.extend(tag_parameters("instance", tags));
         parameters
     }
 
@@ -249,16 +287,47 @@ impl Ec2 {
 impl CloudApi for Ec2 {
     async fn account(&self) -> Result<String, CloudCause> {
         let regions = self.fetch_pages("DescribeRegions", Vec::new(), regions).await?;
-        Ok(format!("EC2 in {}, one of {} regions", self.settings.region, regions.len()))
+        Ok(format!("EC2 in {}, one of {} regions", self.region, regions.len()))
     }
 
-    async fn create(&self, request: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    fn has_stock_image(&self) -> bool {
+        !self.settings.image.starts_with("ami-")
+    }
+
+    fn rejects_duplicates(&self) -> bool {
+        true
+    }
+
+    async fn prepare(&self, request: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause> {
         let image = self.image().await?;
-        let request_id = request.spec.request_id;
+        let subnets = self.subnets().await?;
+        let Some(first) = subnets.first() else {
+            return Err(CloudCause::NoDefaultVpc { region: self.region.clone() });
+        };
+        let group = match &self.settings.firewall {
+            Some(named) => named.clone(),
+            None => self.create_open_group(request, &first.vpc).await?,
+        };
+
+        let order = |subnet: &Subnet| {
+            let mut parameters = self.run_instances_parameters(request, &image);
+            parameters.extend(self.interface_parameters(subnet, &group));
+            Order { location: subnet.zone.clone(), body: Value::from_iter(parameters) }
+        };
+        Ok(subnets.iter().map(order).collect())
+    }
+
+    async fn create(&self, request_id: RequestId, order: &Order) -> Result<String, CloudCause> {
         while self.token_number(request_id) < TOKENS_MAX {
             let token = format!("raptor-{request_id}-{}", self.token_number(request_id));
-            let parameters = self.run_instances_parameters(request, &image, &token);
-            let response = match self.send_action("RunInstances", parameters, false).await {
+            let mut parameters = pairs(&[("ClientToken", &token)]);
+            let ordered = order.body.as_object().into_iter().flatten();
+            parameters.extend(ordered.map(|(key, value)| (key.clone(), json_to_string(value))));
+            let sent = match self.settings.firewall {
+                Some(_) => self.send_action("RunInstances", parameters, false).await,
+                None => self.send_action_once_known("RunInstances", parameters, false).await,
+            };
+            let response = match sent {
                 Ok(response) => response,
                 Err(cause) => {
                     // An earlier call has used the token. Its instance will appear soon, or was
@@ -307,6 +376,10 @@ impl CloudApi for Ec2 {
         }
     }
 
+    async fn clean_up(&self, request_id: RequestId) -> Result<(), CloudCause> {
+        self.delete_group(request_id).await
+    }
+
     /// Returns the catalogue without prices, which only another AWS service offers, in files of
     /// several gigabytes.
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
@@ -336,6 +409,21 @@ fn regions(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
         .collect()
 }
 
+fn image_details(document: &roxmltree::Document<'_>) -> Vec<Image> {
+    let details = |item| {
+        let root_device = text(item, "rootDeviceName");
+        let mut disks = list(item, "blockDeviceMapping").into_iter();
+        let root = disks.find(|disk| text(*disk, "deviceName") == root_device);
+        Image {
+            created: text(item, "creationDate").to_owned(),
+            id: text(item, "imageId").to_owned(),
+            root_device: root_device.to_owned(),
+            root_gb: root.and_then(|disk| text(disk, "volumeSize").parse().ok()),
+        }
+    };
+    list(document.root(), "imagesSet").into_iter().map(details).collect()
+}
+
 fn images(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
     let items = list(document.root(), "imagesSet").into_iter();
     let part = |item, key| text(item, key).to_owned();
@@ -363,6 +451,17 @@ fn sizes(document: &roxmltree::Document<'_>) -> Vec<MachineSize> {
 
 fn pairs(pairs: &[(&str, &str)]) -> QueryParameters {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Returns the parameters that give `tags` to a new object of the type `resource`.
+fn tag_parameters(resource: &str, tags: BTreeMap<String, String>) -> QueryParameters {
+    let mut parameters = pairs(&[("TagSpecification.1.ResourceType", resource)]);
+    for (number, (key, value)) in tags.into_iter().enumerate() {
+        let name = format!("TagSpecification.1.Tag.{}", number + 1);
+        parameters.push((format!("{name}.Key"), key));
+        parameters.push((format!("{name}.Value"), value));
+    }
+    parameters
 }
 
 /// Encodes `parameters` as a form body, escaping all but the unreserved characters (RFC 3986,

@@ -2,70 +2,69 @@
 //! module does no I/O.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
+use raptor_model::Name;
 use raptor_model::text_decoding::TokenError;
 use serde_json::Value;
 
-use crate::compute::{PrivateFileError, SecretLookupError};
+use crate::compute::{ComputeCause, PrivateFileError, SecretLookupError};
 
 /// The maximum number of characters to show of a provider's error message.
 const MESSAGE_LENGTH_MAX: usize = 300;
 
-// The following lists have the lower-case codes and phrases by which the five providers identify
-// each kind of error. Their sources are the published API descriptions, and the error lists of the
-// EC2 API reference.
+/// The error codes of Hetzner (hcloud-go, `hcloud/error.go`) and of EC2 (its API reference) that say
+/// more than their HTTP status. [`kind_of_code`] also knows EC2's families of codes.
+const CODES: [(ErrorKind, &[&str]); 6] = [
+    (ErrorKind::NameTaken, &["uniqueness_error", "IdempotentParameterMismatch"]),
+    (ErrorKind::SoldOut, &["resource_unavailable", "placement_error"]),
+    (ErrorKind::Quota, &["resource_limit_exceeded"]),
+    (
+        ErrorKind::Busy,
+        &["conflict", "locked", "RequestLimitExceeded", "Throttling", "DependencyViolation"],
+    ),
+    (
+        ErrorKind::Unauthorized,
+        &[
+            "AuthFailure",
+            "SignatureDoesNotMatch",
+            "InvalidClientTokenId",
+            "ExpiredToken",
+            "RequestExpired",
+        ],
+    ),
+    (
+        ErrorKind::Forbidden,
+        &["resource_locked", "protected", "Blocked", "OptInRequired", "PendingVerification"],
+    ),
+];
 
-const TAKEN: [&str; 6] = [
-    "uniqueness_error",
-    "must be unique",
-    "already in use",
-    "already exists",
-    "invalidkeypair.duplicate",
-    "idempotentparametermismatch",
-];
-const SOLD_OUT: [&str; 11] = [
-    "resource_unavailable",
-    "placement_error",
-    "insufficientinstancecapacity",
-    "insufficienthostcapacity",
-    "out of stock",
-    "sold out",
-    "no capacity",
-    "insufficient capacity",
-    "not available in this region",
-    "not available in the selected",
-    "currently unavailable",
-];
-const QUOTA: [&str; 9] = [
-    "resource_limit_exceeded",
-    "instancelimitexceeded",
-    "vcpulimitexceeded",
-    "droplet limit",
-    "instance limit",
-    "account limit",
-    "quota",
-    "maximum number of",
-    "limit has been reached",
-];
-const BUSY: [&str; 8] = [
-    "rate_limit_exceeded",
-    "requestlimitexceeded",
-    "throttling",
-    "too many requests",
-    "linode busy",
-    "conflict",
-    "locked",
-    "please try again shortly",
-];
-const UNAUTHORIZED: [&str; 7] = [
-    "authfailure",
-    "signaturedoesnotmatch",
-    "unauthorizedoperation",
-    "invalidclienttokenid",
-    "expiredtoken",
-    "requestexpired",
-    "optinrequired",
+/// The lower-case phrases by which DigitalOcean, Linode and Vultr identify each kind of error.
+/// Linode and Vultr have no error codes, and DigitalOcean's only repeat the HTTP status.
+const PHRASES: [(ErrorKind, &[&str]); 4] = [
+    (ErrorKind::NameTaken, &["must be unique", "already in use", "already exists"]),
+    (
+        ErrorKind::SoldOut,
+        &[
+            "out of stock",
+            "sold out",
+            "no capacity",
+            "insufficient capacity",
+            "available in this region",
+            "available in the selected",
+        ],
+    ),
+    (
+        ErrorKind::Quota,
+        &[
+            "droplet limit",
+            "instance limit",
+            "account limit",
+            "quota",
+            "maximum number of",
+            "limit has been reached",
+        ],
+    ),
+    (ErrorKind::Busy, &["linode busy", "pending event", " locked", "try again shortly"]),
 ];
 
 /// The reason why a file or a cluster secret does not provide an API token.
@@ -102,13 +101,21 @@ pub enum CloudCause {
     IncompleteAccessKey,
     #[error("the provider does not accept the token: {message}")]
     Unauthorized { message: String },
+    /// The token lacks a permission, or the provider restricts the account or the object.
+    #[error("the provider does not allow {request}: {message}")]
+    Forbidden { request: String, message: String },
     #[error("the account's quota is used up: {message}")]
     Quota { message: String },
     #[error("the size is sold out in this region: {message}")]
     SoldOut { message: String },
-    /// The provider's rate limit was hit, and retrying did not help or would take too long.
-    #[error("the provider's rate limit was reached; it accepts the next request in {} s", after.as_secs())]
-    RateLimited { after: Duration },
+    /// A rate limit or a lock was in the way, and retrying did not help or would take too long.
+    #[error("the provider cannot perform {request} at the moment: {message}")]
+    Busy { request: String, message: String },
+    /// Every location has refused to create the machine.
+    #[error("{}", describe_refusals(.0))]
+    Refused(Vec<Refusal>),
+    #[error("the account has no default VPC in {region}")]
+    NoDefaultVpc { region: String },
     #[error("cannot reach the API at {host}: {why}")]
     Unreachable { host: String, why: String },
     /// There was no response. The provider may nevertheless have performed the request.
@@ -133,6 +140,37 @@ pub enum CloudCause {
         /// A phrase that says what happened to the machine, such as `disappeared during creation`.
         what: &'static str,
     },
+    /// A server was requested, and the provider has neither confirmed nor refused it.
+    #[error("the provider may still create the server {server}: {why}")]
+    Unconfirmed { server: String, why: String },
+    #[error("the server {server} (id {id}) was not deleted, and costs money: {why}")]
+    NotDeleted { machine: Name, server: String, id: String, why: String },
+    #[error("the security group {group} was not deleted: {cause}")]
+    GroupNotDeleted { group: String, cause: Box<CloudCause> },
+    /// The creation has failed, and so has the removal of what it had created.
+    #[error("{failure}; {removal}")]
+    Abandoned { failure: Box<ComputeCause>, removal: Box<CloudCause> },
+}
+
+/// The reason why one location has not created a machine.
+#[derive(Debug)]
+pub struct Refusal {
+    pub(super) location: String,
+    pub(super) cause: CloudCause,
+}
+
+/// Lists each reason once, after the locations that have given it.
+fn describe_refusals(refusals: &[Refusal]) -> String {
+    let mut reasons: Vec<(String, Vec<&str>)> = Vec::new();
+    for Refusal { location, cause } in refusals {
+        let reason = cause.to_string();
+        match reasons.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, locations)) => locations.push(location),
+            None => reasons.push((reason, vec![location])),
+        }
+    }
+    let parts = reasons.iter().map(|(reason, places)| format!("{}: {reason}", places.join(", ")));
+    parts.collect::<Vec<_>>().join("; ")
 }
 
 impl CloudCause {
@@ -141,6 +179,26 @@ impl CloudCause {
         matches!(
             self,
             Self::NoResponse { .. } | Self::ServerError { .. } | Self::InvalidResponse { .. }
+        )
+    }
+
+    /// Returns whether the same request may succeed later. That includes internal errors, because
+    /// Vultr reports a locked server with status 500.
+    pub(super) fn is_temporary(&self) -> bool {
+        matches!(self, Self::Busy { .. } | Self::NoResponse { .. } | Self::ServerError { .. })
+    }
+
+    /// Returns whether a create request had no effect, and may succeed in another location.
+    ///
+    /// Every rejection counts, because providers report a closed location, or a size that a
+    /// location does not offer, like any other invalid or forbidden request.
+    pub(super) fn may_depend_on_location(&self) -> bool {
+        matches!(
+            self,
+            Self::SoldOut { .. }
+                | Self::Rejected { .. }
+                | Self::NotFound { .. }
+                | Self::Forbidden { .. }
         )
     }
 
@@ -170,6 +228,10 @@ impl CloudCause {
             Self::Unauthorized { .. } => {
                 "create a token that may read and write servers, keys and tags".to_owned()
             }
+            Self::Forbidden { .. } => {
+                "check the token's permissions and the state of the account in the provider's console"
+                    .to_owned()
+            }
             Self::Quota { .. } => {
                 "destroy machines that you do not need, or ask the provider for a higher limit"
                     .to_owned()
@@ -178,13 +240,31 @@ impl CloudCause {
                 "set another `region` or `size`; run `raptor compute catalog` to list them"
                     .to_owned()
             }
-            Self::RateLimited { .. } => "wait, or spawn fewer machines at once".to_owned(),
+            Self::Busy { .. } => "try again later, or with fewer machines at once".to_owned(),
+            Self::Refused(refusals) => {
+                // A sold-out location may hide a mistake in the settings, so that comes first.
+                let causes = refusals.iter().map(|refusal| &refusal.cause);
+                causes.min_by_key(|cause| matches!(cause, Self::SoldOut { .. })).map_or_default(Self::hint)
+            }
+            Self::NoDefaultVpc { region } => format!(
+                "set `network` to the id of a public subnet, or run \
+                 `aws ec2 create-default-vpc --region {region}`"
+            ),
+            Self::Unconfirmed { server, .. } => {
+                format!("look for {server} in the provider's console, and delete it if it appears")
+            }
+            Self::NotDeleted { machine, .. } => format!(
+                "run `raptor destroy {machine}` to try again, or delete the server in the provider's console"
+            ),
+            Self::GroupNotDeleted { .. } => {
+                "delete the group in the EC2 console; it costs nothing".to_owned()
+            }
+            Self::Abandoned { removal, .. } => removal.hint(),
             Self::Unreachable { .. } => {
                 "check this computer's Internet connection and HTTPS_PROXY".to_owned()
             }
             Self::NoResponse { .. } | Self::ServerError { .. } | Self::Lost { .. } => {
-                "check the provider's status page, then try again: no machine is created twice"
-                    .to_owned()
+                "check the provider's status page, then try again".to_owned()
             }
             Self::Rejected { .. } => {
                 "check that region, size and image exist: `raptor compute catalog`".to_owned()
@@ -207,6 +287,7 @@ impl CloudCause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorKind {
     Unauthorized,
+    Forbidden,
     /// A limit of the account has been reached.
     Quota,
     /// The provider has no capacity for the requested size in the region.
@@ -231,43 +312,71 @@ pub(super) struct CloudError {
     pub(super) message: String,
 }
 
-/// Classifies an error response by its HTTP status and by known phrases in its body.
+/// The parts of an error response's body. A part that is missing is an empty string.
+#[derive(Default)]
+struct ErrorBody {
+    code: String,
+    message: String,
+    /// Whether the provider has a code for each cause, so that the wording does not matter.
+    is_coded: bool,
+}
+
+/// Classifies an error response by its error code or else its wording, and by its HTTP status.
 pub(super) fn parse_error_body(status: u16, body: &[u8]) -> CloudError {
-    let (code, message) = code_and_message(body);
-    let message = match (code.is_empty(), message.is_empty()) {
-        (true, true) => "no reason given".to_owned(),
-        (false, true) => code.clone(),
-        (true, false) => message.clone(),
-        (false, false) => format!("{message} ({code})"),
+    let ErrorBody { code, message, is_coded } = read_error_body(body);
+    let specific = if is_coded { kind_of_code(&code) } else { kind_of_wording(status, &message) };
+    let kind = match (status, specific) {
+        (429, _) => ErrorKind::Busy,
+        (401, _) => ErrorKind::Unauthorized,
+        (_, Some(kind)) => kind,
+        (403, None) => ErrorKind::Forbidden,
+        (404 | 410, None) => ErrorKind::NotFound,
+        (408 | 500..=599, None) => ErrorKind::ServerError,
+        (_, None) => ErrorKind::Rejected,
     };
 
-    let text = format!("{code} {message}").to_ascii_lowercase();
-    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
-    let kind = match status {
-        401 => ErrorKind::Unauthorized,
-        429 => ErrorKind::Busy,
-        _ if mentions(&UNAUTHORIZED) => ErrorKind::Unauthorized,
-        _ if mentions(&TAKEN) => ErrorKind::NameTaken,
-        _ if mentions(&SOLD_OUT) => ErrorKind::SoldOut,
-        _ if mentions(&QUOTA) => ErrorKind::Quota,
-        400..=499 | 503 if mentions(&BUSY) => ErrorKind::Busy,
-        403 => ErrorKind::Unauthorized,
-        404 | 410 => ErrorKind::NotFound,
-        400 if code.starts_with("Invalid") && code.ends_with(".NotFound") => ErrorKind::NotFound,
-        408 | 500..=599 => ErrorKind::ServerError,
-        _ => ErrorKind::Rejected,
+    let message = match (code.is_empty(), message.is_empty()) {
+        (true, true) => "no reason given".to_owned(),
+        (false, true) => code,
+        (true, false) => message,
+        (false, false) => format!("{message} ({code})"),
     };
     CloudError { kind, message: one_line(&message) }
 }
 
-/// Extracts the error code and the message from a response body. A part that is missing is an empty
-/// string.
-///
-/// The providers use five formats: `{id,message}`, `{error:{code,message}}`,
+fn kind_of_code(code: &str) -> Option<ErrorKind> {
+    if let Some((kind, _)) = CODES.iter().find(|(_, codes)| codes.contains(&code)) {
+        return Some(*kind);
+    }
+    match code.rsplit_once('.') {
+        Some((_, "NotFound")) => Some(ErrorKind::NotFound),
+        Some((_, "Duplicate")) => Some(ErrorKind::NameTaken),
+        _ if code.ends_with("LimitExceeded") => Some(ErrorKind::Quota),
+        _ if code.starts_with("Insufficient") && code.ends_with("Capacity") => {
+            Some(ErrorKind::SoldOut)
+        }
+        _ => None,
+    }
+}
+
+fn kind_of_wording(status: u16, message: &str) -> Option<ErrorKind> {
+    let text = message.to_ascii_lowercase();
+    let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let (kind, _) = PHRASES.iter().find(|(_, phrases)| mentions(phrases))?;
+    // Each of these kinds says that the request had no effect, so that it is sent again or
+    // elsewhere. A gateway cannot know that, and "try again" does not promise it.
+    match (status, kind) {
+        (501.., _) | (500, ErrorKind::Busy) => None,
+        _ => Some(*kind),
+    }
+}
+
+/// Reads one of the providers' five formats: `{id,message}`, `{error:{code,message}}`,
 /// `{errors:[{reason,field}]}`, `{error,status}`, and the XML `Errors/Error/{Code,Message}`.
-fn code_and_message(body: &[u8]) -> (String, String) {
+fn read_error_body(body: &[u8]) -> ErrorBody {
     let Ok(response) = serde_json::from_slice::<Value>(body) else {
-        return from_text(&String::from_utf8_lossy(body));
+        let (code, message) = from_text(&String::from_utf8_lossy(body));
+        return ErrorBody { code, message, is_coded: true };
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     if let Some(errors) = response["errors"].as_array() {
@@ -279,15 +388,20 @@ fn code_and_message(body: &[u8]) -> (String, String) {
                 field => format!("{field}: {}", text(&error["reason"])),
             })
             .collect();
-        return (String::new(), reasons.join("; "));
+        return ErrorBody { message: reasons.join("; "), ..ErrorBody::default() };
     }
     match &response["error"] {
-        Value::Object(error) => {
-            let part = |key: &str| error.get(key).map_or_default(text);
-            (part("code"), part("message"))
-        }
-        Value::String(error) => (String::new(), error.clone()),
-        _ => (text(&response["id"]), text(&response["message"])),
+        error @ Value::Object(_) => ErrorBody {
+            code: text(&error["code"]),
+            message: text(&error["message"]),
+            is_coded: true,
+        },
+        Value::String(error) => ErrorBody { message: error.clone(), ..ErrorBody::default() },
+        _ => ErrorBody {
+            code: text(&response["id"]),
+            message: text(&response["message"]),
+            is_coded: false,
+        },
     }
 }
 
@@ -413,7 +527,7 @@ mod tests {
     fn http_status_alone_determines_the_kind_of_error() {
         for (status, expected) in [
             (401, ErrorKind::Unauthorized),
-            (403, ErrorKind::Unauthorized),
+            (403, ErrorKind::Forbidden),
             (404, ErrorKind::NotFound),
             (408, ErrorKind::ServerError),
             (409, ErrorKind::Rejected),
@@ -422,6 +536,40 @@ mod tests {
             (503, ErrorKind::ServerError),
         ] {
             assert_eq!(kind(status, "{}"), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn error_code_decides_whatever_the_wording_is() {
+        let hetzner =
+            |code| format!(r#"{{"error":{{"code":"{code}","message":"quota is locked"}}}}"#);
+        let ec2 = |code| format!("<Error><Code>{code}</Code><Message>sold out</Message></Error>");
+        for (status, body, expected) in [
+            (423, hetzner("locked"), ErrorKind::Busy),
+            (423, hetzner("resource_locked"), ErrorKind::Forbidden),
+            (422, hetzner("invalid_input"), ErrorKind::Rejected),
+            (504, hetzner("timeout"), ErrorKind::ServerError),
+            (400, ec2("Blocked"), ErrorKind::Forbidden),
+            (403, ec2("UnauthorizedOperation"), ErrorKind::Forbidden),
+            (400, ec2("SecurityGroupLimitExceeded"), ErrorKind::Quota),
+            (400, ec2("InvalidGroup.Duplicate"), ErrorKind::NameTaken),
+            (500, ec2("InsufficientHostCapacity"), ErrorKind::SoldOut),
+            (500, ec2("InternalError"), ErrorKind::ServerError),
+        ] {
+            assert_eq!(kind(status, &body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn wording_does_not_make_an_unknown_outcome_certain() {
+        for (status, message, expected) in [
+            (500, "Server is currently locked", ErrorKind::ServerError),
+            (503, "Please try again shortly", ErrorKind::ServerError),
+            (502, "No capacity", ErrorKind::ServerError),
+            (409, "Server is currently locked", ErrorKind::Busy),
+            (400, "The account is blocked", ErrorKind::Rejected),
+        ] {
+            assert_eq!(kind(status, &format!(r#"{{"error":"{message}"}}"#)), expected, "{message}");
         }
     }
 

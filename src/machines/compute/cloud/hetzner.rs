@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
+use raptor_model::RequestId;
 use serde_json::{Value, json};
 
-use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
+    CloudApi, CreateRequest, Order, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
     json_array_items, json_to_string, missing_field_error, parse_ip_addresses, round_to_u64,
 };
 use crate::compute::cloud::client::{
@@ -19,9 +20,13 @@ use crate::compute::cloud::client::{
 };
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
+use crate::compute::cloud::{CloudSettings, NetworkScope};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.hetzner.cloud/v1";
+
+/// The default location and its alternatives, which form the network zone `eu-central`.
+const REGIONS: [&str; 3] = ["fsn1", "nbg1", "hel1"];
 
 const TOKEN: TokenVariables =
     TokenVariables { variables: &["HCLOUD_TOKEN"], named: "HCLOUD_TOKEN" };
@@ -42,6 +47,10 @@ impl Hetzner {
     ) -> Self {
         let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
+    }
+
+    fn regions(&self) -> Vec<&str> {
+        self.settings.regions(&REGIONS, NetworkScope::AllDefaults)
     }
 
     async fn list(&self, request: Request, items: &'static str) -> Result<Vec<Value>, CloudCause> {
@@ -125,13 +134,22 @@ impl CloudApi for Hetzner {
         Ok(format!("Hetzner Cloud project, {} locations", locations.len()))
     }
 
-    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    fn has_stock_image(&self) -> bool {
+        // Snapshots and backups have only numbers, and apps such as `docker-ce` have no version.
+        let image = &self.settings.image;
+        image.parse::<u64>().is_err() && image.ends_with(|last: char| last.is_ascii_digit())
+    }
+
+    fn rejects_duplicates(&self) -> bool {
+        true
+    }
+
+    async fn prepare(&self, creation: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause> {
         let mut labels = creation.tags.to_pairs();
         labels.extend(tags::label_pairs(&creation.spec.labels, is_valid_label));
         labels.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
         let mut body = json!({
             "name": creation.name,
-            "location": self.settings.region,
             "server_type": self.settings.size,
             "image": self.settings.image,
             "ssh_keys": self.keys.get_or_register_ids(&creation.spec.authorized_keys, self).await?,
@@ -146,7 +164,11 @@ impl CloudApi for Hetzner {
         if let Some(firewall) = &self.settings.firewall {
             body["firewalls"] = json!([{"firewall": id_to_json(firewall)}]);
         }
-        let response = self.client.send_json(Request::post("/servers", body)).await?;
+        Ok(Order::in_regions(&self.regions(), "location", &body))
+    }
+
+    async fn create(&self, _request_id: RequestId, order: &Order) -> Result<String, CloudCause> {
+        let response = self.client.send_json(Request::post("/servers", order.body.clone())).await?;
         match json_to_string(&response["server"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /servers", "server")),
             id => Ok(id),
@@ -176,13 +198,29 @@ impl CloudApi for Hetzner {
         let sizes = self.list(Request::get("/server_types"), "server_types").await?;
         let request = Request::get("/images").query("type", "system");
         let images = self.list(request, "images").await?;
-        let region = self.settings.region.as_str();
+        let own_regions = self.regions();
+        let now = SystemTime::now();
+        let if_available = |size: &Value| {
+            let region = own_regions.iter().find(|region| is_available(size, region, now))?;
+            Some(parse_size(size, region))
+        };
         Ok(Catalog {
             regions: regions.iter().map(catalog_entry).collect(),
-            sizes: sizes.iter().map(|value| parse_size(value, region)).collect(),
+            sizes: sizes.iter().filter_map(if_available).collect(),
             images: images.iter().map(catalog_entry).collect(),
         })
     }
+}
+
+/// Returns whether the server type `size` can be ordered in `region` at the time `now`.
+fn is_available(size: &Value, region: &str, now: SystemTime) -> bool {
+    json_array_items(&size["locations"]).any(|location| {
+        let end = location["deprecation"]["unavailable_after"].as_str();
+        let end = end.and_then(|time| humantime::parse_rfc3339(time).ok());
+        location["name"] == region
+            && location["available"] != false
+            && end.is_none_or(|end| now < end)
+    })
 }
 
 fn catalog_entry(value: &Value) -> CatalogEntry {

@@ -7,25 +7,33 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
+use raptor_model::RequestId;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, id_to_json, json_array_items, json_to_string,
-    missing_field_error, parse_ip_addresses,
+    CloudApi, CreateRequest, Order, Server, ServerState, id_to_json, json_array_items,
+    json_to_string, missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
+use crate::compute::cloud::{CloudSettings, NetworkScope};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.linode.com/v4";
 
+/// The default region and its alternatives, which are all in the EU.
+const REGIONS: [&str; 4] = ["eu-central", "de-fra-2", "nl-ams", "fr-par"];
+
 const TOKEN: TokenVariables =
     TokenVariables { variables: &["LINODE_TOKEN"], named: "LINODE_TOKEN" };
+
+/// The firewall id of an interface without a firewall, as linodego sends it. Without an id, the
+/// request fails unless the account has a default firewall.
+const NO_FIREWALL: i64 = -1;
 
 pub(super) struct Linode {
     client: ApiClient,
@@ -40,6 +48,46 @@ impl Linode {
     ) -> Self {
         let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings }
+    }
+
+    fn regions(&self) -> Vec<&str> {
+        self.settings.regions(&REGIONS, NetworkScope::Region)
+    }
+
+    /// Returns whether the account forbids the older generation of network interfaces, which every
+    /// region supports. No account does by default, so the token need not be able to read this.
+    async fn forbids_legacy_interfaces(&self) -> Result<bool, CloudCause> {
+        match self.client.send_json(Request::get("/account/settings")).await {
+            Ok(account) => Ok(account["interfaces_for_new_linodes"] == "linode_only"),
+            Err(CloudCause::Unauthorized { .. } | CloudCause::Forbidden { .. }) => Ok(false),
+            Err(cause) => Err(cause),
+        }
+    }
+
+    /// Adds the network and the firewall to a create request, as legacy configuration interfaces.
+    fn add_legacy_interfaces(&self, body: &mut Value) {
+        body["interface_generation"] = json!("legacy_config");
+        if let Some(firewall) = &self.settings.firewall {
+            body["firewall_id"] = id_to_json(firewall);
+        }
+        if let Some(subnet) = &self.settings.network {
+            let inside = json!({"purpose": "vpc", "subnet_id": id_to_json(subnet)});
+            body["interfaces"] = json!([{"purpose": "public"}, inside]);
+        }
+    }
+
+    /// Adds the network and the firewall to a create request, as Linode interfaces.
+    fn add_linode_interfaces(&self, body: &mut Value) {
+        let firewall = self.settings.firewall.as_deref().map_or(json!(NO_FIREWALL), id_to_json);
+        let route = json!({"ipv4": true, "ipv6": true});
+        let mut interfaces =
+            vec![json!({"public": {}, "default_route": route, "firewall_id": firewall})];
+        if let Some(subnet) = &self.settings.network {
+            interfaces
+                .push(json!({"vpc": {"subnet_id": id_to_json(subnet)}, "firewall_id": firewall}));
+        }
+        body["interface_generation"] = json!("linode");
+        body["interfaces"] = Value::Array(interfaces);
     }
 }
 
@@ -101,14 +149,21 @@ impl CloudApi for Linode {
         Ok(format!("Linode account with {} instances", json_to_string(&response["results"])))
     }
 
-    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    fn has_stock_image(&self) -> bool {
+        self.settings.image.starts_with("linode/")
+    }
+
+    fn rejects_duplicates(&self) -> bool {
+        true
+    }
+
+    async fn prepare(&self, creation: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause> {
         let mut tags = creation.tags.to_list();
         tags.extend(tags::label_tags(&creation.spec.labels, is_valid_tag));
         tags.extend(self.settings.tags.iter().cloned());
         let password = password()?;
         let mut body = json!({
             "label": creation.name,
-            "region": self.settings.region,
             "type": self.settings.size,
             "image": self.settings.image,
             "root_pass": password.as_str(),
@@ -117,14 +172,17 @@ impl CloudApi for Linode {
             "metadata": {"user_data": BASE64.encode(creation.user_data.as_bytes())},
             "booted": true,
         });
-        if let Some(firewall) = &self.settings.firewall {
-            body["firewall_id"] = id_to_json(firewall);
+        if self.forbids_legacy_interfaces().await? {
+            self.add_linode_interfaces(&mut body);
+        } else {
+            self.add_legacy_interfaces(&mut body);
         }
-        if let Some(subnet) = &self.settings.network {
-            let inside = json!({"purpose": "vpc", "subnet_id": id_to_json(subnet)});
-            body["interfaces"] = json!([{"purpose": "public"}, inside]);
-        }
-        let response = self.client.send_json(Request::post("/linode/instances", body)).await?;
+        Ok(Order::in_regions(&self.regions(), "region", &body))
+    }
+
+    async fn create(&self, _request_id: RequestId, order: &Order) -> Result<String, CloudCause> {
+        let response =
+            self.client.send_json(Request::post("/linode/instances", order.body.clone())).await?;
         match json_to_string(&response["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /linode/instances", "id")),
             id => Ok(id),

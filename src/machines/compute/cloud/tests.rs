@@ -5,6 +5,8 @@ mod shared {
     pub mod cloud;
 }
 
+mod fresh_account;
+
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -41,6 +43,7 @@ fn policy() -> RetryPolicy {
         poll: Duration::from_millis(10),
         settle: Duration::from_millis(800),
         ready: Duration::from_secs(20),
+        removal: Duration::from_secs(20),
     }
 }
 
@@ -142,6 +145,7 @@ async fn run_fault_schedule(driver: &str, dialect: Dialect, seed: u64) {
             }
         }
         assert_eq!(stub.rented(&request_id), 0, "{driver} seed {seed}: an orphan");
+        assert_eq!(stub.world().groups.len(), 0, "{driver} seed {seed}: a security group is left");
     }
     assert_eq!(cloud.list(cluster).await.unwrap_or_default(), []);
     assert_no_violations(&stub);
@@ -228,7 +232,7 @@ async fn all_pages_of_a_cloud_catalog_are_read() {
 fn settings_at(api: &str) -> CloudSettings {
     CloudSettings {
         api: Some(api.to_owned()),
-        region: "fra1".to_owned(),
+        region: Some("fra1".to_owned()),
         size: "small".to_owned(),
         image: "debian".to_owned(),
         ..CloudSettings::default()
@@ -238,16 +242,24 @@ fn settings_at(api: &str) -> CloudSettings {
 #[test]
 fn cloud_api_address_must_use_https_unless_it_is_local() {
     for valid in ["https://api.example/v1", "http://127.0.0.1:80", "http://[::1]:1/v2"] {
-        settings_at(valid).check().unwrap();
+        settings_at(valid).check("hetzner").unwrap();
     }
     for unsafe_api in ["http://api.example", "http://127.0.0.1.example", "ftp://x", "x"] {
-        assert!(settings_at(unsafe_api).check().is_err(), "{unsafe_api}");
+        assert!(settings_at(unsafe_api).check("hetzner").is_err(), "{unsafe_api}");
     }
 }
 
 #[test]
 fn cloud_settings_without_a_size_are_refused() {
     let missing = CloudSettings { size: String::new(), ..settings_at("https://x") };
-    let error = missing.check().unwrap_err().to_string();
+    let error = missing.check("hetzner").unwrap_err().to_string();
     assert_eq!(error, "size: \"\" is not a valid size");
+}
+
+#[test]
+fn disk_size_is_refused_where_it_would_be_ignored() {
+    let settings = CloudSettings { disk_gb: Some(50), ..settings_at("https://x") };
+    settings.check("ec2").unwrap();
+    let error = settings.check("vultr").unwrap_err().to_string();
+    assert_eq!(error, "disk_gb: at vultr, `size` decides the size of the disk");
 }

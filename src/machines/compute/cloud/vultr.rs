@@ -6,21 +6,25 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use data_encoding::BASE64;
+use raptor_model::RequestId;
 use serde_json::{Value, json};
 
-use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, json_array_items,
-    json_to_string, missing_field_error, parse_ip_addresses,
+    CloudApi, CreateRequest, Order, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
+    is_offered_in, json_array_items, json_to_string, missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
+use crate::compute::cloud::{CloudSettings, NetworkScope};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.vultr.com/v2";
+
+/// The default region and its alternatives, which are all in the EU.
+const REGIONS: [&str; 4] = ["fra", "ams", "cdg", "waw"];
 
 const TOKEN: TokenVariables =
     TokenVariables { variables: &["VULTR_API_KEY"], named: "VULTR_API_KEY" };
@@ -39,6 +43,10 @@ impl Vultr {
     ) -> Self {
         let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
+    }
+
+    fn regions(&self) -> Vec<&str> {
+        self.settings.regions(&REGIONS, NetworkScope::Region)
     }
 
     async fn list(&self, path: &str, items: &'static str) -> Result<Vec<Value>, CloudCause> {
@@ -80,6 +88,18 @@ fn paging(items: &'static str) -> Paging {
     }
 }
 
+/// Returns the key under which a create request names `image`. Operating systems have numbers,
+/// snapshots have UUIDs, and marketplace applications have names.
+fn image_key(image: &str) -> &'static str {
+    if image.parse::<u64>().is_ok() {
+        "os_id"
+    } else if image.split('-').map(str::len).eq([8, 4, 4, 4, 12]) {
+        "snapshot_id"
+    } else {
+        "image_id"
+    }
+}
+
 /// Converts Vultr's description of an instance. Returns `None` if raptor did not create the
 /// instance.
 ///
@@ -109,14 +129,21 @@ impl CloudApi for Vultr {
         Ok(format!("Vultr account {}", json_to_string(&response["account"]["email"])))
     }
 
-    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    fn has_stock_image(&self) -> bool {
+        image_key(&self.settings.image) == "os_id"
+    }
+
+    fn rejects_duplicates(&self) -> bool {
+        false
+    }
+
+    async fn prepare(&self, creation: &CreateRequest<'_>) -> Result<Vec<Order>, CloudCause> {
         let mut tags = creation.tags.to_list();
         tags.extend(tags::label_tags(&creation.spec.labels, |_| true));
         tags.extend(self.settings.tags.iter().cloned());
         let mut body = json!({
             "label": creation.name,
             "hostname": creation.spec.name,
-            "region": self.settings.region,
             "plan": self.settings.size,
             "sshkey_id": self.keys.get_or_register_ids(&creation.spec.authorized_keys, self).await?,
             "tags": tags,
@@ -125,18 +152,19 @@ impl CloudApi for Vultr {
             "activation_email": false,
             "backups": "disabled",
         });
-        // Operating systems have numbers; snapshots and applications have other ids.
-        match self.settings.image.parse::<u64>() {
-            Ok(number) => body["os_id"] = json!(number),
-            Err(_) => body["image_id"] = json!(self.settings.image),
-        }
+        body[image_key(&self.settings.image)] = id_to_json(&self.settings.image);
         if let Some(network) = &self.settings.network {
             body["attach_vpc"] = json!([network]);
         }
         if let Some(firewall) = &self.settings.firewall {
             body["firewall_group_id"] = json!(firewall);
         }
-        let response = self.client.send_json(Request::post("/instances", body)).await?;
+        Ok(Order::in_regions(&self.regions(), "region", &body))
+    }
+
+    async fn create(&self, _request_id: RequestId, order: &Order) -> Result<String, CloudCause> {
+        let response =
+            self.client.send_json(Request::post("/instances", order.body.clone())).await?;
         match json_to_string(&response["instance"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /instances", "instance")),
             id => Ok(id),
@@ -176,9 +204,11 @@ impl CloudApi for Vultr {
             name: json_to_string(&value["id"]),
             description: json_to_string(&value["name"]),
         };
+        let own_regions = self.regions();
+        let is_offered = |plan: &&Value| is_offered_in(&plan["locations"], &own_regions);
         Ok(Catalog {
             regions: regions.iter().map(region).collect(),
-            sizes: sizes.iter().map(parse_size).collect(),
+            sizes: sizes.iter().filter(is_offered).map(parse_size).collect(),
             images: images.iter().map(image).collect(),
         })
     }

@@ -2,15 +2,16 @@
 //! as its machines.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::cloud::faults::Weather;
+use crate::cloud::faults::{Fault, Weather};
 use crate::cloud::{ACCESS_KEY_ID, Boot, Dialect, Stub, TOKEN};
 use crate::e2e::hosts::crash_recovery::{kill_spawn_at, made, wait_until_settled};
 use crate::e2e::hosts::{WORK_LIMIT, configure, names};
@@ -41,17 +42,18 @@ ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 wait";
 
 /// Provides the user data to a real cloud-init as a `NoCloud` seed. systemd starts it, as on a real
-/// machine.
+/// machine. The vendor data turns on a firewall that admits only SSH, as Vultr's images have.
 const REAL_CLOUD_INIT: &str = "seed=/var/lib/cloud/seed/nocloud
 mkdir -p \"$seed\"
 printf '%s' \"$USER_DATA\" >\"$seed/user-data\"
 printf 'instance-id: %s\\n' \"$INSTANCE\" >\"$seed/meta-data\"
+printf '#!/bin/sh\\nufw allow 22/tcp && ufw --force enable\\n' >\"$seed/vendor-data\"
 unset USER_DATA
 exec /sbin/init";
 
-/// The tests' image with Debian's cloud-init, which only looks for a seed.
+/// The tests' image with ufw and with Debian's cloud-init, which only looks for a seed.
 const DOCKERFILE: &str = "RUN apt-get -qq update \\
- && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends cloud-init \\
+ && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends cloud-init ufw \\
  && rm -rf /var/lib/apt/lists/* /etc/ssh/ssh_host_* \\
  && printf 'datasource_list: [NoCloud, None]\\nnetwork: {config: disabled}\\n' \\
     >/etc/cloud/cloud.cfg.d/90-test.cfg
@@ -181,6 +183,7 @@ impl CloudAccount {
             let ids = self.containers.ids();
             if ids.is_empty() { Ok(()) } else { Err(format!("{ids:?}")) }
         });
+        assert_eq!(self.stub.world().groups.len(), 0);
         let violations = self.stub.world().violations.clone();
         assert!(violations.is_empty(), "{violations:#?}");
     }
@@ -277,8 +280,48 @@ fn cloud_init_sets_up_a_machine_from_our_user_data() {
     assert_eq!(marker["version"], 1);
     // The machine has only the host key that it was given.
     assert_eq!(read("ls /etc/ssh/ssh_host_*_key"), "/etc/ssh/ssh_host_ed25519_key\n");
-    assert!(read("sshd -T").contains("passwordauthentication no"));
+    assert!(read("sshd -T").to_lowercase().contains("passwordauthentication no"));
+    // At Hetzner, the image is a snapshot, whose firewall stays on.
+    let firewall = read("ufw status");
+    for part in ["Status: active", "4863/udp", "on raptor0"] {
+        assert!(firewall.contains(part), "{firewall}");
+    }
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
+    account.assert_nothing_left();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn firewall_of_a_stock_image_blocks_neither_the_mesh_nor_other_ports() {
+    let containers = Containers::with_cloud_init();
+    let account = CloudAccount::with_containers("vultr", Dialect::Vultr, containers, 120_000);
+    account.spawn(2).success();
+    account.sandbox.wait_for_alive(2);
+    let rules = account.sandbox.raptor(["ssh", "vultr-1", "--", "ufw show added"]).success();
+    rules.stdout_contains("ufw allow 22/tcp");
+
+    // Nothing listens on this port. A firewall would drop the attempt instead of refusing it.
+    let address = account.stub.world().servers[0].address.unwrap();
+    let attempt = TcpStream::connect_timeout(&(address, 8080).into(), Duration::from_secs(10));
+    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    account.sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
+    account.assert_nothing_left();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn server_that_appears_after_its_spawn_has_failed_is_named_and_can_be_destroyed() {
+    let account = CloudAccount::new("vultr", Dialect::Vultr, BOOT, 60_000);
+    account.stub.world().create_faults.push_back(Fault::BrokenAfter);
+    account.stub.world().list_delay = Duration::from_secs(3600);
+    let run = account.spawn(1).run().status(1);
+    let name = account.stub.world().servers[0].name.clone();
+    run.stderr_contains(&name).stderr_contains("raptor destroy vultr-1");
+    assert_eq!(account.stub.rented("raptor-"), 1);
+
+    account.stub.world().servers[0].listed_at = Instant::now();
+    account.stub.world().locked_deletions = 7;
+    account.sandbox.raptor(["destroy", "vultr-1", "--yes"]).limit(WORK_LIMIT).success();
     account.assert_nothing_left();
 }
 
