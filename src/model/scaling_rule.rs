@@ -187,7 +187,7 @@ pub struct FleetLimits {
     pub claim_ms: u64,
     /// Milliseconds after which a dead machine is destroyed.
     pub destroy_stopped_after_ms: u64,
-    /// Milliseconds that a machine created by a command may take to become a member.
+    /// Milliseconds that a machine created by a command may take to become a member once the command no longer waits.
     pub node_startup_timeout_ms: u64,
     /// Milliseconds after which a machine that a compute type lists for this cluster, and that the document
     /// does not know, becomes a member.

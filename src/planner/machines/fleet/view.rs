@@ -480,8 +480,13 @@ fn is_left_over(view: &FleetView, node: NodeId, member: &SeenMember) -> bool {
 /// Returns whether the command that requested the machine has not renewed its request in time.
 fn is_late(view: &FleetView, record: &MachineRecord) -> bool {
     let is_of_command = record.lifecycle.claim.is_none() && record.node.is_none();
-    let heard_at = record.lifecycle.renewed_at.unwrap_or(record.created_at);
-    is_of_command && view.since(heard_at) >= COMMAND_COUNTS_FOR
+    is_of_command && view.since(requested_at(record)) >= COMMAND_COUNTS_FOR
+}
+
+/// Returns when the machine was requested, or when its command last renewed the request. A command
+/// does that for as long as it waits, which can be longer than the startup timeout.
+fn requested_at(record: &MachineRecord) -> Timestamp {
+    record.lifecycle.renewed_at.unwrap_or(record.created_at)
 }
 
 fn recorded_phase(
@@ -506,7 +511,7 @@ fn recorded_phase(
         None if is_claimed => MachinePhase::Creating,
         // An operator has evicted the machine's member.
         None if record.node.is_some() => MachinePhase::Unmanaged,
-        None if view.since(record.created_at) >= boot_timeout => MachinePhase::Unclaimed,
+        None if view.since(requested_at(record)) >= boot_timeout => MachinePhase::Unclaimed,
         None if is_late(view, record) => MachinePhase::RequestNotRenewed,
         None => MachinePhase::Creating,
     }

@@ -100,3 +100,20 @@ fn rule_waits_for_a_slow_command_only_while_it_renews_its_request() {
         assert_eq!(scenario.plan().rules[0].coming, coming);
     }
 }
+
+#[test]
+fn slowly_booting_machine_is_kept_while_its_command_renews_the_request() {
+    for (renewed_at, is_removed) in [(Some(ago(15)), false), (Some(ago(700)), true), (None, true)] {
+        let mut scenario = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
+        let record = scenario.record(7);
+        record.lifecycle.claim = None;
+        record.lifecycle.rule = None;
+        record.created_at = ago(900);
+        record.lifecycle.renewed_at = renewed_at;
+        let actions = scenario.plan().actions;
+        let removes = actions
+            .iter()
+            .any(|planned| matches!(planned.action, FleetAction::MarkForRemoval { .. }));
+        assert_eq!(removes, is_removed, "{renewed_at:?}: {actions:?}");
+    }
+}
