@@ -1,16 +1,13 @@
-//! The HTTP client of all cloud drivers. It authenticates requests, retries them where that is
-//! safe, and turns error responses into a [`CloudCause`]. The API token is read when it is first
-//! needed, and is never logged.
+//! The API client of all cloud drivers. It authenticates requests, reads lists page by page, and
+//! turns error responses into a [`CloudCause`], which also decides about a retry. The API token is
+//! read when it is first needed, and is never logged.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_model::root_cause::innermost_message;
 use raptor_model::text_decoding::{self, is_invisible};
-use raptor_model::time::backoff;
-use raptor_sys::http;
-use raptor_sys::retry::Retryable as _;
+use raptor_sys::http::{self, Failure, RetryReason};
 use raptor_sys::secret_string::SecretString;
 use reqwest::{Method, Url};
 use serde_json::Value;
@@ -19,10 +16,6 @@ use zeroize::Zeroizing;
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::error::{self, CloudCause, ErrorKind};
 use crate::compute::{SecretLookup, private_file};
-
-/// The maximum size of a response body, in bytes. A page of the longest lists has a few hundred
-/// KiB.
-const RESPONSE_SIZE_MAX: usize = 16 * 1024 * 1024;
 
 const PAGES_MAX: u32 = 500;
 
@@ -115,7 +108,7 @@ pub(super) struct ApiClient {
     settings: CloudSettings,
     environment: Arc<TokenSources>,
     token: OnceLock<SecretString>,
-    http: OnceLock<reqwest::Client>,
+    http: OnceLock<http::Client>,
     pub(super) policy: RetryPolicy,
 }
 
@@ -236,159 +229,78 @@ impl ApiClient {
         is_repeatable: bool,
         title: &str,
         secret: &SecretString,
-        build: &(dyn Fn(&reqwest::Client) -> reqwest::RequestBuilder + Send + Sync),
+        build: &(dyn Fn(&http::Client) -> reqwest::RequestBuilder + Send + Sync),
     ) -> Result<Vec<u8>, CloudCause> {
-        let http = self.http()?;
-        let mut attempts = 0;
-        // The delay depends on the response, so the backoff iterator is empty and `adjust` supplies
-        // each delay.
-        (|| self.attempt(build(http), title, secret))
-            .retry(std::iter::empty::<Duration>())
-            .adjust(|failure, _| {
-                attempts += 1;
-                retry_delay(&self.policy, failure.reason, is_repeatable, attempts, random_jitter())
-            })
-            .notify(|FailedAttempt { cause, .. }, wait| {
-                tracing::debug!(request = title, %cause, ?wait, "retrying the request");
-            })
-            .await
-            .map_err(|failure| failure.cause)
-    }
-
-    /// Sends a request once, and returns the body of a successful response.
-    async fn attempt(
-        &self,
-        builder: reqwest::RequestBuilder,
-        title: &str,
-        secret: &SecretString,
-    ) -> Result<Vec<u8>, FailedAttempt> {
-        let sent = builder.timeout(self.policy.response_timeout).send().await;
-        let response = sent.map_err(|error| self.classify_send_error(title, &error))?;
-        let status = response.status().as_u16();
-        let wait = {
-            let header =
-                |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-            header("retry-after").and_then(|text| text.trim().parse().ok()).map(Duration::from_secs)
-        };
-        let body = read_bounded(response).await;
-        if (200..300).contains(&status) {
-            return body.map_err(|error| {
-                let why = error.to_string();
-                let cause = CloudCause::NoResponse { request: title.to_owned(), why };
-                FailedAttempt { reason: RetryReason::Unknown, cause }
-            });
-        }
-        // The provider may have echoed the token, and errors are logged.
-        let body = secret.redact(&String::from_utf8_lossy(&body.unwrap_or_default()));
-        Err(classify_error_response(status, body.as_bytes(), wait, title))
-    }
-
-    /// Classifies a request that got no response. Only a failure to build the request or to connect
-    /// proves that the provider has not received it.
-    fn classify_send_error(&self, title: &str, error: &reqwest::Error) -> FailedAttempt {
-        let why = describe_error(error);
-        if error.is_connect() || error.is_builder() {
-            let host = Url::parse(&self.base).ok();
-            let host = host.and_then(|url| url.host_str().map(str::to_owned)).unwrap_or_default();
-            let reason = if error.is_builder() {
-                RetryReason::Rejected
+        let http = self.http().map_err(|error| self.cause_of(&error, title))?;
+        let attempt = || async {
+            let response = http.send_once(build(http)).await.map_err(|error| Failure {
+                reason: error.retry_reason(),
+                error: self.cause_of(&error, title),
+            })?;
+            if response.status.is_success() {
+                Ok(response.body)
             } else {
-                RetryReason::NoEffect { wait: None }
-            };
-            return FailedAttempt { reason, cause: CloudCause::Unreachable { host, why } };
-        }
-
-        let cause = CloudCause::NoResponse { request: title.to_owned(), why };
-        FailedAttempt { reason: RetryReason::Unknown, cause }
+                Err(classify_error_response(&response, title, secret))
+            }
+        };
+        self.policy.requests.run(is_repeatable, attempt).await
     }
 
-    fn http(&self) -> Result<&reqwest::Client, CloudCause> {
+    /// Returns the cause for a request that got no complete response.
+    fn cause_of(&self, error: &http::Error, title: &str) -> CloudCause {
+        let why = error.to_string();
+        if !error.is_unsent() {
+            return CloudCause::NoResponse { request: title.to_owned(), why };
+        }
+        let host = Url::parse(&self.base).ok().and_then(|url| url.host_str().map(str::to_owned));
+        CloudCause::Unreachable { host: host.unwrap_or_else(|| self.base.clone()), why }
+    }
+
+    fn http(&self) -> Result<&http::Client, http::Error> {
         if let Some(known) = self.http.get() {
             return Ok(known);
         }
-        let made = http_client(&self.base)?;
+        let silence_timeout = self.policy.silence_timeout;
+        let made =
+            http::Client::new(http::Options { silence_timeout, ..http::Options::default() })?;
         Ok(self.http.get_or_init(|| made))
     }
 }
 
-fn http_client(base: &str) -> Result<reqwest::Client, CloudCause> {
-    let unreachable = |why| CloudCause::Unreachable { host: base.to_owned(), why };
-    let is_loopback = Url::parse(base).is_ok_and(|url| http::is_loopback(&url));
-    let builder =
-        http::client_builder(is_loopback).map_err(|error| unreachable(error.to_string()))?;
-    builder.build().map_err(|error| unreachable(describe_error(&error)))
-}
-
-/// A failed attempt to send a request, with the information that decides about a retry.
-struct FailedAttempt {
-    reason: RetryReason,
-    cause: CloudCause,
-}
-
-/// Classifies an error response. `wait` is the delay that its headers ask for, if any.
+/// Classifies an error response. Its status is not enough to decide about a retry: Hetzner reports a
+/// lock with 423, Linode with 400, and EC2 its rate limit with 503.
+///
+/// Only `Retry-After` sets the delay. Hetzner's `RateLimit-Reset` is the time at which the whole
+/// quota is back, although one request returns each second.
 fn classify_error_response(
-    status: u16,
-    body: &[u8],
-    wait: Option<Duration>,
+    response: &http::Response,
     title: &str,
-) -> FailedAttempt {
-    let error::CloudError { kind, message } = error::parse_error_body(status, body);
-    let request = title.to_owned();
+    secret: &SecretString,
+) -> Failure<CloudCause> {
+    let status = response.status.as_u16();
+    // The provider may have echoed the token, and errors are logged.
+    let body = secret.redact(&String::from_utf8_lossy(&response.body));
+    let error::CloudError { kind, message } = error::parse_error_body(status, body.as_bytes());
 
-    let (reason, cause) = match kind {
-        ErrorKind::Busy => (RetryReason::NoEffect { wait }, CloudCause::Busy { request, message }),
-        ErrorKind::Forbidden => (RetryReason::Rejected, CloudCause::Forbidden { request, message }),
-        ErrorKind::ServerError => {
-            (RetryReason::Unknown, CloudCause::ServerError { request, status, message })
-        }
-        ErrorKind::Unauthorized => (RetryReason::Rejected, CloudCause::Unauthorized { message }),
-        ErrorKind::Quota => (RetryReason::Rejected, CloudCause::Quota { message }),
-        ErrorKind::SoldOut => (RetryReason::Rejected, CloudCause::SoldOut { message }),
-        ErrorKind::NotFound => (RetryReason::Rejected, CloudCause::NotFound { request, message }),
-        ErrorKind::NameTaken => (RetryReason::Rejected, CloudCause::NameTaken { message }),
-        ErrorKind::Rejected => {
-            (RetryReason::Rejected, CloudCause::Rejected { request, status, message })
-        }
+    let wait = response.retry_after();
+    let reason = match kind {
+        ErrorKind::Busy => RetryReason::NoEffect { wait },
+        ErrorKind::ServerError => RetryReason::Unknown { wait },
+        _ => RetryReason::Rejected,
     };
-    FailedAttempt { reason, cause }
-}
-
-/// The reason why the body of a response cannot be read.
-#[derive(Debug, thiserror::Error)]
-enum BodyError {
-    #[error("{}", describe_error(.0))]
-    Transfer(reqwest::Error),
-    #[error("the response is too large")]
-    TooLarge,
-}
-
-async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyError> {
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(BodyError::Transfer)? {
-        if body.len() + chunk.len() > RESPONSE_SIZE_MAX {
-            return Err(BodyError::TooLarge);
-        }
-        body.extend_from_slice(&chunk);
-    }
-    Ok(body)
-}
-
-/// Describes `error` in one line by its innermost cause. The URL is left out, because its query may
-/// contain secrets.
-fn describe_error(error: &reqwest::Error) -> String {
-    if error.is_timeout() {
-        "it timed out".to_owned()
-    } else {
-        error::one_line(&innermost_message(error))
-    }
-}
-
-/// Returns a random number that is at least 0 and less than 1.
-fn random_jitter() -> f64 {
-    let mut byte = [0; 1];
-    // Without randomness all clients wait equally long, which is slower but still correct.
-    let _ = getrandom::fill(&mut byte);
-    f64::from(byte[0]) / 256.0
+    let request = title.to_owned();
+    let error = match kind {
+        ErrorKind::Busy => CloudCause::Busy { request, message },
+        ErrorKind::ServerError => CloudCause::ServerError { request, status, message },
+        ErrorKind::Unauthorized => CloudCause::Unauthorized { message },
+        ErrorKind::Forbidden => CloudCause::Forbidden { request, message },
+        ErrorKind::Quota => CloudCause::Quota { message },
+        ErrorKind::SoldOut => CloudCause::SoldOut { message },
+        ErrorKind::NotFound => CloudCause::NotFound { request, message },
+        ErrorKind::NameTaken => CloudCause::NameTaken { message },
+        ErrorKind::Rejected => CloudCause::Rejected { request, status, message },
+    };
+    Failure { reason, error }
 }
 
 type VariableLookup = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -478,15 +390,10 @@ fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause
 /// The timeouts, retry limits and polling intervals of a cloud driver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetryPolicy {
-    /// The maximum number of attempts for one request, including the first.
-    pub(super) attempts: u32,
-    /// The delay before the second attempt, which doubles for each further attempt.
-    pub(super) backoff: Duration,
-    /// The longest delay before a retry. If the provider asks for a longer delay, the request
-    /// fails.
-    pub(super) wait_max: Duration,
-    /// The timeout for a single HTTP request.
-    pub(super) response_timeout: Duration,
+    /// The retries of a single HTTP request.
+    pub(super) requests: http::RetryPolicy,
+    /// How long a request may go on without any data.
+    pub(super) silence_timeout: Duration,
     /// The interval between two checks of a machine that is being created or destroyed.
     pub(super) poll: Duration,
     /// How long a new machine may take to appear in the provider's lists and under its id.
@@ -501,61 +408,17 @@ impl RetryPolicy {
     /// Returns the policy for real providers, in which a machine may take `ready` to start.
     pub(super) fn with_boot_time(ready: Duration) -> Self {
         Self {
-            attempts: 6,
-            backoff: Duration::from_millis(500),
-            wait_max: Duration::from_secs(60),
-            response_timeout: Duration::from_secs(60),
+            requests: http::RetryPolicy {
+                attempts: 6,
+                backoff: Duration::from_millis(500),
+                ..http::RetryPolicy::default()
+            },
+            silence_timeout: Duration::from_secs(60),
             poll: Duration::from_secs(2),
             settle: Duration::from_secs(20),
             ready,
             removal: Duration::from_mins(10),
         }
-    }
-}
-
-/// The kind of a failed attempt, which decides whether the request may be retried.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RetryReason {
-    /// The request had no effect, because the provider did not receive it or rejected it
-    /// temporarily.
-    NoEffect {
-        /// The delay that the provider asks for before a retry, if it names one.
-        wait: Option<Duration>,
-    },
-    /// The request may have had an effect, because there was no response or the provider failed.
-    Unknown,
-    /// The request was rejected, and a retry would be rejected too.
-    Rejected,
-}
-
-/// Returns the delay before the next attempt, or `None` if the request must not be retried.
-///
-/// `attempt` is the number of the failed attempt, starting at 1, and `jitter` is a random number
-/// from 0 to 1. A request that may have succeeded is only retried if it `is_repeatable`.
-///
-/// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS
-/// Architecture Blog 2015), so that clients that failed together do not retry together.
-pub(super) fn retry_delay(
-    policy: &RetryPolicy,
-    reason: RetryReason,
-    is_repeatable: bool,
-    attempt: u32,
-    jitter: f64,
-) -> Option<Duration> {
-    if attempt >= policy.attempts {
-        return None;
-    }
-    let requested = match reason {
-        RetryReason::NoEffect { wait } => wait,
-        RetryReason::Unknown if is_repeatable => None,
-        RetryReason::Unknown | RetryReason::Rejected => return None,
-    };
-    let span = backoff(policy.backoff, policy.wait_max, attempt - 1);
-    let drawn = span.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
-    match requested {
-        Some(requested) if requested > policy.wait_max => None,
-        Some(requested) => Some(requested.saturating_add(drawn.min(policy.backoff))),
-        None => Some(drawn),
     }
 }
 
@@ -632,45 +495,5 @@ mod tests {
         let secret = SecretString::new("hunter2");
         assert_eq!(format!("{secret:?}"), "SecretString");
         assert_eq!(secret.redact("token hunter2 is wrong"), "token [secret] is wrong");
-    }
-
-    fn policy() -> RetryPolicy {
-        RetryPolicy::with_boot_time(Duration::from_secs(1))
-    }
-
-    #[test]
-    fn request_with_unknown_outcome_is_retried_only_if_that_is_safe() {
-        assert!(retry_delay(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
-        assert_eq!(retry_delay(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
-        assert!(
-            retry_delay(&policy(), RetryReason::NoEffect { wait: None }, false, 1, 0.5).is_some()
-        );
-        assert_eq!(retry_delay(&policy(), RetryReason::Rejected, true, 1, 0.5), None);
-        assert_eq!(
-            retry_delay(&policy(), RetryReason::NoEffect { wait: None }, true, 6, 0.5),
-            None
-        );
-    }
-
-    #[test]
-    fn retry_delay_doubles_up_to_a_limit_and_is_randomised() {
-        let wait = |attempt, jitter| {
-            retry_delay(&policy(), RetryReason::Unknown, true, attempt, jitter).unwrap()
-        };
-        assert_eq!(wait(1, 0.0), Duration::from_millis(250));
-        assert_eq!(wait(1, 1.0), Duration::from_millis(500));
-        assert_eq!(wait(3, 1.0), Duration::from_secs(2));
-        let many = RetryPolicy { attempts: 100, ..policy() };
-        let last = retry_delay(&many, RetryReason::Unknown, true, 99, 1.0).unwrap();
-        assert_eq!(last, policy().wait_max);
-    }
-
-    #[test]
-    fn retry_delay_of_the_provider_is_respected_unless_it_is_too_long() {
-        let asks_to_wait =
-            |seconds| RetryReason::NoEffect { wait: Some(Duration::from_secs(seconds)) };
-        let wait = retry_delay(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
-        assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
-        assert_eq!(retry_delay(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
     }
 }

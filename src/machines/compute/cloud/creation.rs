@@ -53,13 +53,19 @@ impl CloudDriver {
         let orders = self.provider.prepare(&request).await?;
         let mut refusals = Vec::new();
         for order in &orders {
+            let location = order.location.clone();
             match self.place_order(&request, order).await {
                 Err(cause) if cause.may_depend_on_location() && orders.len() > 1 => {
-                    let location = order.location.clone();
-                    tracing::info!(machine = %spec.name, location, %cause, "a location has refused the machine");
                     refusals.push(Refusal { location, cause });
                 }
-                placed => return Ok(placed?),
+                Err(cause) => return Err(cause.into()),
+                Ok(id) => {
+                    if !refusals.is_empty() {
+                        let reasons = CloudCause::Refused(refusals);
+                        tracing::warn!("creating {} in {location} instead of {reasons}", spec.name);
+                    }
+                    return Ok(id);
+                }
             }
         }
         Err(CloudCause::Refused(refusals).into())

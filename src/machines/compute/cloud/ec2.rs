@@ -145,7 +145,7 @@ impl Ec2 {
         let body = encode_form(&parameters);
         let url = format!("{}/", self.client.base_url());
         let host = reqwest::Url::parse(&url).map_or_default(|url| http::host_of(&url));
-        let build = |http: &reqwest::Client| {
+        let build = |http: &http::Client| {
             let date = raptor_sys::sigv4::format_amz_date(http::unix_seconds());
             let mut headers = vec![("content-type", FORM), ("host", &host), ("x-amz-date", &date)];
             if let Some(token) = &credentials.session_token {
@@ -164,7 +164,7 @@ impl Ec2 {
                     date: &date,
                 },
             );
-            let mut builder = http.post(&url).body(body.clone());
+            let mut builder = http.request(reqwest::Method::POST, &url).body(body.clone());
             for (name, value) in headers.iter().filter(|(name, _)| *name != "host") {
                 builder = builder.header(*name, *value);
             }

@@ -425,7 +425,7 @@ fn from_text(text: &str) -> (String, String) {
 
 /// Collapses whitespace and control characters in `text` to single spaces, and truncates a long
 /// result.
-pub(super) fn one_line(text: &str) -> String {
+fn one_line(text: &str) -> String {
     let words: Vec<&str> =
         text.split(|character: char| character.is_whitespace() || character.is_control()).collect();
     let line = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");

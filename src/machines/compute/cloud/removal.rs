@@ -95,8 +95,8 @@ impl CloudDriver {
                 None => remaining.push(server),
                 Some(DestroyState::Certain) => {}
                 Some(DestroyState::Requested(_)) => {
-                    self.delete_until_certain(&server.tags.name, server.tags.request_id, &server.id)
-                        .await?
+                    let tags = &server.tags;
+                    self.delete_until_certain(&tags.name, tags.request_id, &server.id).await?;
                 }
             }
         }

@@ -36,10 +36,12 @@ const PROVIDERS: [(&str, Dialect); 5] = [
 /// Returns a retry policy that polls often, and waits longer than the stub's delay.
 fn policy() -> RetryPolicy {
     RetryPolicy {
-        attempts: 4,
-        backoff: Duration::from_millis(4),
-        wait_max: Duration::from_secs(2),
-        response_timeout: Duration::from_millis(400),
+        requests: raptor_sys::http::RetryPolicy {
+            attempts: 4,
+            backoff: Duration::from_millis(4),
+            wait_max: Duration::from_secs(2),
+        },
+        silence_timeout: Duration::from_millis(400),
         poll: Duration::from_millis(10),
         settle: Duration::from_millis(800),
         ready: Duration::from_secs(20),

@@ -114,7 +114,11 @@ impl Ec2 {
         parameters.extend(tag_parameters("security-group", request.tags.to_pairs()));
         lock(&self.groups_requested).insert(request_id, Instant::now());
         let action = "CreateSecurityGroup";
-        let response = self.send_action(action, parameters, true).await?;
+        let response = self.send_action(action, parameters, true).await.inspect_err(|cause| {
+            if matches!(cause, CloudCause::Forbidden { .. } | CloudCause::Quota { .. }) {
+                lock(&self.groups_requested).remove(&request_id);
+            }
+        })?;
         match text(parse_xml(action, &response)?.root(), "groupId") {
             "" => Err(missing_field_error(action, "groupId")),
             id => Ok(id.to_owned()),

@@ -36,7 +36,7 @@ impl Account {
         settings.insert("api".to_owned(), json!(stub.api()));
         let settings = serde_json::from_value(Value::Object(settings)).unwrap();
         // No fault of these tests depends on a timeout.
-        let policy = RetryPolicy { response_timeout: Duration::from_secs(30), ..policy };
+        let policy = RetryPolicy { silence_timeout: Duration::from_secs(30), ..policy };
         let cloud = open_with("mine", driver, settings, environment(), policy).unwrap();
         Self { driver, stub, cloud, spec: spec("web-1", fresh_cluster()) }
     }
@@ -279,7 +279,7 @@ async fn locked_server_is_deleted_once_it_unlocks() {
     for (driver, _) in PROVIDERS {
         let account = Account::new(driver, &json!({})).await;
         account.create().await;
-        account.stub.world().locked_deletions = 3 * policy().attempts;
+        account.stub.world().locked_deletions = 3 * policy().requests.attempts;
         account.destroy().await.unwrap();
         account.assert_nothing_left();
     }
@@ -302,7 +302,7 @@ async fn server_that_cannot_be_deleted_is_named() {
 #[tokio::test]
 async fn failed_creation_deletes_its_locked_server_or_names_it() {
     let impatient = RetryPolicy { removal: Duration::from_secs(2), ..policy() };
-    for locked_deletions in [3 * policy().attempts, u32::MAX] {
+    for locked_deletions in [3 * policy().requests.attempts, u32::MAX] {
         let account = Account::with_policy("vultr", &json!({}), impatient).await;
         account.stub.world().list_delay = Duration::from_secs(3600);
         account.stub.world().locked_deletions = locked_deletions;
