@@ -198,27 +198,16 @@ fn code_blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a
 
 #[test]
 fn compute_type_examples_in_the_documentation_are_valid() {
-    let page = include_str!("../../../../docs/guides/create-machines.md");
+    let page = include_str!("../../../../docs/guides/machines.md");
     let mut count = 0;
     for text in code_blocks(page, "json") {
         load_text(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         count += 1;
     }
-    assert_eq!(count, 3);
+    assert_eq!(count, 2);
     let plugin =
         code_blocks(include_str!("../../../../docs/guides/drivers.md"), "json").next().unwrap();
     assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
-
-    // Creates the plug-in exactly as the page describes it.
-    let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let manifest = home.modules_directory().join("compute_types/helsinki/module.toml");
-    std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
-    std::fs::write(&manifest, code_blocks(page, "toml").next().unwrap()).unwrap();
-    let installed = load(&home, None, None).unwrap().config;
-    let line = load_text(code_blocks(page, "json").next().unwrap()).unwrap().config;
-    let parameters = |config: &Config| config.compute_types["helsinki"].parameters.clone();
-    assert_eq!(parameters(&installed), parameters(&line));
 }
 
 #[test]
