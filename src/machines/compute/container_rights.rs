@@ -16,7 +16,7 @@ const NETWORK: [&str; 3] = ["--cap-add=NET_ADMIN", TUN_DEVICE, ENABLE_IPV6];
 
 /// The options that let a container run containers itself. They replace `--privileged`, which an
 /// engine inside a container often cannot grant because it lacks `SYS_RESOURCE`.
-const NESTING: [&str; 11] = [
+const NESTING: [&str; 12] = [
     "--cap-add=ALL",
     DROP_SYS_RESOURCE,
     "--security-opt=seccomp=unconfined",
@@ -27,6 +27,8 @@ const NESTING: [&str; 11] = [
     TUN_DEVICE,
     // An overlay file system cannot be stacked on another overlay file system.
     "--volume=/var/lib/docker",
+    // Docker 29 keeps its layers here if the machine's init system starts containerd.
+    "--volume=/var/lib/containerd",
     // The inner engine must not find the state of processes from the previous boot.
     "--tmpfs=/run/docker",
     "--tmpfs=/run/containerd",
