@@ -459,7 +459,8 @@ impl DockerDriver {
             .await
     }
 
-    async fn remove_container(&self, id: &str) -> Result<(), ComputeCause> {
+    /// Removes the container `id`, or waits until another process has removed it.
+    pub(super) async fn remove_container(&self, id: &str) -> Result<(), ComputeCause> {
         let deadline = Instant::now() + ADOPT_TIMEOUT;
         loop {
             let removed =

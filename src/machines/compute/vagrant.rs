@@ -5,9 +5,12 @@
 //! interrupt `vagrant up`, because its result would then be unknown. The next caller waits for it
 //! instead.
 
+mod boxes;
 mod definition;
+mod output;
 mod project;
 mod provider;
+mod settings;
 
 use std::env::consts::ARCH;
 use std::fs::{self, File};
@@ -27,8 +30,7 @@ use raptor_sys::error::SystemError;
 use raptor_sys::process::{ProcessGroup, ProcessStat, is_installed, last_lines};
 use raptor_sys::sync::lock;
 use rustix::process::Signal;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
@@ -36,16 +38,26 @@ use tokio::sync::OnceCell;
 
 use crate::compute::docker::{DockerDriver, DockerSettings};
 use crate::compute::local::lock_machines;
-use crate::compute::vagrant::definition::{DockerHostFacts, default_box, vagrant_json};
+use crate::compute::vagrant::boxes::{BoxChoice, BoxState, CATALOGS_URL};
+use crate::compute::vagrant::definition::{DockerHostFacts, HostFacts, vagrant_json};
+use crate::compute::vagrant::output::{Failure, MACHINE_READABLE, Output};
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider};
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver, FailedStep};
 
-/// The maximum number of runs of `vagrant up`, which fails if an unrelated container disappears while it runs.
-const UP_TRIES_MAX: u32 = 5;
+pub use settings::VagrantSettings;
+
+/// The maximum number of runs of a command that fails with [`Failure::ContainerInspection`].
+const INSPECTION_TRIES_MAX: u32 = 5;
 
 /// The name of the step that chooses Vagrant's provider, for error messages.
 const CHOOSE_STEP: &str = "find a usable provider";
+
+/// The name of the step that finds and downloads a machine's box, for error messages.
+const BOX_STEP: &str = "get its box";
+
+const CHECKSUM_HINT: &str = "the download was damaged or altered, and has been deleted: try again, \
+                             and tell the box's publisher if it fails again";
 
 /// The timeout for Vagrant commands that only read information.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,16 +73,6 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 const CONCURRENT_CHECKS: usize = 16;
 
-/// The phrases in error messages that mean that a command should be retried.
-///
-/// Vagrant 2.2 to 2.4 prints the first two if another Vagrant process is working on the same machine or box. Docker
-/// prints the last for a container with `--rm`, which `vagrant destroy` first stops and then removes.
-const BUSY: [&str; 3] = [
-    "is already executing an action on the machine",
-    "location already in progress",
-    "is already in progress",
-];
-
 /// The maximum number of bytes to keep from the end of a Vagrant log.
 const LOG_SIZE_MAX: usize = 64 * 1024;
 
@@ -83,8 +85,12 @@ pub struct VagrantDriver {
     settings: VagrantSettings,
     /// The Vagrant provider for new machines, which is chosen on first use.
     provider: OnceCell<Provider>,
-    /// The lock that is held while a box is missing, because two Vagrant processes would download it to the same file.
-    download: tokio::sync::Mutex<()>,
+    /// The architecture of this host, and therefore of its machines, such as `x86_64`.
+    architecture: &'static str,
+    /// The user's own `VAGRANT_HOME`, whose boxes and plug-ins raptor shares.
+    users_home: Option<PathBuf>,
+    /// The URL of the directory with the catalogs of the default box's publisher.
+    catalogs_url: String,
     /// The driver that prepares the image for Vagrant's `docker` provider, and waits for its containers to boot.
     docker: DockerDriver,
     /// The Vagrant processes that this driver has started, with the request of each. Some may have exited.
@@ -104,7 +110,9 @@ impl VagrantDriver {
             root: root.to_owned(),
             settings,
             provider: OnceCell::new(),
-            download: tokio::sync::Mutex::default(),
+            architecture: ARCH,
+            users_home: project::user_vagrant_home(),
+            catalogs_url: CATALOGS_URL.to_owned(),
             docker: DockerDriver::new(compute_type, docker),
             working: Mutex::default(),
         }
@@ -116,7 +124,7 @@ impl VagrantDriver {
         if !is_installed(&self.settings.program) {
             return None;
         }
-        let prepared = project::prepare_vagrant_home(&self.root, &project::user_vagrant_home()?);
+        let prepared = project::prepare_vagrant_home(&self.root, self.users_home.as_ref()?);
         prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
     }
 
@@ -154,7 +162,8 @@ impl VagrantDriver {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let stderr = last_lines(&[output.stdout, output.stderr].concat());
+        let printed = [output.stdout, output.stderr].concat();
+        let stderr = last_lines(Output::parse(&String::from_utf8_lossy(&printed)).text.as_bytes());
         Err(ComputeCause::System(SystemError::Command {
             command,
             exit_code: output.status.code(),
@@ -162,7 +171,7 @@ impl VagrantDriver {
         }))
     }
 
-    /// Runs a Vagrant command that changes a machine, and returns the end of its output.
+    /// Runs a Vagrant command that changes a machine or adds its box, and returns the last of its messages.
     ///
     /// The command keeps running even if this future is dropped. It is retried while another Vagrant process is
     /// working on the same machine.
@@ -174,6 +183,7 @@ impl VagrantDriver {
         let command = format!("vagrant {}", arguments[0]);
         let after = self.settings.create_timeout();
         let deadline = Instant::now() + after;
+        let mut inspection_tries = 1;
         loop {
             let log = project.new_log_path(arguments[0])?;
             let file =
@@ -181,6 +191,7 @@ impl VagrantDriver {
             let copy =
                 file.try_clone().map_err(|source| ComputeCause::io("write", &log, source))?;
             let mut call = self.command(&project.directory, arguments);
+            call.arg(MACHINE_READABLE);
             // The output goes to a file, so that Vagrant can continue after raptor exits.
             let mut child =
                 call.stdout(file).stderr(copy).spawn().map_err(|source| self.cannot_run(source))?;
@@ -194,24 +205,25 @@ impl VagrantDriver {
                 return Err(ComputeCause::timed_out(format!("`{command}`"), after));
             };
             let status = ended.map_err(|source| self.cannot_run(source))?;
-            let stderr = read_log_tail(&log);
+            let output = Output::parse(&read_log_tail(&log));
             let _ = fs::remove_file(&log);
             if status.success() {
-                return Ok(stderr);
+                return Ok(output.text);
             }
-            let words = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
-            if !BUSY.iter().any(|busy| words.contains(busy)) {
-                // Keep only the error output of the command that Vagrant ran. Vagrant prints it
-                // after that command's arguments, which may be a whole script.
-                let quoted = stderr.rsplit_once("\nStderr: ").map(|(_, quoted)| quoted);
-                let quoted = quoted.map(|quoted| quoted.trim_end().trim_end_matches("Stdout:"));
-                let quoted = quoted.filter(|quoted| !quoted.trim().is_empty());
-                let stderr = last_lines(quoted.unwrap_or(&stderr).as_bytes());
-                return Err(ComputeCause::System(SystemError::Command {
-                    command,
-                    exit_code: status.code(),
-                    stderr,
-                }));
+
+            let stderr = last_lines(output.explanation().as_bytes());
+            let exit_code = status.code();
+            let error = SystemError::Command { command: command.clone(), exit_code, stderr };
+            let with_hint = |hint| ComputeCause::Vagrant { problem: error.to_string(), hint };
+            match output.failure() {
+                Failure::Busy => {}
+                Failure::ContainerInspection if inspection_tries < INSPECTION_TRIES_MAX => {
+                    inspection_tries += 1;
+                }
+                Failure::BoxExists => return Ok(output.text),
+                Failure::BoxUnavailable => return Err(with_hint(self.box_hint())),
+                Failure::ChecksumMismatch => return Err(with_hint(CHECKSUM_HINT.to_owned())),
+                Failure::ContainerInspection | Failure::Other => return Err(error.into()),
             }
             tokio::time::sleep(BUSY_INTERVAL).await;
         }
@@ -248,22 +260,12 @@ impl VagrantDriver {
 
         // Always provision: an earlier run may have been killed, and provisioning prints the host
         // key.
-        let mut arguments = vec!["up", "--no-tty", "--no-color", "--provision"];
+        let mut arguments = vec!["up", "--provision"];
         let definition = project.definition();
         if let Some(provider) = definition["provider"].as_str() {
             arguments.extend(["--provider", provider]);
         }
-        let mut up = self.run_action(project, &arguments).await;
-        // The provider `docker` inspects every container that it listed, and one may disappear in
-        // between.
-        let mut tries = 1;
-        while let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
-            && stderr.contains("No such object")
-            && tries < UP_TRIES_MAX
-        {
-            tries += 1;
-            up = self.run_action(project, &arguments).await;
-        }
+        let up = self.run_action(project, &arguments).await;
         let up = up.map_err(|cause| FailedStep::new("boot it", cause))?;
 
         let host_keys = match project.container_id() {
@@ -340,39 +342,71 @@ impl VagrantDriver {
         ComputeCause::Vagrant { problem: cause.to_string(), hint }
     }
 
+    /// Gathers the facts about this host that the definition of a machine of `provider` depends on.
+    async fn host_facts(&self, provider: &Provider) -> Result<HostFacts, FailedStep> {
+        let mut host =
+            HostFacts { architecture: self.architecture, container: None, firmware: None };
+        if provider.name == DOCKER {
+            let container = self.container_facts().await;
+            host.container =
+                Some(container.map_err(|cause| FailedStep::new("get its image", cause))?);
+        }
+        if provider.name == LIBVIRT && self.architecture == "aarch64" {
+            let firmware = self.arm_firmware().await;
+            host.firmware =
+                firmware.map_err(|cause| FailedStep::new("find its firmware", cause))?;
+        }
+        Ok(host)
+    }
+
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, FailedStep> {
         let provider =
             self.provider().await.map_err(|cause| FailedStep::new(CHOOSE_STEP, cause))?;
-        let container = match provider.name.as_str() {
-            DOCKER => Some(
-                self.container_facts()
-                    .await
-                    .map_err(|cause| FailedStep::new("get its image", cause))?,
-            ),
-            _ => None,
+        let host = self.host_facts(provider).await?;
+
+        let box_step = |cause| FailedStep::new(BOX_STEP, cause);
+        let box_lock = match provider.name.as_str() {
+            DOCKER => None,
+            _ => Some(self.lock_boxes().await.map_err(box_step)?),
         };
-        let definition = vagrant_json(spec, &self.settings, provider, container.as_ref(), ARCH);
+        let choice = self.choose_box(&provider.name).await.map_err(box_step)?;
+        let box_name = choice.as_ref().map(|choice| choice.name.as_str());
+        let definition = vagrant_json(spec, &self.settings, provider, &host, box_name);
+        let project = self.create_project(spec, &definition).await?;
+        if let Some(BoxChoice { name, state: BoxState::InCatalog(catalog) }) = &choice {
+            let added = self.add_published_box(&project, name, catalog, &provider.name).await;
+            added.map_err(box_step)?;
+        }
+
+        // Boot alone if `vagrant up` still has to download the box, or to upload it to libvirt.
+        let boots_alone = choice.is_some_and(|choice| match choice.state {
+            BoxState::LeftToVagrant => true,
+            BoxState::InCatalog(_) => provider.name == LIBVIRT,
+            BoxState::Installed => provider.name == LIBVIRT && !project.has_booted_twin(&self.root),
+        });
+        if !boots_alone {
+            drop(box_lock);
+        }
+        self.boot(&project).await
+    }
+
+    async fn create_project(
+        &self,
+        spec: &MachineSpec,
+        definition: &Value,
+    ) -> Result<Project, FailedStep> {
         let step = "create its directory";
         let project = {
             let lock =
                 lock_machines(&self.root).await.map_err(|cause| FailedStep::new(step, cause))?;
-            let result = Project::find_or_create(&self.root, spec, &definition, &lock);
+            let result = Project::find_or_create(&self.root, spec, definition, &lock);
             result.map_err(|cause| FailedStep::new(step, cause))?
         };
         if project.record.cluster != spec.cluster {
             let holder = project.directory.display().to_string();
             return Err(FailedStep::new(step, ComputeCause::NameTaken { holder }));
         }
-
-        // Keep the lock during the boot only if Vagrant has to download the box.
-        let guard = self.download.lock().await;
-        let _download_guard = if definition["box"].as_str().is_some_and(project::lacks_box) {
-            Some(guard)
-        } else {
-            drop(guard);
-            None
-        };
-        self.boot(&project).await
+        Ok(project)
     }
 
     async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
@@ -387,8 +421,16 @@ impl VagrantDriver {
                 group.signal(Signal::INT);
             }
         }
-        let destroyed =
-            self.run_action(&project, &["destroy", "--force", "--no-tty", "--no-color"]).await;
+        let arguments = ["destroy", "--force"];
+        let mut destroyed = self.run_action(&project, &arguments).await;
+        // Vagrant stops a container and then removes it. That fails if the container has `--rm`,
+        // because the engine is removing it already.
+        if destroyed.is_err()
+            && let Some(container) = project.container_id()
+            && self.docker.remove_container(&container).await.is_ok()
+        {
+            destroyed = self.run_action(&project, &arguments).await;
+        }
         // If nothing was ever created, a missing provider does not matter.
         if project.has_machine() {
             destroyed.map_err(|cause| with_directory_hint(cause, &project))?;
@@ -515,139 +557,6 @@ impl Driver for VagrantDriver {
             None => Ok(None),
         }
     }
-}
-
-/// The settings of a compute type with the `vagrant` driver, which lets Vagrant create the machines.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(default, deny_unknown_fields)]
-pub struct VagrantSettings {
-    /// The Vagrant executable to run, given by its name or its path.
-    pub program: String,
-    /// The Vagrant provider that creates the machines. The default is the value of `VAGRANT_DEFAULT_PROVIDER`, or else
-    /// a usable provider among `libvirt`, `virtualbox` and `docker`.
-    pub provider: Option<String>,
-    /// The name of the Vagrant box from which the machines start. The default for `libvirt` and `virtualbox` is
-    /// Debian 12. The `docker` provider does not accept a box.
-    #[serde(rename = "box")]
-    pub box_name: Option<String>,
-    /// The version of the Vagrant box. The default is the newest version.
-    pub box_version: Option<String>,
-    /// The URL or file path of the Vagrant box, if it is not in Vagrant's catalogue.
-    pub box_url: Option<String>,
-    /// The memory of each machine, in megabytes. The default for `libvirt` and `virtualbox` is 1024.
-    pub memory_mb: Option<u64>,
-    /// The number of CPUs of each machine. If this is not set, the provider's default applies.
-    pub cpus: Option<u64>,
-    /// Additional settings for the Vagrant provider, keyed by the names that they have in a Vagrantfile.
-    pub provider_settings: Map<String, Value>,
-    /// The timeout for creating a machine, including the download of its box, in milliseconds.
-    pub create_timeout_ms: u64,
-    /// The time within which a new machine must accept Vagrant's login, in milliseconds. The default is 300000 (five
-    /// minutes), or 60000 for the `docker` provider.
-    pub boot_timeout_ms: Option<u64>,
-    /// The settings of the compute type `docker`, whose image Vagrant's `docker` provider also uses.
-    #[serde(skip)]
-    pub docker: DockerSettings,
-}
-
-impl Default for VagrantSettings {
-    fn default() -> Self {
-        Self {
-            program: "vagrant".to_owned(),
-            provider: None,
-            box_name: None,
-            box_version: None,
-            box_url: None,
-            memory_mb: None,
-            cpus: None,
-            provider_settings: Map::new(),
-            create_timeout_ms: 1_800_000,
-            boot_timeout_ms: None,
-            docker: DockerSettings::default(),
-        }
-    }
-}
-
-impl VagrantSettings {
-    /// Rejects values that could be interpreted as code in the Vagrantfile, or as options on a command line.
-    pub(crate) fn check(&self) -> Result<(), ComputeCause> {
-        let reject = |path: &str, message: String| {
-            Err(ComputeCause::Settings { path: path.to_owned(), message })
-        };
-        if self.program.is_empty() {
-            return reject("program", "expected an executable".to_owned());
-        }
-        if let Some(provider) = self.provider.as_ref().filter(|provider| !is_identifier(provider)) {
-            return reject("provider", format!("{provider:?} is not a valid provider name"));
-        }
-        if let Some(key) = self.provider_settings.keys().find(|key| !is_identifier(key)) {
-            return reject("provider_settings", format!("{key:?} is not a valid setting name"));
-        }
-        if self.create_args().is_none() {
-            return reject(
-                "provider_settings.create_args",
-                "expected a list of strings".to_owned(),
-            );
-        }
-        Ok(())
-    }
-
-    /// Rejects the settings if they name a box that `provider` would ignore, or lack a box that it needs.
-    fn check_for(&self, compute_type: &str, provider: &str) -> Result<(), ComputeCause> {
-        let setting = format!("compute_types.{compute_type}.box");
-        let has_default = self.box_url.is_none() && default_box(provider, ARCH).is_some();
-        let (problem, hint) = if provider == DOCKER && self.has_box() {
-            (
-                "takes no box",
-                format!("remove {setting}, box_url and box_version (`raptor config unset`)"),
-            )
-        } else if provider != DOCKER && self.box_name.is_none() && !has_default {
-            ("needs the name of a box", format!("run `raptor config set {setting} NAME`"))
-        } else {
-            return Ok(());
-        };
-        Err(ComputeCause::Vagrant { problem: format!("{provider} {problem}"), hint })
-    }
-
-    fn has_box(&self) -> bool {
-        self.box_name.is_some() || self.box_url.is_some() || self.box_version.is_some()
-    }
-
-    fn has_own_image(&self) -> bool {
-        ["image", "build_dir", "git_repo"]
-            .iter()
-            .any(|key| self.provider_settings.contains_key(*key))
-    }
-
-    /// Returns whether the user's container starts sshd and accepts Vagrant's login by itself, without raptor's script.
-    fn starts_own_sshd(&self) -> bool {
-        let provider_settings = &self.provider_settings;
-        provider_settings.contains_key("cmd")
-            || (self.has_own_image()
-                && provider_settings.get("has_ssh") == Some(&Value::Bool(true)))
-    }
-
-    /// Returns the user's additional arguments for `docker run`, or `None` if the setting is not a list of strings.
-    fn create_args(&self) -> Option<Vec<String>> {
-        match self.provider_settings.get("create_args") {
-            Some(list) => serde_json::from_value(list.clone()).ok(),
-            None => Some(Vec::new()),
-        }
-    }
-
-    fn create_timeout(&self) -> Duration {
-        Duration::from_millis(self.create_timeout_ms)
-    }
-}
-
-/// Returns whether `text` has 1 to 63 lower-case letters, digits and underscores, and does not start with a digit.
-fn is_identifier(text: &str) -> bool {
-    (1..=63).contains(&text.len())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
-        && !text.starts_with(|character: char| character.is_ascii_digit())
 }
 
 #[cfg(test)]

@@ -20,34 +20,37 @@ pub(super) struct DockerHostFacts {
     pub(super) allows_interface: bool,
 }
 
-/// Returns the name of a Debian box for `provider` on `architecture`, or `None` if there is no
-/// default.
-pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static str> {
-    match (provider, architecture) {
-        (LIBVIRT | VIRTUALBOX, "x86_64") => Some("debian/bookworm64"),
-        (LIBVIRT | VIRTUALBOX, "aarch64") => Some("cloud-image/debian-12"),
-        _ => None,
-    }
+/// The facts about this host on which the definition of a machine depends.
+pub(super) struct HostFacts {
+    /// The host's architecture, such as `x86_64`.
+    pub(super) architecture: &'static str,
+    /// Set only for the `docker` provider.
+    pub(super) container: Option<DockerHostFacts>,
+    /// The path of the UEFI firmware. Set only for libvirt on ARM.
+    pub(super) firmware: Option<String>,
 }
 
-/// Returns the content of `vagrant.json` for a new machine. `container` is set only for the
-/// `docker` provider.
+/// Returns the content of `vagrant.json` for a new machine that starts from the box `box_name`.
 pub(super) fn vagrant_json(
     spec: &MachineSpec,
     settings: &VagrantSettings,
     provider: &Provider,
-    container: Option<&DockerHostFacts>,
-    architecture: &str,
+    host: &HostFacts,
+    box_name: Option<&str>,
 ) -> Value {
+    let container = host.container.as_ref();
     let mut provider_settings = settings.provider_settings.clone();
     if provider.is_emulated {
         provider_settings.entry("driver").or_insert(json!("qemu"));
         // By default the libvirt plug-in copies this host's CPU model, which requires KVM.
         if provider_settings.entry("cpu_mode").or_insert(json!("custom")).as_str() == Some("custom")
         {
-            let model = if architecture == "x86_64" { "qemu64" } else { "max" };
+            let model = if host.architecture == "x86_64" { "qemu64" } else { "max" };
             provider_settings.entry("cpu_model").or_insert(json!(model));
         }
+    }
+    if let Some(firmware) = &host.firmware {
+        add_arm_machine(&mut provider_settings, firmware);
     }
     if let Some(container) = container {
         add_container(&mut provider_settings, spec, settings, container);
@@ -61,7 +64,7 @@ pub(super) fn vagrant_json(
         "version": 1,
         "name": spec.name,
         "provider": provider.name,
-        "box": settings.box_name.as_deref().or(default_box(&provider.name, architecture)),
+        "box": box_name,
         "box_version": settings.box_version,
         "box_url": settings.box_url,
         "memory_mb": settings.memory_mb.or(default_memory_mb),
@@ -72,6 +75,25 @@ pub(super) fn vagrant_json(
         "authorized_keys": spec.authorized_keys,
         "ends_at": spec.ends_at,
     })
+}
+
+/// Adds the settings of an ARM machine to those of the libvirt plug-in, whose defaults describe a PC.
+fn add_arm_machine(provider_settings: &mut Map<String, Value>, firmware: &str) {
+    for (key, value) in [
+        ("machine_arch", json!("aarch64")),
+        ("machine_type", json!("virt")),
+        // KVM on ARM cannot imitate a CPU model.
+        ("cpu_mode", json!("host-passthrough")),
+        ("loader", json!(firmware)),
+        // APIC and PAE exist only on x86. ACPI would need a file of UEFI variables for each
+        // machine, which the plug-in never deletes. Linux uses the device tree instead.
+        ("features", json!([])),
+        // The machine has neither a PS/2 port nor a Cirrus card.
+        ("inputs", json!([])),
+        ("graphics_type", json!("none")),
+    ] {
+        provider_settings.entry(key).or_insert(value);
+    }
 }
 
 /// Adds the image, the command and the arguments of the container to the settings of the `docker`
@@ -142,29 +164,48 @@ mod tests {
     use super::*;
     use crate::compute::conformance::{fresh_cluster, fresh_spec};
 
-    fn defined(name: &str, is_emulated: bool, architecture: &str, settings: Value) -> Value {
+    fn defined(
+        name: &str,
+        is_emulated: bool,
+        architecture: &'static str,
+        settings: Value,
+    ) -> Value {
         let settings: VagrantSettings = serde_json::from_value(settings).unwrap();
         let provider = Provider { name: name.to_owned(), is_emulated };
         let container =
             DockerHostFacts { image: Some("it".to_owned()), port: 7, allows_interface: true };
-        let container = if name == DOCKER { Some(&container) } else { None };
+        let container = if name == DOCKER { Some(container) } else { None };
+        let is_arm = name == LIBVIRT && architecture == "aarch64";
+        let firmware = is_arm.then(|| "/efi.fd".to_owned());
+        let host = HostFacts { architecture, container, firmware };
         let spec = fresh_spec("web-1", fresh_cluster());
-        vagrant_json(&spec, &settings, &provider, container, architecture)
+        vagrant_json(&spec, &settings, &provider, &host, settings.box_name.as_deref())
     }
 
     #[test]
-    fn virtual_machine_gets_a_box_for_its_architecture_and_settings_win() {
+    fn virtual_machine_gets_defaults_and_settings_win() {
         let apple = defined(VIRTUALBOX, false, "aarch64", json!({}));
-        assert_eq!(apple["box"], "cloud-image/debian-12");
         assert_eq!(apple["memory_mb"], 1024);
         let slow = defined(LIBVIRT, true, "x86_64", json!({}));
-        assert_eq!(slow["box"], "debian/bookworm64");
         let emulation = json!({"driver": "qemu", "cpu_mode": "custom", "cpu_model": "qemu64"});
         assert_eq!(slow["provider_settings"], emulation);
         let own = json!({"box": "a", "memory_mb": 512, "provider_settings": {"cpu_mode": "x"}});
         let own = defined(LIBVIRT, true, "x86_64", own);
         assert_eq!((&own["box"], &own["memory_mb"]), (&json!("a"), &json!(512)));
         assert_eq!(own["provider_settings"], json!({"driver": "qemu", "cpu_mode": "x"}));
+    }
+
+    #[test]
+    fn libvirt_machine_on_arm_gets_firmware_and_no_pc_hardware() {
+        let own = json!({"provider_settings": {"machine_type": "virt-9.2"}});
+        let expected = json!({
+            "machine_arch": "aarch64", "machine_type": "virt-9.2", "cpu_mode": "host-passthrough",
+            "loader": "/efi.fd", "features": [], "inputs": [], "graphics_type": "none",
+        });
+        assert_eq!(defined(LIBVIRT, false, "aarch64", own)["provider_settings"], expected);
+        let emulated = &defined(LIBVIRT, true, "aarch64", json!({}))["provider_settings"];
+        assert_eq!(emulated["cpu_mode"], "custom");
+        assert_eq!(emulated["cpu_model"], "max");
     }
 
     #[test]

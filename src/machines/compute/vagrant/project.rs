@@ -177,6 +177,18 @@ impl Project {
             .any(|provider| provider.path().join("id").exists())
     }
 
+    /// Returns whether a machine in `root` has booted from the same box with the same provider.
+    pub(super) fn has_booted_twin(&self, root: &Path) -> bool {
+        let own = self.definition();
+        let is_twin = |other: &Self| {
+            let other = other.definition();
+            ["box", "box_version", "provider"].iter().all(|key| other[key] == own[key])
+        };
+        Self::all(root).is_ok_and(|all| {
+            all.iter().any(|other| other.saved_ssh_address().is_some() && is_twin(other))
+        })
+    }
+
     /// Returns a random path for the log of the Vagrant command `verb`, because two commands may
     /// run concurrently.
     pub(super) fn new_log_path(&self, verb: &str) -> Result<PathBuf, ComputeCause> {
@@ -244,16 +256,15 @@ pub(super) fn user_vagrant_home() -> Option<PathBuf> {
     named.map(PathBuf::from).or_else(home)
 }
 
-/// Returns whether Vagrant still has to download the box `name`.
-pub(super) fn lacks_box(name: &str) -> bool {
-    let directory = name.replace('/', "-VAGRANTSLASH-");
-    !user_vagrant_home().is_some_and(|home| home.join("boxes").join(directory).exists())
+/// Returns the path of raptor's `VAGRANT_HOME` in `root`.
+pub(super) fn vagrant_home_in(root: &Path) -> PathBuf {
+    root.join(VAGRANT_HOME_NAME)
 }
 
 /// Creates raptor's `VAGRANT_HOME` in `root`, and returns its path. It has symbolic links to
 /// everything in `users`, the user's Vagrant directory, except the Vagrantfile.
 pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
-    let directory = root.join(VAGRANT_HOME_NAME);
+    let directory = vagrant_home_in(root);
     create_directory(&directory)?;
     for name in SHARED_SUBDIRECTORIES {
         let path = users.join(name);
@@ -288,6 +299,7 @@ pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf,
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::compute::vagrant::output::Output;
 
     const CONFIG: &str = "Host web-1\n  HostName 127.0.0.1\n  User vagrant\n  Port 2222\n  \
                           UserKnownHostsFile /dev/null\n  IdentityFile \"/a b/key\"\n";
@@ -309,6 +321,7 @@ mod tests {
     fn vagrant_output_parser_never_panics() {
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes);
+            let _ = Output::parse(&text).explanation();
             let _ = SshAddress::parse_ssh_config(&text, host_keys_in(&text));
         });
     }

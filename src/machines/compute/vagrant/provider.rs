@@ -15,6 +15,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::compute::ComputeCause;
+use crate::compute::vagrant::output::{MACHINE_READABLE, Output};
 use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
 /// The name of the Vagrant provider that creates containers. It uses images instead of boxes.
@@ -118,16 +119,40 @@ impl VagrantDriver {
             _ => false,
         };
         // Check for the plug-in last, because listing plug-ins takes seconds.
-        let plugins = self.query(Path::new("/"), &["plugin", "list"]).await;
+        let plugins = self.query(Path::new("/"), &["plugin", "list", MACHINE_READABLE]).await;
         let plugins =
             plugins.map_err(|cause| ProviderProblem::new(cause.to_string(), cause.hint()))?;
         // The provider `vmware_fusion` is in the plug-in `vagrant-vmware-desktop`.
         let maker = name.split('_').next().unwrap_or(name);
-        if plugins.lines().any(|line| line.starts_with("vagrant") && line.contains(maker)) {
+        if Output::parse(&plugins).values("plugin-name").any(|plugin| plugin.contains(maker)) {
             return Ok(is_emulated);
         }
         let remedy = format!("run `vagrant plugin install vagrant-{}`", name.replace('_', "-"));
         Err(ProviderProblem::new("Vagrant has no plug-in for it", remedy))
+    }
+
+    /// Asks libvirt for the UEFI firmware without which an ARM machine cannot boot. Returns `None`
+    /// if the user's settings describe the machine already, or if only the plug-in can reach libvirt.
+    pub(super) async fn arm_firmware(&self) -> Result<Option<String>, ComputeCause> {
+        let provider_settings = &self.settings.provider_settings;
+        let is_described =
+            ["loader", "kernel"].iter().any(|key| provider_settings.contains_key(*key))
+                || provider_settings.get("machine_arch").is_some_and(|arch| arch != "aarch64");
+        let uri = libvirt_uri(&self.settings);
+        let Some(uri) = uri.filter(|_| !is_described) else { return Ok(None) };
+
+        // libvirt rejects this request on a read-only connection.
+        let arguments = ["--connect", &uri, "domcapabilities", "--arch=aarch64", "--machine=virt"];
+        let found =
+            output_of("virsh", &arguments).await.map_err(|error| ComputeCause::Vagrant {
+                problem: error.to_string(),
+                hint: "check that QEMU for ARM is installed, and that you are in the group libvirt"
+                    .to_owned(),
+            })?;
+        firmware_in(&found).map(Some).ok_or_else(|| ComputeCause::Vagrant {
+            problem: "libvirt has no UEFI firmware for ARM machines".to_owned(),
+            hint: "install the package qemu-efi-aarch64 (edk2-aarch64 on Fedora)".to_owned(),
+        })
     }
 }
 
@@ -141,11 +166,11 @@ async fn probe_docker() -> Result<(), ProviderProblem> {
 }
 
 async fn probe_virtualbox() -> Result<(), ProviderProblem> {
-    let version = output_of("VBoxManage", &["--version"])
+    output_of("VBoxManage", &["--version"])
         .await
         .map_err(|error| ProviderProblem::new(error.to_string(), "install VirtualBox"))?;
-    // `VBoxManage` succeeds and only prints a warning if it cannot start machines.
-    if version.contains("WARNING") {
+    // `VBoxManage` succeeds even without the kernel module, which creates this device.
+    if cfg!(target_os = "linux") && !Path::new("/dev/vboxdrv").exists() {
         return Err(ProviderProblem::new(
             "its kernel module is not loaded",
             "run `sudo modprobe vboxdrv`",
@@ -154,19 +179,36 @@ async fn probe_virtualbox() -> Result<(), ProviderProblem> {
     Ok(())
 }
 
-/// Checks that libvirt is usable, and returns whether it lacks KVM.
-async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, ProviderProblem> {
+/// Returns the URI of the libvirt daemon, or `None` if only Vagrant's plug-in can tell which daemon
+/// the settings mean.
+fn libvirt_uri(settings: &VagrantSettings) -> Option<String> {
     let provider_settings = &settings.provider_settings;
-    // With these settings, only Vagrant's plug-in can tell which daemon is meant.
     if ["host", "socket", "qemu_use_session"].iter().any(|key| provider_settings.contains_key(*key))
     {
-        return Ok(false);
+        return None;
     }
     let variable = std::env::var("LIBVIRT_DEFAULT_URI").ok().filter(|uri| !uri.is_empty());
     let uri = provider_settings.get("uri").and_then(Value::as_str).or(variable.as_deref());
+    Some(uri.unwrap_or("qemu:///system").to_owned())
+}
+
+/// Returns the first firmware in the XML of `virsh domcapabilities` that QEMU can load as a ROM.
+/// That excludes qcow2 images, and the builds for Secure Boot, which need their variables.
+fn firmware_in(capabilities: &str) -> Option<String> {
+    let document = roxmltree::Document::parse(capabilities).ok()?;
+    let loader = document.descendants().find(|node| node.has_tag_name("loader"))?;
+    let values = loader.children().filter(|node| node.has_tag_name("value"));
+    let mut paths = values.filter_map(|node| node.text());
+    let unsuitable = [".qcow2", ".ms.", ".secboot.", ".snakeoil."];
+    paths.find(|path| !unsuitable.iter().any(|part| path.contains(part))).map(str::to_owned)
+}
+
+/// Checks that libvirt is usable, and returns whether it lacks KVM.
+async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, ProviderProblem> {
+    let Some(uri) = libvirt_uri(settings) else { return Ok(false) };
     // Connect read-only, because a desktop would otherwise ask for a password whenever an agent
     // checks its drivers.
-    let arguments = ["--readonly", "--connect", uri.unwrap_or("qemu:///system"), "capabilities"];
+    let arguments = ["--readonly", "--connect", &uri, "capabilities"];
     let remedy = "install libvirt with virsh, and start it (`sudo systemctl start libvirtd`)";
     let found = output_of("virsh", &arguments)
         .await
@@ -222,6 +264,23 @@ mod tests {
             let settings: VagrantSettings = serde_json::from_value(settings).unwrap();
             assert_eq!(candidates(&settings, variable).join(" "), expected);
         }
+    }
+
+    #[test]
+    fn firmware_is_a_raw_image_without_secure_boot() {
+        let firmware = |paths: &[&str]| {
+            let values = paths.join("</value><value>");
+            firmware_in(&format!(
+                "<domainCapabilities><os><enum name='firmware'><value>efi</value></enum><loader>\
+                 <value>{values}</value><enum name='type'><value>rom</value></enum></loader></os>\
+                 </domainCapabilities>"
+            ))
+        };
+        let debian = ["/a/AAVMF_CODE.ms.fd", "/a/AAVMF_CODE.secboot.fd", "/a/AAVMF_CODE.fd"];
+        assert_eq!(firmware(&debian).as_deref(), Some(debian[2]));
+        let fedora = ["/a/QEMU_EFI-silent-pflash.qcow2", "/a/QEMU_EFI-silent-pflash.raw"];
+        assert_eq!(firmware(&fedora).as_deref(), Some(fedora[1]));
+        assert_eq!(firmware(&[]), None);
     }
 
     #[test]

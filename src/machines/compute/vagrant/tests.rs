@@ -21,17 +21,20 @@ const SCRIPT: &str = r#"#!/bin/sh
 set -eu
 case $1 in
 --version) echo 'Vagrant 9.9.9' ;;
-plugin) echo 'vagrant-none (1.0.0, global)' ;;
+plugin) echo '1,,plugin-name,vagrant-none' ;;
+box)
+    [ ! -e "$(dirname "$0")/real-boxes" ] || exec vagrant "$@"
+    printf '1,,box-%s\n' name,it provider,none version,0
+    ;;
 up)
     grep -q authorized_keys vagrant.json
     exec 9>busy
     flock -n 9 || {
-        echo 'An action was attempted, but another process is already executing an' >&2
-        echo 'action on the machine.' >&2
+        echo '1,,error-exit,Vagrant::Errors::MachineActionLockedError,busy'
         exit 1
     }
     : >../../booting
-    echo '==> booting'
+    echo '1,it,ui,info,==> booting'
     tries=0
     while [ -e ../../slow ] && [ $tries -lt 1000 ]; do sleep 0.02; tries=$((tries + 1)); done
     [ ! -e ../../broken ] || { echo 'no hypervisor' >&2; exit 1; }
@@ -39,7 +42,7 @@ up)
     : >booted
     : >.vagrant/machines/it/none/id
     key=AAAAC3NzaC1lZDI1NTE5AAAAIJ1v0ZZ0S5K3cV0q5yHc0m2Yp0q3V7i3v9V1l2s3t4u5
-    echo "    it: raptor-host-key ssh-ed25519 $key"
+    echo "1,it,ui,info,    it: raptor-host-key ssh-ed25519 $key"
     ;;
 ssh-config)
     [ -e booted ]
@@ -47,20 +50,20 @@ ssh-config)
     ;;
 destroy)
     exec 9>busy
-    flock -n 9 || { echo 'another process is already executing an action on the machine'; exit 1; }
+    flock -n 9 || { echo '1,,error-exit,Vagrant::Errors::MachineActionLockedError,busy'; exit 1; }
     [ ! -e ../../broken ] || { echo 'no such provider'; exit 1; }
     rm -rf booted .vagrant
     ;;
 esac
 "#;
 
-struct Fixture {
+pub(super) struct Fixture {
     directory: tempfile::TempDir,
 }
 
 impl Fixture {
     /// Creates the fake Vagrant, and starts a fake sshd on a local port that all machines share.
-    async fn new() -> Self {
+    pub(super) async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let script = directory.path().join("vagrant-script");
         write_script(&script, SCRIPT);
@@ -79,14 +82,15 @@ impl Fixture {
         self.with(json!({"provider": "none", "box": "it"}))
     }
 
-    fn with(&self, settings: Value) -> VagrantDriver {
+    pub(super) fn with(&self, settings: Value) -> VagrantDriver {
         let mut settings: VagrantSettings = serde_json::from_value(settings).unwrap();
         settings.program = self.file("vagrant-script").display().to_string();
         settings.check().unwrap();
-        VagrantDriver::new("vagrant", settings, &self.directory.path().join("vagrant"))
+        let driver = VagrantDriver::new("vagrant", settings, &self.file("vagrant"));
+        VagrantDriver { users_home: Some(self.file("vagrant.d")), ..driver }
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    pub(super) fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 

@@ -117,16 +117,18 @@ fn libvirt_plugin_creates_and_destroys_a_machine() {
     check_lifecycle(&host, "libvirt", LEFT_BY_PLUGIN);
 }
 
+/// Only the emulated hardware is configured, so the box comes from its publisher's address.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn vagrant_creates_and_destroys_a_libvirt_machine() {
     let host = Hypervisors::start();
     host.start_libvirt();
-    let vagrant = json!({
+    let publisher = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/box-publisher.sh");
+    host.put(&publisher, "/root/box-publisher.sh");
+    host.sh("sh /root/box-publisher.sh");
+    let mut vagrant = json!({
         "driver": "vagrant",
         "provider": "libvirt",
-        "box": "raptor-test",
-        "box_url": "/opt/machine/libvirt.box",
         "memory_mb": 512,
         "provider_settings": {
             "driver": "qemu",
@@ -141,6 +143,13 @@ fn vagrant_creates_and_destroys_a_libvirt_machine() {
     });
     configure(&host, "vagrant", &vagrant);
     check_lifecycle(&host, "vagrant", LEFT_BY_LIBVIRT);
+
+    // A box that was only in the registry cannot be found there any more.
+    vagrant["box"] = json!("debian/bookworm64");
+    configure(&host, "vagrant", &vagrant);
+    let run = host.raptor(&["spawn", "--compute-type", "vagrant"]).limit(MACHINE_LIMIT).run();
+    run.status(1).stderr_contains("raptor config set compute_types.vagrant.box_url URL");
+    assert_eq!(host.sh(LEFT_BY_LIBVIRT), "");
 }
 
 #[test]
