@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: conda-tool.sh [--find] mdbook|nomad|ntfy
+# Usage: conda-tool.sh [--find] docker29|mdbook|nomad|ntfy|seaweedfs
 #
 # Prints the path of a binary that Debian does not package. If the binary is missing, this installs it into its own
 # directory with micromamba. With --find, this fails instead.
@@ -12,19 +12,23 @@ if [ "${1:-}" = --find ]; then
 fi
 
 name=${1:?the name of the tool is missing}
+binary=$name
 case $name in
+docker29) package='docker-cli=29' binary=docker ;;
 mdbook) package='mdbook=0.5' ;;
 nomad) package='nomad=1.11' ;;
 ntfy) package='ntfy=2' ;;
+seaweedfs) package='seaweedfs=4' binary=weed ;;
 *) echo "conda-tool.sh: unknown tool: $name" >&2 && exit 2 ;;
 esac
 
-command -v "$name" && exit 0
+# The `docker` in PATH may be any version.
+[ "$name" != docker29 ] && command -v "$binary" && exit 0
 directory=${RAPTOR_TEST_DATA_FOLDER:-/var/lib/raptor-tests}/$name
-if [ ! -x "$directory/bin/$name" ]; then
+if [ ! -x "$directory/bin/$binary" ]; then
     [ "$may_install" = yes ] || exit 1
     rm -rf "$directory"
     mkdir -p "${directory%/*}"
     micromamba create --yes --quiet --prefix "$directory" -c conda-forge "$package" >&2
 fi
-echo "$directory/bin/$name"
+echo "$directory/bin/$binary"
