@@ -83,6 +83,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
         return end(&home, ending);
     }
 
+    raptor_sys::http::Environment::use_login_file();
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
     let start = async || daemon::start(Arc::new(SystemHost), home.clone(), settings.clone()).await;

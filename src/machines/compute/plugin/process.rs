@@ -31,8 +31,8 @@ const LINGER: Duration = Duration::from_millis(300);
 /// The delay before a retry if the plug-in does not specify one.
 const RETRY_DEFAULT: Duration = Duration::from_secs(1);
 
-/// The environment variables that every plug-in inherits.
-const ENVIRONMENT: [&str; 16] = [
+/// The environment variables that every plug-in inherits, besides those of raptor's HTTP client.
+const ENVIRONMENT: [&str; 9] = [
     "PATH",
     "HOME",
     "USER",
@@ -42,13 +42,6 @@ const ENVIRONMENT: [&str; 16] = [
     "LC_ALL",
     "XDG_RUNTIME_DIR",
     "HTTP_PROXY",
-    "HTTPS_PROXY",
-    "NO_PROXY",
-    "ALL_PROXY",
-    "http_proxy",
-    "https_proxy",
-    "no_proxy",
-    "all_proxy",
 ];
 
 /// One invocation of a plug-in's executable.
@@ -131,6 +124,7 @@ impl PluginCall<'_> {
         command
             .arg(self.verb.name())
             .env_clear()
+            .envs(raptor_sys::http::Environment::current().variables())
             .envs(variables)
             .current_dir("/")
             .stdin(Stdio::piped())

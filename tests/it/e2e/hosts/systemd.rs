@@ -1,6 +1,8 @@
 //! Tests the agent as a unit of a real systemd. The agent is sandboxed, but the commands and
 //! services that it runs are not.
 
+mod proxy;
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::time::Duration;
