@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::notify::DeliveryResult;
+use raptor_api::notify::{DeliveryError, DeliveryResult};
 use raptor_api::problems::cluster_problems;
 use raptor_api::request::{GetFleetPlan, ListApps};
 use raptor_api::{AgentError, AppState, AppStatus};
@@ -44,6 +44,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::from_secs(120) };
 
+/// The longest pause that a target can ask for with `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+
 /// Tracks the cluster's problems and sends notifications, while this member is the coordinator.
 pub(crate) struct AlertController {
     notifier: Notifier,
@@ -68,7 +71,7 @@ struct TargetState {
 
 struct FinishedRequest {
     target: String,
-    is_accepted: bool,
+    result: DeliveryResult,
     /// The pause before the next request, if this request was accepted.
     interval: Duration,
     /// The events that record the delivery. They are added to the log only if the target accepted
@@ -240,8 +243,7 @@ impl AlertController {
         let target = name.to_owned();
         self.requests.spawn(async move {
             let result = notifier.deliver(&target, notification, attempt).await;
-            let is_accepted = matches!(result, DeliveryResult::Accepted { .. });
-            FinishedRequest { target, is_accepted, interval, receipts }
+            FinishedRequest { target, result, interval, receipts }
         });
     }
 
@@ -249,14 +251,29 @@ impl AlertController {
         let state = self.targets.entry(finished.target).or_default();
         state.is_busy = false;
 
-        if finished.is_accepted {
-            state.consecutive_failures = 0;
-            state.not_before = Some(Instant::now() + finished.interval);
-            self.log.add(finished.receipts);
-        } else {
-            state.not_before = Some(Instant::now() + RETRY.delay(state.consecutive_failures));
-            state.consecutive_failures = state.consecutive_failures.saturating_add(1);
+        match finished.result {
+            DeliveryResult::Accepted { .. } => {
+                state.consecutive_failures = 0;
+                state.not_before = Some(Instant::now() + finished.interval);
+                self.log.add(finished.receipts);
+            }
+            DeliveryResult::Failed(error) => {
+                let delay = retry_delay(&error, state.consecutive_failures);
+                state.not_before = Some(Instant::now() + delay);
+                state.consecutive_failures = state.consecutive_failures.saturating_add(1);
+            }
         }
+    }
+}
+
+/// Returns the pause after a request that has failed with `error`.
+fn retry_delay(error: &DeliveryError, earlier_failures: u32) -> Duration {
+    let backoff = RETRY.delay(earlier_failures);
+    match *error {
+        DeliveryError::Rejected { retry_after_ms: Some(requested), .. } => {
+            Duration::from_millis(requested).min(RETRY_AFTER_MAX).max(backoff)
+        }
+        _ => backoff,
     }
 }
 
@@ -272,4 +289,17 @@ fn without_new_services(mut apps: Vec<AppStatus>, records: &AppRecords) -> Vec<A
         });
     }
     apps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_can_ask_for_a_longer_pause_within_a_limit() {
+        let delay = |retry_after_ms| {
+            retry_delay(&DeliveryError::Rejected { status: 429, retry_after_ms }, 0).as_secs()
+        };
+        assert_eq!([None, Some(0), Some(90_000), Some(u64::MAX)].map(delay), [5, 5, 90, 3600]);
+    }
 }

@@ -59,5 +59,8 @@ pub enum DeliveryError {
     Rejected {
         /// The HTTP status code of the response.
         status: u16,
+        /// How long the target wants to be left alone, from its header `Retry-After`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        retry_after_ms: Option<u64>,
     },
 }

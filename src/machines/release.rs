@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use raptor_model::Progress;
 use raptor_sys::http;
 use raptor_sys::task::spawn_blocking;
-use reqwest::redirect::Policy;
 use tokio::process::Command;
 
 use crate::binary::Binary;
@@ -18,10 +17,8 @@ use crate::config::artefact_directory::digest_of;
 use crate::config::schema::ReleaseConfig;
 
 const LIST_BYTES_MAX: u64 = 64 * 1024;
-const REDIRECTS_MAX: usize = 5;
-/// How long a server may send nothing, and how long `ssh-keygen` may take to verify a signature.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// How long `ssh-keygen` may take to verify a signature.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A published version of raptor, from which binaries can be downloaded.
 #[derive(Debug, Clone)]
@@ -101,37 +98,21 @@ impl Release {
     async fn download(
         &self,
         name: &str,
-        bytes_max: u64,
+        body_bytes_max: u64,
         report: impl Fn(u64, Option<u64>),
     ) -> Result<Vec<u8>> {
         let address = format!("{}/{name}", self.url);
-        // Report only the root cause, because the causes in between repeat the address.
-        let failed =
-            |error: anyhow::Error| anyhow!("cannot download {address}: {}", error.root_cause());
         let work = async {
-            let url = reqwest::Url::parse(&address)?;
             // A redirect can do no harm, because no request has credentials and every download is
             // verified.
-            let client = http::client_builder(http::is_loopback(&url))?
-                .redirect(Policy::limited(REDIRECTS_MAX));
-            let client = client.read_timeout(STALL_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
-            let mut response = client.get(url).send().await?;
-            ensure!(
-                response.status().is_success(),
-                "the server responded with {}",
-                response.status()
-            );
-
-            let total = response.content_length();
-            let mut bytes = Vec::new();
-            while let Some(chunk) = response.chunk().await? {
-                bytes.extend_from_slice(&chunk);
-                ensure!(bytes.len() as u64 <= bytes_max, "it is longer than {bytes_max} bytes");
-                report(bytes.len() as u64, total);
-            }
-            anyhow::Ok(bytes)
+            let options =
+                http::Options { follows_redirects: true, body_bytes_max, ..Default::default() };
+            let url = http::parse_url(&address)?;
+            let response = http::Client::new(options)?.download(&url, report).await?;
+            ensure!(response.status.is_success(), "the server responded with {}", response.status);
+            anyhow::Ok(response.body)
         };
-        work.await.map_err(failed)
+        work.await.map_err(|error| anyhow!("cannot download {address}: {error}"))
     }
 
     /// Verifies with `ssh-keygen` that the release's key has signed the checksum `list`.
@@ -151,7 +132,7 @@ impl Release {
             .current_dir(directory.path())
             .stdin(File::open(directory.path().join("list"))?)
             .kill_on_drop(true);
-        let output = tokio::time::timeout(STALL_TIMEOUT, command.output()).await;
+        let output = tokio::time::timeout(VERIFY_TIMEOUT, command.output()).await;
         let output = output.context("ssh-keygen timed out")?.context("cannot run ssh-keygen")?;
 
         let is_old = String::from_utf8_lossy(&output.stderr).contains("option -- Y");
@@ -257,7 +238,7 @@ mod tests {
         fs::remove_file(files.join("SHA256SUMS.sig")).unwrap();
         assert_rejected(&release, "aarch64", "SHA256SUMS.sig: the server responded with 404").await;
         fs::write(files.join("SHA256SUMS"), vec![0; 100_000]).unwrap();
-        assert_rejected(&release, "aarch64", "it is longer than").await;
+        assert_rejected(&release, "aarch64", "is longer than 65536 bytes").await;
         let offline = Release { url: "http://127.0.0.1:0".to_owned(), ..release };
         assert_rejected(&offline, "aarch64", "cannot download http://127.0.0.1:0/SHA256SUMS").await;
     }

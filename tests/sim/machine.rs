@@ -422,7 +422,7 @@ impl Host for Machine {
             return Err(DeliveryError::NotSent { cause: "network is unreachable".to_owned() });
         }
         if self.has(Fault::FailingTarget) {
-            return Err(DeliveryError::Rejected { status: 503 });
+            return Err(DeliveryError::Rejected { status: 503, retry_after_ms: None });
         }
 
         self.state().notifications.push(serde_json::from_str(&request.body).unwrap());

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use raptor_api::notify::DeliveryError;
-use raptor_model::root_cause::innermost_message;
+use raptor_model::time::millis;
+use raptor_sys::http::{self, Client, Options};
 use reqwest::{Method, Url};
 
 /// How long a target may take to respond, including the time to connect.
@@ -27,18 +28,23 @@ pub struct WebhookRequest {
     pub body: String,
 }
 
-/// Sends `request` over the real network. A redirect counts as a rejection.
+/// Sends `request` once over the real network. A redirect counts as a rejection. The alert
+/// controller retries, because it can choose another member for that.
 ///
 /// # Errors
 ///
 /// Fails unless the response has a status from 200 to 299.
 pub(crate) async fn send(request: WebhookRequest) -> Result<(), DeliveryError> {
-    let not_sent =
-        |error: &dyn std::error::Error| DeliveryError::NotSent { cause: innermost_message(error) };
-    let builder = raptor_sys::http::client_builder(raptor_sys::http::is_loopback(&request.url));
-    let builder = builder.map_err(|error| not_sent(&error))?;
-    let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT);
-    let client = builder.build().map_err(|error| not_sent(&error))?;
+    let failed = |error: http::Error| {
+        let cause = error.to_string();
+        if error.is_unsent() {
+            DeliveryError::NotSent { cause }
+        } else {
+            DeliveryError::NoResponse { cause }
+        }
+    };
+    let options = Options { connect_timeout: CONNECT_TIMEOUT, ..Options::default() };
+    let client = Client::new(options).map_err(failed)?;
 
     let mut outgoing = client.request(request.method, request.url).body(request.body);
     for (name, value) in request.headers {
@@ -46,10 +52,30 @@ pub(crate) async fn send(request: WebhookRequest) -> Result<(), DeliveryError> {
     }
 
     // The body of a response is never shown, because some servers repeat the URL in it.
-    match outgoing.send().await.map_err(reqwest::Error::without_url) {
-        Ok(response) if response.status().is_success() => Ok(()),
-        Ok(response) => Err(DeliveryError::Rejected { status: response.status().as_u16() }),
-        Err(error) if error.is_connect() || error.is_builder() => Err(not_sent(&error)),
-        Err(error) => Err(DeliveryError::NoResponse { cause: innermost_message(&error) }),
+    let response = client.open(outgoing.timeout(RESPONSE_TIMEOUT)).await.map_err(failed)?;
+    if response.status().is_success() {
+        return Ok(());
+    }
+    let retry_after_ms = response.retry_after().map(millis);
+    Err(DeliveryError::Rejected { status: response.status().as_u16(), retry_after_ms })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn rejection_carries_the_delay_that_the_target_asks_for() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let limited = async || (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "90")]);
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(limited)).into_future());
+
+        let request =
+            WebhookRequest { method: Method::POST, url, headers: Vec::new(), body: "down".into() };
+        let rejection = DeliveryError::Rejected { status: 429, retry_after_ms: Some(90_000) };
+        assert_eq!(send(request).await, Err(rejection));
     }
 }
