@@ -7,6 +7,7 @@ mod archive;
 pub mod backend;
 pub mod catalog;
 mod http_backend;
+mod s3;
 mod sftp;
 
 use crate::secrets::SealError;

@@ -13,7 +13,8 @@ use zeroize::Zeroizing;
 
 use crate::backup::BackupTargetError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::http_backend::{CouchDb, S3, WebDav};
+use crate::backup::http_backend::{CouchDb, WebDav};
+use crate::backup::s3::S3;
 use crate::backup::sftp::Sftp;
 
 /// The suffix of an archive's file name.

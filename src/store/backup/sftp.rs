@@ -36,12 +36,13 @@ impl Sftp {
     /// relative to the remote user's home directory.
     pub(super) fn open(url: &Url, access: BackupTargetAccess) -> Result<Self, BackupTargetError> {
         let reject = |why: &str| BackupTargetError::new(url.as_str(), "use this address", why);
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        // An IPv6 address keeps its brackets, or sftp would end the host at the first colon.
+        let host = url.host_str().unwrap_or_default().to_owned();
         let is_word = |text: &str| {
             !text.starts_with('-')
                 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
         };
-        if host.is_empty() || !is_word(&host) || !is_word(url.username()) {
+        if host.is_empty() || !is_word(host.trim_matches(['[', ']'])) || !is_word(url.username()) {
             return Err(reject("expected sftp://USER@HOST:PORT/DIRECTORY"));
         }
 
@@ -57,6 +58,8 @@ impl Sftp {
         let mut options = vec![
             "BatchMode=yes".to_owned(),
             "ForwardAgent=no".to_owned(),
+            // Banners and warnings, such as about the key exchange, would bury the cause of a failure.
+            "LogLevel=ERROR".to_owned(),
             // A `RemoteCommand` in ssh_config is meant for shells.
             "RemoteCommand=none".to_owned(),
             "RequestTTY=no".to_owned(),
@@ -216,5 +219,23 @@ impl BackupBackend for Sftp {
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
         self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `ProxyCommand` shows the host that ssh was given, and connects nowhere.
+    #[tokio::test]
+    #[ignore = "needs the OpenSSH client: run by ./runtests.sh"]
+    async fn ipv6_address_reaches_ssh_whole() {
+        let url = "sftp://root@[2001:db8::1]:2222/b".parse().unwrap();
+        let access = BackupTargetAccess { known_hosts: "/dev/null".into(), ..Default::default() };
+        let mut target = Sftp::open(&url, access).unwrap();
+        target.options.push("ProxyCommand=sh -c 'echo to %h at %p >&2'".to_owned());
+
+        let error = target.listing().await.unwrap_err();
+        assert!(error.why.contains("to 2001:db8::1 at 2222"), "{error}");
     }
 }

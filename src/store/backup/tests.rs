@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
+use md5::{Digest, Md5};
 use raptor_model::{ClusterId, Name, Timestamp};
 use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{self, SignableRequest};
@@ -40,9 +41,9 @@ struct ServerState {
     corrupts_files: bool,
     /// Whether the server rejects the deletion of files.
     is_append_only: bool,
+    /// How many uploads the server has received.
+    uploads: usize,
 }
-
-const S3_LISTING: &str = "delimiter=%2F&list-type=2&prefix=place%2F";
 
 type Shared = (Kind, Arc<Mutex<ServerState>>);
 
@@ -72,16 +73,26 @@ async fn respond(
     }
     let path = uri.path().to_owned();
     if is_listing(kind, &method, &uri) {
-        // The archives are on the second page, as in a directory with many other files.
-        if kind == Kind::S3 && uri.query() == Some(S3_LISTING) {
-            return "<Key>other</Key><NextContinuationToken>a/+&amp;=</NextContinuationToken>"
-                .into_response();
+        if kind == Kind::S3 {
+            return s3_listing(&state, &uri).into_response();
         }
         let paths: Vec<&str> = state.files.keys().map(String::as_str).collect();
         return format!("<{}>", paths.join("><")).into_response();
     }
     if method == Method::DELETE && state.is_append_only {
         return StatusCode::FORBIDDEN.into_response();
+    }
+    if method == Method::PUT {
+        // Storage services fail now and then, and expect a retry.
+        state.uploads += 1;
+        if state.uploads % 5 == 2 {
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
+        }
+        // The bucket has Object Lock.
+        let checksum = BASE64.encode(&Md5::digest(&body));
+        if kind == Kind::S3 && headers.get("content-md5").is_none_or(|given| *given != *checksum) {
+            return (StatusCode::BAD_REQUEST, "<Code>InvalidRequest</Code>").into_response();
+        }
     }
     match kind {
         Kind::Couch => couch(&mut state, &method, &uri, &body),
@@ -94,15 +105,38 @@ async fn respond(
     }
 }
 
+/// Returns a page of `ListObjectsV2`. The archives are on the second page, as in a directory with
+/// many other files.
+fn s3_listing(state: &ServerState, uri: &Uri) -> String {
+    let entry = |key: &str| {
+        let time = "<LastModified>2027-01-01T00:00:00.000Z</LastModified>";
+        format!("<Contents><Key>{key}</Key><Size>1</Size>{time}</Contents>")
+    };
+    let page = if parameters(uri).get("continuation-token").is_some_and(|token| token == "a/+&=") {
+        state.files.keys().map(|path| entry(path.trim_start_matches("/bucket/"))).collect()
+    } else {
+        entry("place/other") + "<NextContinuationToken>a/+&amp;=</NextContinuationToken>"
+    };
+    format!("<ListBucketResult>{page}</ListBucketResult>")
+}
+
+fn parameters(uri: &Uri) -> BTreeMap<String, String> {
+    reqwest::Url::parse(&format!("http://host{uri}")).unwrap().query_pairs().into_owned().collect()
+}
+
 /// Returns whether the request is the protocol's way of listing all files.
 fn is_listing(kind: Kind, method: &Method, uri: &Uri) -> bool {
     match kind {
         Kind::Plain => method == Method::GET && uri.path().ends_with('/'),
         Kind::WebDav => method.as_str() == "PROPFIND" && uri.path() == "/dav/place/",
         Kind::S3 => {
-            let query = uri.query().unwrap_or_default();
-            let query = query.trim_start_matches("continuation-token=a%2F%2B%26%3D&");
-            method == Method::GET && uri.path() == "/bucket" && query == S3_LISTING
+            let given = parameters(uri);
+            let expected = [("delimiter", "/"), ("list-type", "2"), ("prefix", "place/")];
+            method == Method::GET
+                && uri.path() == "/bucket"
+                && expected
+                    .iter()
+                    .all(|(name, value)| given.get(*name).is_some_and(|found| found == value))
         }
         Kind::Couch => method == Method::GET && uri.path() == "/place/_all_docs",
     }
@@ -121,19 +155,24 @@ fn is_authorised(
         Kind::Plain | Kind::Couch => header("authorization") == Some(basic.as_str()),
         Kind::WebDav => header("authorization") == Some("Bearer t0ken"),
         Kind::S3 => {
-            let named = ["host", "x-amz-content-sha256", "x-amz-date", "x-amz-security-token"];
+            let named = header("authorization").and_then(|text| text.split_once("SignedHeaders="));
+            let Some((named, _)) = named.and_then(|(_, rest)| rest.split_once(',')) else {
+                return false;
+            };
             let values: Option<Vec<(&str, &str)>> =
-                named.iter().map(|name| Some((*name, header(name)?))).collect();
+                named.split(';').map(|name| Some((name, header(name)?))).collect();
             let (Some(values), Some(date)) = (values, header("x-amz-date")) else { return false };
             let credentials = sigv4::Credentials {
                 access_key_id: "AKID".to_owned(),
                 secret: SecretString::new("hush"),
                 session_token: None,
             };
+            let mut query: Vec<&str> = uri.query().unwrap_or_default().split('&').collect();
+            query.sort_unstable();
             let signed = SignableRequest {
                 method: method.as_str(),
                 path: uri.path(),
-                query: uri.query().unwrap_or_default(),
+                query: &query.join("&"),
                 headers: &values,
                 body,
                 region: "eu-1",
@@ -142,6 +181,7 @@ fn is_authorised(
             };
             let expected = sigv4::authorization_header(&credentials, &signed);
             header("authorization") == Some(expected.as_str())
+                && header("x-amz-security-token") == Some("session")
                 && header("x-amz-content-sha256") == Some(sigv4::payload_hash(body).as_str())
         }
     }

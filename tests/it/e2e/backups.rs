@@ -1,6 +1,8 @@
 //! Tests `raptor backup` and `raptor restore`, which recreates a cluster from a backup and the
 //! recovery key.
 
+mod servers;
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
