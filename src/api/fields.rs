@@ -373,6 +373,7 @@ pub fn certificate(host: &str) -> Field<CertificateRecord> {
 impl Field<CertificateRecord> {
     keys! {
         replace_before: Timestamp,
+        suggested_renewal: Timestamp,
         failures: u32,
     }
 }

@@ -39,6 +39,9 @@ pub struct CertificateRecord {
     /// requested it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_before: Option<Timestamp>,
+    /// When the issuer wants the current certificate to be renewed, if it has said so (RFC 9773).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suggested_renewal: Option<Timestamp>,
     /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,

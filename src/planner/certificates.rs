@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use data_encoding::BASE64URL_NOPAD;
 use raptor_model::exposure::is_public;
 use raptor_model::{CertificateRecord, Name, Timestamp};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
 use x509_cert::Certificate;
-use x509_cert::der::Decode;
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::pkix::AuthorityKeyIdentifier;
 
 /// The name of the issuer that stands for the cluster's own certificate authority.
 pub const INTERNAL_ISSUER: &str = "internal";
@@ -36,6 +39,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The minimum age at which a certificate is replaced because an evicted member knows its key.
 /// Let's Encrypt issues at most five duplicate certificates a week.
 const EXPOSED_KEY_AGE_MIN: Duration = Duration::from_secs(48 * 3600);
+
+/// The minimum age at which a certificate is replaced at its issuer's suggestion. An issuer that
+/// always suggests the past would otherwise cause an endless series of orders.
+const SUGGESTED_AGE_MIN: Duration = Duration::from_secs(3600);
 
 /// The renewal time varies by up to the certificate's lifetime divided by this number.
 const JITTER_DIVISOR: u32 = 30;
@@ -65,7 +72,7 @@ pub fn next_order_at(
 ) -> Timestamp {
     let needed = held.map_or(Timestamp::default(), |held| {
         let is_unwanted = record.replace_before.is_some_and(|time| held.set_at < time);
-        let renewal = renewal_at(host, held.validity);
+        let renewal = renewal_at(host, held, record);
         if record.issuer != issuer || is_unwanted {
             Timestamp::default()
         } else if held.is_exposed {
@@ -85,14 +92,28 @@ pub fn next_order_at(
 }
 
 /// Returns when to renew a certificate: after two thirds of its lifetime, plus a jitter that
-/// differs between hostnames.
-pub fn renewal_at(host: &str, validity: Validity) -> Timestamp {
+/// differs between hostnames, or earlier if its issuer has suggested that.
+pub fn renewal_at(host: &str, held: &HeldCertificate, record: &CertificateRecord) -> Timestamp {
+    let validity = held.validity;
     let lifetime = validity.until.since(validity.from);
-    let digest =
-        Sha256::digest([host.as_bytes(), &validity.from.as_millis().to_le_bytes()].concat());
+    let jitter = share_of(lifetime / JITTER_DIVISOR, host, validity.from);
+    let by_age = validity.from.after(lifetime / 3 * 2 + jitter);
+
+    let earliest = held.set_at.after(SUGGESTED_AGE_MIN);
+    record.suggested_renewal.map_or(by_age, |suggested| by_age.min(suggested.max(earliest)))
+}
+
+/// Chooses a time in the renewal window that an issuer has suggested for the certificate of `host`
+/// (RFC 9773, section 4.2). The same window always gives the same time.
+pub fn time_in_window(host: &str, start: Timestamp, end: Timestamp) -> Timestamp {
+    start.after(share_of(end.since(start), host, start))
+}
+
+/// Returns a part of `span` that looks random, but depends only on `host` and `seed`.
+fn share_of(span: Duration, host: &str, seed: Timestamp) -> Duration {
+    let digest = Sha256::digest([host.as_bytes(), &seed.as_millis().to_le_bytes()].concat());
     let share = u32::from(u16::from_le_bytes([digest[0], digest[1]]));
-    let jitter = lifetime / JITTER_DIVISOR * share / u32::from(u16::MAX);
-    validity.from.after(lifetime / 3 * 2 + jitter)
+    span.saturating_mul(share) / u32::from(u16::MAX)
 }
 
 /// Returns how long to wait after `failures` consecutive failed orders.
@@ -221,6 +242,20 @@ impl Validity {
     }
 }
 
+/// Returns the name by which an ACME server knows the first certificate in a PEM chain (RFC 9773,
+/// section 4.1). Returns `None` if the certificate does not name its issuer's key.
+pub fn acme_certificate_id(chain: &str) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
+    let certificate = Certificate::from_der(&der).ok()?;
+    let fields = certificate.tbs_certificate();
+    let (_, authority) = fields.get_extension::<AuthorityKeyIdentifier>().ok()??;
+
+    // The id has the serial number as it is encoded, which may include a leading zero.
+    let serial = fields.serial_number().to_der().ok()?;
+    let serial = BASE64URL_NOPAD.encode(AnyRef::from_der(&serial).ok()?.value());
+    Some(format!("{}.{serial}", BASE64URL_NOPAD.encode(authority.key_identifier?.as_bytes())))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -273,6 +308,33 @@ mod tests {
         assert_eq!(next_order_at("a.org", Some(&held(90)), &unwanted, "acme"), now);
         let newer = HeldCertificate { set_at: START.after(DAY * 2), ..held(90) };
         assert!(next_order_at("a.org", Some(&newer), &unwanted, "acme") > START.after(DAY * 59));
+    }
+
+    #[test]
+    fn suggestion_of_the_issuer_brings_a_renewal_forward_but_never_delays_it() {
+        let due = |suggested_renewal| {
+            let record = CertificateRecord { suggested_renewal, ..record(0) };
+            next_order_at("a.org", Some(&held(90)), &record, "acme")
+        };
+        let suggested = time_in_window("a.org", START.after(DAY * 10), START.after(DAY * 12));
+
+        assert!(suggested > START.after(DAY * 10) && suggested < START.after(DAY * 12));
+        assert_eq!(due(Some(suggested)), suggested);
+        assert_eq!(due(Some(START.after(DAY * 89))), due(None));
+        assert_eq!(due(Some(START.before(DAY))), START.after(SUGGESTED_AGE_MIN));
+    }
+
+    /// The values are those of the example in RFC 9773, section 4.1.
+    #[test]
+    fn certificate_id_has_the_key_of_the_issuer_and_the_encoded_serial_number() {
+        let key_id = data_encoding::HEXUPPER.decode(b"69885B6B87464041E1B37B847BA0AE2CDE01C8D4");
+        let mut params = CertificateParams::new(["a.org".to_owned()]).unwrap();
+        params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(key_id.unwrap());
+        params.use_authority_key_identifier_extension = true;
+        params.serial_number = Some(0x8765_4321.into());
+        let chain = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+
+        assert_eq!(acme_certificate_id(&chain).unwrap(), "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE");
     }
 
     #[test]

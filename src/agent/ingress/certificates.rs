@@ -10,6 +10,7 @@ pub(crate) mod delivery;
 mod last_valid;
 pub(crate) mod orders;
 mod probe;
+mod renewal_info;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -258,11 +259,11 @@ pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<Certificat
             return own_certificate_status(vault, host, own);
         }
         let record = certificates.get(&host).cloned().unwrap_or_default();
-        let validity = stored_certificate(secrets, &host).map(|(stored, _)| stored.validity);
+        let held = stored_certificate(secrets, &host).map(|(held, _)| held);
         CertificateStatus {
-            issuer: if validity.is_some() { record.issuer } else { record.asked },
-            expires_at: validity.map(|validity| validity.until),
-            renews_at: validity.map(|validity| renewal_at(&host, validity)),
+            expires_at: held.map(|held| held.validity.until),
+            renews_at: held.map(|held| renewal_at(&host, &held, &record)),
+            issuer: if held.is_some() { record.issuer } else { record.asked },
             error: record.error,
             host,
         }

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::http::Request;
 use instant_acme::{
-    Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
-    Error, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
+    CertificateIdentifier, ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder,
+    Order, OrderStatus, RetryPolicy,
 };
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::CertificatesConfig;
@@ -140,16 +141,18 @@ pub(super) async fn register_account(
     Ok(RegisteredAccount { id, credentials: Zeroizing::new(text) })
 }
 
+/// Orders a certificate for `host`. `replaces` is the id of the certificate that it renews, which
+/// exempts the order from the rate limits of Let's Encrypt.
 pub(super) async fn order_certificate(
     settings: &CertificatesConfig,
     credentials: &str,
     host: &str,
+    replaces: Option<&str>,
 ) -> Result<IssuedCertificate, AcmeError> {
     let credentials: AccountCredentials = serde_json::from_str(credentials)?;
     let builder = Account::builder_with_http(client(settings)?);
     let account = builder.from_credentials(credentials).await?;
-    let identifiers = [Identifier::Dns(host.to_owned())];
-    let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+    let mut order = new_order(&account, host, replaces).await?;
     match complete(&mut order).await {
         Ok(issued) => Ok(issued),
         Err(error) => match challenge_error(&mut order).await {
@@ -157,6 +160,23 @@ pub(super) async fn order_certificate(
             None => Err(error.into()),
         },
     }
+}
+
+async fn new_order(account: &Account, host: &str, replaces: Option<&str>) -> Result<Order, Error> {
+    let identifiers = [Identifier::Dns(host.to_owned())];
+    if let Some((authority, serial)) = replaces.and_then(|id| id.split_once('.')) {
+        let replaced = CertificateIdentifier {
+            authority_key_identifier: authority.into(),
+            serial: serial.into(),
+        };
+        // The server may not know this field, or may reject it because another account has ordered
+        // the certificate, or because an earlier order already replaces it.
+        match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
+            Ok(order) => return Ok(order),
+            Err(error) => tracing::debug!(%host, %error, "cannot order a replacement"),
+        }
+    }
+    account.new_order(&NewOrder::new(&identifiers)).await
 }
 
 async fn complete(order: &mut Order) -> Result<IssuedCertificate, Error> {
@@ -199,13 +219,17 @@ fn explain(error: &Error) -> String {
     }
 }
 
-fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeError> {
-    let options = http::Options {
+/// Returns a client for the ACME server.
+pub(super) fn http_client(settings: &CertificatesConfig) -> Result<http::Client, http::Error> {
+    http::Client::new(http::Options {
         silence_timeout: SILENCE_TIMEOUT,
         extra_roots: settings.directory_root.clone(),
         ..http::Options::default()
-    };
-    Ok(Box::new(AcmeHttp(http::Client::new(options)?)))
+    })
+}
+
+fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeError> {
+    Ok(Box::new(AcmeHttp(http_client(settings)?)))
 }
 
 /// An adapter that lets `instant-acme` use the same HTTP client as the rest of raptor.

@@ -17,8 +17,8 @@ use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
 };
 use raptor_planner::certificates::{
-    HttpProbeResult, INTERNAL_ISSUER, MemberAddresses, acme_unsupported_reason, is_private_host,
-    next_order_at, reachability_problem,
+    HttpProbeResult, INTERNAL_ISSUER, MemberAddresses, acme_certificate_id,
+    acme_unsupported_reason, is_private_host, next_order_at, reachability_problem,
 };
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_sys::clock::wall_clock;
@@ -30,6 +30,7 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::view::ClusterView;
 use crate::ingress::certificates::acme::{self, ACME_ACCOUNT_SECRET, AcmeError, RegisteredAccount};
 use crate::ingress::certificates::probe::{LookupError, send_test_challenge};
+use crate::ingress::certificates::renewal_info::RenewalAdvisor;
 use crate::ingress::certificates::{
     BATCH_DELAY, CertificateInput, CertificateSources, IssuedCertificate, ROOT_CA_SECRET,
     authority, stored_certificate,
@@ -91,6 +92,7 @@ pub(crate) struct CertificateOrderController {
     /// When this member first saw that a stolen member knows the key that signs backups. `None` if
     /// that key is not marked as stolen.
     theft_since: Option<Instant>,
+    advisor: RenewalAdvisor,
 }
 
 impl Controller for CertificateOrderController {
@@ -161,7 +163,10 @@ impl Controller for CertificateOrderController {
                 result = Err(anyhow!("cannot record the certificate of {host}: {error}"));
             }
         }
-        result.map(|()| Requeue::After(wait))
+
+        // A stored suggestion changes the input, so the next run acts on it.
+        let next_check = self.store_suggested_renewals(hosts.keys(), &settings).await?;
+        result.map(|()| Requeue::After(next_check.map_or(wait, |next| wait.min(next))))
     }
 
     fn cooldown(&self) -> Duration {
@@ -177,7 +182,8 @@ impl Controller for CertificateOrderController {
 
 impl CertificateOrderController {
     pub(crate) fn new(home: &Home, cluster: Cluster, vault: Arc<Vault>) -> Self {
-        Self { sources: CertificateSources::new(home, &cluster, vault), cluster, theft_since: None }
+        let sources = CertificateSources::new(home, &cluster, vault);
+        Self { sources, cluster, theft_since: None, advisor: RenewalAdvisor::default() }
     }
 
     /// Returns `true` while orders must wait for `evict --stolen` to replace the recovery key.
@@ -189,6 +195,35 @@ impl CertificateOrderController {
             return false;
         }
         self.theft_since.get_or_insert_with(Instant::now).elapsed() < LOCKOUT_TIMEOUT
+    }
+
+    /// Asks the ACME server when it wants the certificates of `hosts` renewed, as far as that is
+    /// due, and stores its suggestions. Returns the time until the next request.
+    async fn store_suggested_renewals(
+        &mut self,
+        hosts: impl Iterator<Item = &String>,
+        settings: &CertificatesConfig,
+    ) -> Result<Option<Duration>, OrderError> {
+        let ids = hosts.filter_map(|host| Some((host.clone(), self.issued_id(host, settings)?)));
+        let ids = ids.collect();
+        for (host, time) in self.advisor.check(&ids, settings).await {
+            let is_current = self.issued_id(&host, settings).as_ref() == ids.get(&host);
+            if is_current && self.sources.record(&host).suggested_renewal != Some(time) {
+                let change = fields::certificate(&host).suggested_renewal().set(&time);
+                self.write(&host, vec![change]).await?;
+            }
+        }
+        Ok(self.advisor.next_check_in())
+    }
+
+    /// Returns the id of the certificate of `host`, if the configured ACME server has issued it.
+    fn issued_id(&self, host: &str, settings: &CertificatesConfig) -> Option<String> {
+        if self.sources.record(host).issuer != settings.directory {
+            return None;
+        }
+        let secrets = self.sources.secrets();
+        let (_, value) = stored_certificate(&secrets, host)?;
+        acme_certificate_id(value.public.as_deref()?)
     }
 
     /// Deletes the secret with a stolen key. The next order creates a new ACME account or
@@ -347,7 +382,9 @@ impl CertificateOrderController {
         self.check_reachability(host).await.map_err(failed)?;
         let credentials = self.open(ACME_ACCOUNT_SECRET).map_err(failed)?;
         self.write(host, vec![record_change(host, &begun)]).await.map_err(failed)?;
-        acme::order_certificate(settings, &credentials, host).await.map_err(rejected)
+        let replaces = self.issued_id(host, settings);
+        let ordered = acme::order_certificate(settings, &credentials, host, replaces.as_deref());
+        ordered.await.map_err(rejected)
     }
 
     async fn store_account(

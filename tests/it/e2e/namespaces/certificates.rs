@@ -1,5 +1,7 @@
 //! Tests certificates from an independent ACME server: pebble, the test server of Let's Encrypt.
 
+mod renewal_info;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
