@@ -1,6 +1,8 @@
 //! Sends requests, and reads their responses.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -154,15 +156,18 @@ impl Client {
         is_repeatable: bool,
         send: impl Fn() -> F,
     ) -> Result<Response, Error> {
+        let was_silent = AtomicBool::new(false);
         let attempt = || async {
             let result = send().await;
             let reason = match &result {
                 Ok(response) => response.retry_reason(),
-                // The timeout is long, and a second one would only delay the report.
-                Err(Error::Silence(_)) => RetryReason::Rejected,
+                // The timeout is long, so a second silence ends the attempts.
+                Err(Error::Silence(_)) if was_silent.swap(true, Ordering::Relaxed) => {
+                    RetryReason::Rejected
+                }
                 Err(error) => error.retry_reason(),
             };
-            Err::<std::convert::Infallible, _>(Failure { reason, error: result })
+            Err::<Infallible, _>(Failure { reason, error: result })
         };
         let Err(last) = self.options.retry.run(is_repeatable, attempt).await;
         last

@@ -163,6 +163,18 @@ async fn silence_ends_a_request_at_every_stage() {
 }
 
 #[tokio::test]
+async fn silent_request_gets_one_more_attempt() {
+    let attempts = Mutex::new(0);
+    let silent = || async {
+        *attempts.lock().unwrap() += 1;
+        Err(Error::Silence(SILENCE))
+    };
+
+    assert!(impatient_client().retry(true, silent).await.is_err());
+    assert_eq!(*attempts.lock().unwrap(), 2);
+}
+
+#[tokio::test]
 async fn proxy_gets_the_request_and_its_login_but_no_loopback_traffic() {
     let (proxy, proxied) = scripted(&["200 OK"]);
     let proxy = proxy.replace("://", "://me:p%40ss@");
