@@ -77,14 +77,34 @@ const RECEIVE: &str = with_mark!(concat!(
 /// Shell code that runs its arguments as a command on the session's own streams.
 const BRIDGE: &str = with_mark!("exec \"$@\"");
 
-/// Expands to shell code for hosts on which sudo requires a terminal (`requiretty`). It runs `$2`
-/// under `script`, which provides a terminal, and preserves the session's streams.
-macro_rules! run_in_terminal {
-    () => {
+/// The exit status of [`ELEVATE`] and [`ELEVATE_WITH_PASSWORD`] if the host has no sudo.
+pub(crate) const STATUS_SUDO_MISSING: i32 = 251;
+
+/// Their exit status if sudo fails even at a task that needs no rights.
+pub(crate) const STATUS_SUDO_BROKEN: i32 = 252;
+
+/// Their exit status if sudo works, but has declined to run a shell.
+pub(crate) const STATUS_SUDO_DECLINED: i32 = 253;
+
+/// The prompt that [`ELEVATE_WITH_PASSWORD`] gives to sudo. Every sudo words its errors differently,
+/// but all of them print the prompt once for each password that they want.
+pub(crate) const SUDO_PROMPT: &str = "raptor:prompt";
+
+/// Expands to shell code that follows a failure of the command `$sudo` without a terminal.
+///
+/// sudo may require a terminal (`requiretty`), so the code tests it under `script`, which provides
+/// one. If that succeeds, the code runs `$2` in the same way, with the session's streams. Otherwise
+/// it uses `sudo -k`, which needs no rights, to find out whether sudo works at all.
+macro_rules! retry_in_terminal {
+    ($sudo:literal) => {
         concat!(
-            "command -v script >/dev/null 2>&1 || exit 1; ",
             "RAPTOR_LINE=$1; SHELL=/bin/sh; export RAPTOR_LINE SHELL; exec 3<&0 4>&1 5>&2; ",
-            "exec script -qec \"$2\" /dev/null </dev/null >/dev/null 2>&1",
+            "command -v script >/dev/null 2>&1 && { printf %s \"${q-}\"; echo; } | ",
+            "script -qec \"",
+            $sudo,
+            " sh -c : <&6 2>&5\" /dev/null 6<&0 </dev/null >/dev/null 2>&1 && ",
+            "exec script -qec \"$2\" /dev/null </dev/null >/dev/null 2>&1; ",
+            "sudo -k </dev/null >/dev/null 2>&1 || exit 252; exit 253",
         )
     };
 }
@@ -105,11 +125,12 @@ macro_rules! keep_ssh_connection {
 /// `sudo -n`. If all goes well, it calls sudo only once, because each call may be slow.
 const ELEVATE: &str = concat!(
     "if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
-    "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
+    "command -v sudo >/dev/null 2>&1 || exit 251; ",
     keep_ssh_connection!(),
     "LC_ALL=C; export LC_ALL; eval \"sudo -n sh -c $1\"; r=$?; test $r = 1 || exit $r; ",
-    "case $(sudo -n true 2>&1 </dev/null) in *\"have a tty\"*) ;; *) exit 1;; esac; ",
-    run_in_terminal!(),
+    // The status 1 comes either from sudo or from the command.
+    "sudo -n sh -c : </dev/null >/dev/null 2>&1 && exit 1; ",
+    retry_in_terminal!("sudo -n"),
 );
 
 /// The command that [`ELEVATE`] runs in a terminal.
@@ -118,19 +139,20 @@ const IN_TERMINAL: &str = "eval \"exec sudo -n sh -c $RAPTOR_LINE\" <&3 >&4 2>&5
 /// Shell code like [`ELEVATE`] that expects the sudo password on each of the first two lines of
 /// standard input.
 ///
-/// The first line is tested with `sudo true`, because after a wrong password sudo would treat the
+/// The first line is tested on its own, because after a wrong password sudo would treat the
 /// following input as further attempts. The second line is for the real sudo, which reads byte by
 /// byte and leaves the rest to the command. `-k` makes sure that sudo reads the line. If sudo needs
 /// no password, [`SKIP_PASSWORD_LINES`] skips the line.
 const ELEVATE_WITH_PASSWORD: &str = concat!(
     "IFS= read -r q; if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
-    "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
+    "command -v sudo >/dev/null 2>&1 || exit 251; ",
     keep_ssh_connection!(),
     "LC_ALL=C; export LC_ALL; ",
-    "e=$({ printf %s \"$q\"; echo; } | sudo -k -S -p \"\" true 2>&1) && ",
+    "e=$({ printf %s \"$q\"; echo; } | sudo -k -S -p raptor:prompt sh -c : 2>&1) && ",
     "eval \"exec sudo -k -S -p \\\"\\\" sh -c $1\"; ",
-    "echo \"$e\" >&2; case $e in *\"have a tty\"*) ;; *) exit 1;; esac; ",
-    run_in_terminal!(),
+    // If sudo has asked, a terminal would not help, and would cost another failed attempt.
+    "echo \"$e\" >&2; case $e in *raptor:prompt*) exit 253;; esac; ",
+    retry_in_terminal!("sudo -k -S -p raptor:prompt"),
 );
 
 /// The command that [`ELEVATE_WITH_PASSWORD`] runs in a terminal.

@@ -1,8 +1,9 @@
 //! Converts the error output of `ssh`, of a login shell or of `sudo` into an [`SshCause`]. This
 //! module does no I/O.
 //!
-//! The recognised messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`).
-//! Unknown messages are shown unchanged.
+//! `ssh` exits with 255 whatever has failed, so only its messages name the cause. The recognised
+//! messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`). Unknown
+//! messages are shown unchanged.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +12,9 @@ use raptor_model::SshDestination;
 use raptor_model::display::printable_prefix;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::shell::Elevation;
+use crate::ssh::shell::{
+    Elevation, STATUS_SUDO_BROKEN, STATUS_SUDO_DECLINED, STATUS_SUDO_MISSING, SUDO_PROMPT,
+};
 
 const DETAIL_LENGTH_MAX: usize = 600;
 
@@ -20,6 +23,10 @@ const GREETING_LENGTH_MAX: usize = 100;
 const LINES_MAX: usize = 3;
 
 const LINE_LENGTH_MAX: usize = 200;
+
+/// The beginnings of the lines of `ssh` that never explain a failure. `** ` begins its advice about
+/// weak cryptography. The option that turns this advice off would make `ssh` before 10.1 fail.
+const NOISE_PREFIXES: [&str; 3] = ["Warning: Permanently added", "debug", "** "];
 
 /// The parts of the connection attempt that matter for the meaning of a message.
 #[derive(Debug, Clone)]
@@ -86,8 +93,7 @@ fn mentions_host(jump: &str, text: &str) -> bool {
 
 fn meaningful_lines(stderr: &str) -> impl Iterator<Item = &str> {
     let lines = stderr.lines().map(str::trim);
-    let is_noise =
-        |line: &str| line.starts_with("Warning: Permanently added") || line.starts_with("debug");
+    let is_noise = |line: &str| NOISE_PREFIXES.iter().any(|prefix| line.starts_with(prefix));
     lines.filter(move |line| !line.is_empty() && !is_noise(line))
 }
 
@@ -218,7 +224,7 @@ pub(crate) fn classify_failed_login(login: &FailedLogin<'_>) -> SshCause {
         return SshCause::PasswordExpired;
     }
     if login.elevation != Elevation::None
-        && let Some(cause) = classify_sudo_error(login.stderr, login.elevation)
+        && let Some(cause) = classify_sudo_error(login)
     {
         return cause;
     }
@@ -227,43 +233,42 @@ pub(crate) fn classify_failed_login(login: &FailedLogin<'_>) -> SshCause {
     SshCause::NoShell { status: login.status, message }
 }
 
-/// Returns the cause if the error output comes from sudo, or `None` otherwise.
-fn classify_sudo_error(stderr: &str, elevation: Elevation) -> Option<SshCause> {
-    let has = |text: &str| stderr.contains(text);
-    if has("raptor:no-sudo") {
-        return Some(SshCause::SudoMissing);
+/// Returns the cause if sudo is the reason why the command never started.
+///
+/// The exit status and the number of prompts decide whether the user is asked for a password. sudo
+/// exits with 1 for every failure, so its wording is needed for the cases that these facts do not
+/// tell apart.
+fn classify_sudo_error(login: &FailedLogin<'_>) -> Option<SshCause> {
+    let prompts = login.stderr.matches(SUDO_PROMPT).count();
+    let messages = login.stderr.replace(SUDO_PROMPT, "");
+    let detail = last_lines(&messages);
+    match login.status {
+        STATUS_SUDO_MISSING => return Some(SshCause::SudoMissing),
+        STATUS_SUDO_BROKEN => return Some(SshCause::SudoFailed { detail }),
+        STATUS_SUDO_DECLINED => {}
+        _ => return None,
     }
-    if has("not in the sudoers file") || has("is not allowed to") || has("may not run sudo") {
-        return Some(SshCause::SudoForbidden { detail: last_lines(stderr) });
-    }
-    if elevation == Elevation::SudoWithPassword
-        && (has("incorrect password") || has("Sorry, try again") || has("no password was provided"))
-    {
+
+    // With `passwd_tries=1`, sudo does not ask again after a wrong password.
+    if prompts > 1 || (prompts == 1 && messages.contains(" incorrect ")) {
         return Some(SshCause::SudoRefused);
     }
-    // The second message is that of sudo-rs.
-    if has("a password is required")
-        || has("interactive authentication is required")
-        || has("a terminal is required")
-        || has("no tty present")
-    {
-        return Some(SshCause::SudoNeedsPassword { detail: last_lines(stderr) });
-    }
-    // If a terminal was provided, sudo's later messages say what else is wrong.
-    if has("have a tty") {
+    // If sudo has been tried in a terminal too, the last message is from that attempt.
+    if printable_lines(&messages).last().is_some_and(|line| line.contains("have a tty")) {
         return Some(SshCause::SudoNeedsTerminal);
     }
-    let is_from_sudo =
-        stderr.lines().any(|line| line.starts_with("sudo:") || line.starts_with("Sorry,"));
-    if !is_from_sudo {
-        return None;
+    // Unlike the original sudo, sudo-rs rejects a user without rights before it wants a password.
+    if login.elevation == Elevation::SudoWithPassword || messages.contains("I can't do that") {
+        return Some(SshCause::SudoForbidden { detail });
     }
-    Some(SshCause::SudoFailed { detail: last_lines(stderr) })
+    Some(SshCause::SudoNeedsPassword { detail })
 }
 
 /// Returns the last non-empty lines of `text`, joined into one line and without control characters.
+/// A repeated line counts once.
 pub(crate) fn last_lines(text: &str) -> String {
-    let lines: Vec<String> = printable_lines(text).collect();
+    let mut lines: Vec<String> = printable_lines(text).collect();
+    lines.dedup();
     lines[lines.len().saturating_sub(LINES_MAX)..].join("; ")
 }
 
@@ -465,29 +470,60 @@ mod tests {
     }
 
     #[test]
-    fn sudo_error_messages_are_mapped_to_causes() {
-        let slow = "sudo: unable to resolve host pi: Name or service not known\n";
-        let of = |text: &str, elevation| {
-            classify_sudo_error(&format!("{slow}{text}\n"), elevation).unwrap()
+    fn advice_about_weak_cryptography_is_not_part_of_an_error() {
+        let stderr = "** WARNING: connection is not using a post-quantum key exchange algorithm.\r\n\
+            ** This session may be vulnerable to \"store now, decrypt later\" attacks.\r\n\
+            ** The server may need to be upgraded. See https://openssh.com/pq.html\r\n\
+            Connection to db1 closed by remote host.\r\n";
+        assert_eq!(summarise_stderr(stderr), "Connection to db1 closed by remote host.");
+    }
+
+    fn sudo_cause(stderr: &str, status: i32, elevation: Elevation) -> Option<SshCause> {
+        classify_sudo_error(&FailedLogin { stdout: "", stderr, status, elevation })
+    }
+
+    #[test]
+    fn rejected_sudo_password_is_recognised_in_any_wording() {
+        for stderr in [
+            // sudo 1.9.17
+            "raptor:promptSorry, try again.\nraptor:prompt\nsudo: no password was provided\n",
+            // sudo-rs 0.2.15
+            "[sudo: raptor:prompt] Password: \nsudo: Authentication failed, try again.\n\
+             [sudo: raptor:prompt] Password: \nsudo: Authentication required but not attempted\n",
+            "raptor:prompt\nwords of a future sudo\nraptor:prompt\n",
+            // Both with `passwd_tries=1`.
+            "raptor:promptsudo: 1 incorrect password attempt\n",
+            "[sudo: raptor:prompt] Password: \nsudo: maximum 1 incorrect authentication attempts\n",
+        ] {
+            let cause = sudo_cause(stderr, STATUS_SUDO_DECLINED, Elevation::SudoWithPassword);
+            assert!(matches!(cause, Some(SshCause::SudoRefused)), "{stderr}: {cause:?}");
+        }
+    }
+
+    #[test]
+    fn other_sudo_failures_are_mapped_to_causes() {
+        let shown = |stderr: &str, elevation| {
+            sudo_cause(stderr, STATUS_SUDO_DECLINED, elevation).unwrap().to_string()
         };
-        let with = Elevation::SudoWithPassword;
-        assert!(matches!(
-            of("sudo: sorry, you must have a tty to run sudo", with),
-            SshCause::SudoNeedsTerminal
-        ));
-        let lent = "sudo: sorry, you must have a tty to run sudo\nsudo: a password is required";
-        assert!(matches!(of(lent, Elevation::Sudo), SshCause::SudoNeedsPassword { .. }));
-        assert!(matches!(
-            of("ann is not in the sudoers file.", with),
-            SshCause::SudoForbidden { .. }
-        ));
-        let other = "Sorry, user ann is not allowed to execute '/usr/bin/true' as root on q.";
-        assert!(matches!(of(other, with), SshCause::SudoForbidden { .. }));
-        let wrong = "Sorry, try again.\n\nsudo: no password was provided\nsudo: 1 incorrect password attempt";
-        assert!(matches!(of(wrong, with), SshCause::SudoRefused));
-        let asks = "sudo: a password is required";
-        assert!(matches!(of(asks, Elevation::Sudo), SshCause::SudoNeedsPassword { .. }));
-        assert!(matches!(of("sudo: the clock is odd", with), SshCause::SudoFailed { .. }));
-        assert!(classify_sudo_error("bash: hello: not found", with).is_none());
+        let no_terminal = "sudo: sorry, you must have a tty to run sudo\n";
+        assert_eq!(shown(no_terminal, Elevation::Sudo), "sudo requires a terminal (requiretty)");
+        let in_terminal = format!("{no_terminal}sudo: a password is required\n");
+        assert!(shown(&in_terminal, Elevation::Sudo).starts_with("sudo needs a password"));
+        assert_eq!(
+            shown("new words\nnew words\n", Elevation::Sudo),
+            "sudo needs a password (new words)"
+        );
+
+        let forbidden = "sudo does not allow the SSH user to become root: ";
+        assert_eq!(
+            shown("raptor:promptann is not in the sudoers file.\n", Elevation::SudoWithPassword),
+            format!("{forbidden}ann is not in the sudoers file.")
+        );
+        let sudo_rs = "sudo-rs: I'm sorry ann. I'm afraid I can't do that";
+        for elevation in [Elevation::Sudo, Elevation::SudoWithPassword] {
+            assert_eq!(shown(sudo_rs, elevation), format!("{forbidden}{sudo_rs}"));
+        }
+
+        assert!(sudo_cause("bash: hello: not found", 1, Elevation::Sudo).is_none());
     }
 }

@@ -12,21 +12,25 @@ use crate::ssh::error::SshCause;
 use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
 
-/// A script that imitates sudo: `-n` fails if a password is needed, and `-S` reads one line byte by
-/// byte. It records every command line.
+/// A script that imitates sudo: `-n` fails if a password is needed, `-S` reads lines byte by byte,
+/// and `-k` works without a command. It records every command line.
 const SUDO: &str = r#"#!/bin/bash
 echo "$@" >>"$DIRECTORY/calls"
-quiet=; stdin=
-while :; do case $1 in -n) quiet=1; shift;; -S) stdin=1; shift;; -k) shift;;
-    -p) shift 2;; *) break;; esac; done
+test ! -e "$DIRECTORY/broken" || { echo "sudo: not setuid" >&2; exit 1; }
+quiet=; prompt=
+while :; do case $1 in -n) quiet=1; shift;; -S | -k) shift;;
+    -p) prompt=$2; shift 2;; *) break;; esac; done
+test $# != 0 || exit 0
 if test -e "$DIRECTORY/terminal" && ! ( : </dev/tty ) 2>/dev/null; then
-    echo "sudo: sorry, you must have a tty to run sudo" >&2; exit 1
+    echo "sudo: no terminal" >&2; exit 1
 fi
 test -e "$DIRECTORY/needs" || exec env AS_ROOT=1 "$@"
 test -z "$quiet" || { echo "sudo: a password is required" >&2; exit 1; }
-IFS= read -r typed
-test "$typed" = "$(cat "$DIRECTORY/needs")" || { echo "Sorry, try again." >&2; exit 1; }
-exec env AS_ROOT=1 "$@"
+while printf %s "$prompt" >&2; IFS= read -r typed; do
+    test "$typed" != "$(cat "$DIRECTORY/needs")" || exec env AS_ROOT=1 "$@"
+    echo >>"$DIRECTORY/failures"
+done
+exit 1
 "#;
 
 fn tool(directory: &Path, name: &str, text: &str) {
@@ -74,10 +78,41 @@ async fn sudo_runs_commands_as_root_without_a_password() {
 
 #[tokio::test]
 async fn sudo_that_asks_for_a_terminal_gets_one() {
-    let (directory, host) = host(None, None);
+    for password in [None, Some("right")] {
+        let (directory, host) = host(password, password);
+        fs::write(directory.path().join("terminal"), "").unwrap();
+        let output = host.run(who()).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "root=1\ninput\n");
+    }
+}
+
+#[tokio::test]
+async fn wrong_password_is_tried_only_once_in_a_terminal() {
+    let (directory, host) = host(Some("right"), Some("wrong"));
     fs::write(directory.path().join("terminal"), "").unwrap();
-    let output = host.run(who()).await.unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "root=1\ninput\n");
+    let error = host.run(who()).await.unwrap_err();
+    assert!(matches!(error.cause, SshCause::SudoRefused), "{:?}", error.cause);
+    assert_eq!(fs::read_to_string(directory.path().join("failures")).unwrap(), "\n");
+}
+
+#[tokio::test]
+async fn broken_sudo_is_not_taken_for_one_that_needs_a_password() {
+    for given in [None, Some("right")] {
+        let (directory, host) = host(None, given);
+        fs::write(directory.path().join("broken"), "").unwrap();
+        let error = host.run(who()).await.unwrap_err();
+        let SshCause::SudoFailed { detail } = &error.cause else { panic!("{:?}", error.cause) };
+        assert_eq!(detail, "sudo: not setuid");
+    }
+}
+
+#[tokio::test]
+async fn status_1_of_a_command_is_not_taken_for_a_failure_of_sudo() {
+    let (_directory, host) = host(None, None);
+    let mut command = Command::new(["sh", "-c", "echo once; exit 1"]);
+    command.sudo = true;
+    let output = host.run(command).await.unwrap();
+    assert_eq!((output.status, output.stdout.as_slice()), (1, b"once\n".as_slice()));
 }
 
 #[tokio::test]
