@@ -14,8 +14,10 @@ use std::sync::{Arc, OnceLock};
 
 use raptor_model::Platform;
 use rustix::fs::Mode;
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::sync::Mutex;
+use zeroize::Zeroizing;
 
 use crate::ssh::error::SshCause;
 use crate::ssh::known_hosts::configured_identity_files;
@@ -29,6 +31,13 @@ const KEY_LENGTH_MAX: u64 = 64 * 1024;
 
 /// The callback that announces a passphrase prompt. It is set only if a user is at the terminal.
 static ANNOUNCE: OnceLock<PassphraseCallback> = OnceLock::new();
+
+/// How much of a private key file is needed to see whether the key is encrypted.
+const KEY_HEAD_BYTES: u8 = 128;
+
+/// The beginning of an unencrypted key in OpenSSH's format, in Base64: `openssh-key-v1` and the
+/// cipher `none` (`PROTOCOL.key` in OpenSSH's source).
+const NO_CIPHER_BASE64: &str = "b3BlbnNzaC1rZXktdjEAAAAABG5vbmU";
 
 /// The unlocked keys, keyed by the path of the locked file. `None` means that unlocking has failed.
 static UNLOCKED_KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> =
@@ -198,9 +207,24 @@ async fn key_files(target: &SshTarget) -> Vec<PathBuf> {
 }
 
 async fn is_locked(file: &Path) -> bool {
-    let (opens, message) =
-        run(Command::new("ssh-keygen").args(["-y", "-P", "", "-f"]).arg(file)).await;
-    !opens && message.contains("passphrase")
+    let Ok(file) = tokio::fs::File::open(file).await else { return false };
+    let mut head = Zeroizing::new(Vec::with_capacity(KEY_HEAD_BYTES.into()));
+    let is_read = file.take(KEY_HEAD_BYTES.into()).read_to_end(&mut head).await.is_ok();
+    is_read && str::from_utf8(&head).is_ok_and(is_encrypted_key)
+}
+
+/// Returns whether the beginning of a private key file says that the key is encrypted.
+fn is_encrypted_key(head: &str) -> bool {
+    let mut lines = head.lines();
+    let label = lines.next().unwrap_or_default();
+    let second_line = lines.next().unwrap_or_default();
+    match label {
+        "-----BEGIN OPENSSH PRIVATE KEY-----" => !second_line.starts_with(NO_CIPHER_BASE64),
+        // PKCS #8 (RFC 7468, section 11).
+        "-----BEGIN ENCRYPTED PRIVATE KEY-----" => true,
+        // PEM (RFC 1421, section 4.6.1.1).
+        _ => second_line == "Proc-Type: 4,ENCRYPTED",
+    }
 }
 
 /// Returns whether the user's ssh-agent holds the key in `file`, so that ssh can use it without a
@@ -227,6 +251,24 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs ssh-keygen: run by ./runtests.sh"]
+    async fn locked_key_is_recognised_in_every_format() {
+        let directory = tempfile::tempdir().unwrap();
+        for format in ["RFC4716", "PKCS8", "PEM"] {
+            for passphrase in ["", "correct horse"] {
+                let file = directory.path().join(format!("{format}{}", passphrase.len()));
+                let options = ["-q", "-t", "ecdsa", "-m", format, "-N", passphrase, "-f"];
+                let (is_created, output) =
+                    run(Command::new("ssh-keygen").args(options).arg(&file)).await;
+                assert!(is_created, "{output}");
+
+                assert_eq!(is_locked(&file).await, !passphrase.is_empty(), "{file:?}");
+                assert!(!is_locked(&file.with_extension("pub")).await);
+            }
+        }
+    }
 
     #[test]
     fn secret_file_of_a_mac_is_private_and_goes_with_its_value() {

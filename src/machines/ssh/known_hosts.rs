@@ -244,8 +244,7 @@ pub(crate) async fn configured_identity_files(target: &SshTarget) -> Vec<PathBuf
     let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let home = std::env::var_os("HOME").map_or_default(PathBuf::from);
     let config = config.unwrap_or_default();
-    let lines = config.lines().filter_map(|line| line.strip_prefix("identityfile "));
-    let files = lines.map(|path| match path.strip_prefix("~/") {
+    let files = values_in(&config, "identityfile").map(|path| match path.strip_prefix("~/") {
         Some(path) => home.join(path),
         None => PathBuf::from(path),
     });
@@ -254,8 +253,14 @@ pub(crate) async fn configured_identity_files(target: &SshTarget) -> Vec<PathBuf
 
 /// Returns the value of the option `key` in the output of `ssh -G`.
 fn value_in(config: &str, key: &str) -> Option<String> {
-    let mut lines = config.lines().filter_map(|line| line.split_once(' '));
-    lines.find(|(word, _)| *word == key).map(|(_, value)| value.trim().to_owned())
+    values_in(config, key).next().map(str::to_owned)
+}
+
+/// Returns all values of the option `key` in the output of `ssh -G`. The case of a keyword has no
+/// meaning, and `sshd -T` has already changed it once.
+fn values_in<'a>(config: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
+    let lines = config.lines().filter_map(|line| line.split_once(' '));
+    lines.filter(|(word, _)| word.eq_ignore_ascii_case(key)).map(|(_, value)| value.trim())
 }
 
 /// Returns the name under which ssh looks up the host key of `target`. The user's `ssh_config` may
