@@ -3,7 +3,13 @@ set -eu
 PATH=$PATH:/usr/sbin:/sbin
 if [ -z "$ssh_ports" ]; then
     ssh_ports=$({
-        sshd -T 2>/dev/null | sed -n 's/^port //p'
+        # A ListenAddress can have a port of its own. The case of the keywords depends on the version.
+        sshd -T 2>/dev/null | awk 'tolower($1) ~ /^(port|listenaddress)$/ { sub(/.*:/, "", $2); print $2 }'
+        # With socket activation, systemd listens in place of sshd.
+        for unit in ssh.socket sshd.socket; do
+            systemctl -q is-active "$unit" 2>/dev/null || continue
+            systemctl show --property Listen "$unit" | awk '{ sub(/.*[=:]/, "", $1); print $1 }'
+        done
         printf '%s\n' "${SSH_CONNECTION:-}" | cut -d ' ' -s -f 4
     } | grep -E '^[0-9]+$' | sort -nu | tr '\n' ',' | sed 's/,$//;s/,/, /g') || true
 fi

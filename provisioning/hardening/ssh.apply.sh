@@ -1,8 +1,13 @@
 set -eu
 main=$RAPTOR_ROOT/etc/ssh/sshd_config
+# openSUSE ships its file in /usr/etc, and sshd reads that file as long as there is none in /etc.
+in_use=$main
+[ -e "$in_use" ] || in_use=$RAPTOR_ROOT/usr/etc/ssh/sshd_config
 # sshd uses the first value of a setting, so this line must come first.
-if ! grep -Eqi '^[[:space:]]*Include[[:space:]]+/etc/ssh/sshd_config\.d/' "$main"; then
-    { echo 'Include /etc/ssh/sshd_config.d/*.conf'; cat "$main"; } >"$main.new"
+if ! grep -Eqi '^[[:space:]]*Include[[:space:]]+/etc/ssh/sshd_config\.d/' "$in_use"; then
+    # The copy has the right mode.
+    cp -p "$in_use" "$main.new"
+    { echo 'Include /etc/ssh/sshd_config.d/*.conf'; cat "$in_use"; } >"$main.new"
     mv -f "$main.new" "$main"
 fi
 mkdir -p /run/sshd
