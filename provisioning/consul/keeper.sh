@@ -20,14 +20,14 @@ has_ended() { false; }
 bare() { printf %s "$1" | sed 's/^\[//; s/\]:[0-9]*$//'; }
 
 # Consul authenticates nobody, neither on its API nor between servers. These rules therefore allow connections only
-# from trusted users on the servers.
+# from trusted users on the servers. Since version 1.14, servers also offer an API on port 8503.
 rules() {
     list=$(awk -v type="$server_type" '$4 == type { printf ", %s", $2 }' "$members")
     cat <<RULES
     set servers { type ipv6_addr; elements = { $address$list }; }
     chain output {
         type filter hook output priority 0;
-        ip daddr 127.0.0.1 tcp dport 8500 jump users
+        ip daddr 127.0.0.1 tcp dport { 8500, 8503 } jump users
         ip6 daddr @servers tcp dport 8300-8302 jump users
         ip6 daddr @servers udp dport 8300-8302 jump users
     }

@@ -32,24 +32,40 @@ limited() { if has timeout; then run timeout -k 5 "$@"; else shift; run "$@"; fi
 title() { say begin "$1"; printf '== %s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$1" >>"$log"; }
 # Adds a warning for the user.
 note() { say value note "$1"; }
-# True if the last command failed because the packages were locked, as on a new machine that updates itself.
-# $holder is the program that has the lock.
+# True if a process has locked the packages, as on a new machine that updates itself. Sets $holder to its name.
 is_locked() {
-  grep -Eq 'Could not get lock|dpkg frontend lock|nable to lock|is locked by|Waiting for process with pid' \
-    "$work/out" || return 1
-  holder=$(sed -n 's/.*\(process\|pid\) [0-9]* (\([^()]*\)).*/\2/p' "$work/out" | tail -n 1)
+  # apt, dpkg, apk, rpm and dnf 5 lock an open file. /proc/locks names it as MAJOR:MINOR:INODE. Only the inode is
+  # compared, because Btrfs reports another device there than to stat.
+  for file in var/lib/dpkg/lock-frontend var/lib/dpkg/lock var/lib/apt/lists/lock var/cache/apt/archives/lock \
+    lib/apk/db/lock var/lib/rpm/.rpm.lock usr/lib/sysimage/rpm/.rpm.lock run/dnf/rpmtransaction.lock; do
+    [ -e "$root/$file" ] && [ -r /proc/locks ] && inode=$(stat -c %i "$root/$file") || continue
+    while read -r _ _ _ _ pid locked _; do
+      case $locked in *:"$inode") is_holder "$pid" || holder='another process'; return 0 ;; esac
+    done </proc/locks
+  done
+  # zypper, dnf 4 and yum write their process id into a file.
+  for file in run/zypp.pid run/yum.pid var/lib/dnf/rpmdb_lock.pid var/cache/dnf/metadata_lock.pid \
+    var/cache/dnf/download_lock.pid; do
+    pid=$(cat "$root/$file" 2>/dev/null) && [ -n "$pid" ] && is_holder "$pid" && return
+  done
+  # pacman's lock is the file itself.
+  holder=pacman; [ -e "$root/var/lib/pacman/db.lck" ]
 }
-# unlocked TITLE SECONDS COMMAND...: like `limited`, and retries for up to 15 minutes while the packages are
-# locked.
+# is_holder PID: true if that process exists. Sets $holder to its name.
+is_holder() { holder=$(cat "/proc/$1/comm" 2>/dev/null); }
+# unlocked TITLE SECONDS COMMAND...: like `limited`. If the command fails while the packages are locked, this waits
+# for the lock and runs the command again, for up to 15 minutes.
 unlocked() {
   what=$1; shift; begun=$(date +%s)
   while :; do
+    # The holder may finish between the command's failure and the next check.
+    was_locked=; ! is_locked || was_locked=yes
     limited "$@" && return; code=$?
-    is_locked || return "$code"
-    waited=$(($(date +%s) - begun))
-    [ "$waited" -lt 900 ] || return "$code"
-    say waiting "$what: ${holder:-another process} is installing packages, $waited s"
-    sleep 3
+    [ -n "$was_locked" ] || is_locked || return "$code"
+    while waited=$(($(date +%s) - begun)); [ "$waited" -lt 900 ] || return "$code"; is_locked; do
+      say waiting "$what: $holder is installing packages, $waited s"
+      sleep 3
+    done
   done
 }
 # module NAME STAMP: skips the steps of an unchanged module if $work/module succeeds.

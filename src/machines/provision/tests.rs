@@ -1,5 +1,6 @@
 //! Tests provisioning with a mock host, and with a real shell below a temporary directory.
 
+mod bundled;
 mod modules;
 mod pure;
 mod world;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::retry::retry_until;
+use rustix::fs::FlockOperation;
 use serde_json::json;
 
 use crate::provision::ProvisionCause;
@@ -135,21 +137,33 @@ impl Progress for RecordedStages {
 
 #[tokio::test]
 async fn step_waits_while_another_process_installs_packages() {
-    const LOCKED: &str =
-        "E: Could not get lock /var/lib/dpkg/lock-frontend. It is held by process 26 (perl)";
     let world = FakeMachine::new();
     let mut spec = world.spec();
-    let apply = format!(
-        "test -e \"$RAPTOR_ROOT/free\" || {{ touch \"$RAPTOR_ROOT/free\"; echo '{LOCKED}' >&2; exit 100; }}"
-    );
-    spec.modules[0].steps = vec![step("packages", &apply)];
+    // The step's failure says nothing about the lock.
+    spec.modules[0].steps = vec![step("packages", "test -e \"$RAPTOR_ROOT/free\"")];
+    fs::create_dir_all(world.path("var/lib/dpkg")).unwrap();
+    let lock = fs::File::create(world.path("var/lib/dpkg/lock-frontend")).unwrap();
+    rustix::fs::fcntl_lock(&lock, FlockOperation::LockExclusive).unwrap();
+    let holder = fs::read_to_string("/proc/self/comm").unwrap();
+    let waiting = format!("test/packages: {} is installing packages, ", holder.trim_end());
+
     let stages = Arc::new(RecordedStages::default());
     let progress: Arc<dyn Progress> = Arc::<RecordedStages>::clone(&stages);
-    let finished = provision(&world.host, &spec, &progress).await.unwrap();
-    assert_eq!(finished.applied, ["test/packages"]);
-    let stages = stages.0.lock().unwrap().clone();
-    let waiting = "test/packages: perl is installing packages, ";
-    assert!(stages.iter().any(|stage| stage.starts_with(waiting)), "{stages:?}");
+    let release = async {
+        let is_waiting = || {
+            let stages = stages.0.lock().unwrap();
+            ready(stages.iter().any(|stage| stage.starts_with(&waiting)).then_some(()))
+        };
+        let seen =
+            retry_until(Duration::from_secs(60), Duration::from_millis(20), is_waiting).await;
+        fs::write(world.path("free"), "").unwrap();
+        drop(lock);
+        seen
+    };
+    let (finished, seen) = tokio::join!(provision(&world.host, &spec, &progress), release);
+
+    assert_eq!(finished.unwrap().applied, ["test/packages"]);
+    assert!(seen.is_some(), "{:?}", stages.0);
 }
 
 #[tokio::test]

@@ -2,30 +2,34 @@
 has() { command -v "$1" >/dev/null 2>&1; }
 # tell TEXT: the user reads it when the command ends.
 tell() { printf '%s\n' "$1" >>"$RAPTOR_TOOLS.notes"; }
-# packages_there MANAGER PACKAGE...: true if all are installed.
+# packages_there MANAGER PACKAGE...: true if all are installed. A name may be an alias that another package provides.
 packages_there() {
   manager=$1; shift
   for package in "$@"; do
     case $manager in
-      apt-get) [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] ;;
+      apt-get)
+        [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] ||
+          is_deb_alias_there "$package" ;;
       apk) apk info -e "$package" >/dev/null 2>&1 ;;
       pacman) pacman -Q "$package" >/dev/null 2>&1 ;;
-      *) rpm -q "$package" >/dev/null 2>&1 ;;
+      *) rpm -q "$package" >/dev/null 2>&1 || rpm -q --whatprovides "$package" >/dev/null 2>&1 ;;
     esac || return 1
   done
+}
+# is_deb_alias_there NAME: true if an installed package provides NAME, and no package has that name itself.
+is_deb_alias_there() {
+  dpkg-query -W -f '${db:Status-Status} ${Provides}\n' | sed -n 's/^installed //p' | tr ', ' '\n\n' |
+    grep -qxF "$1" && [ -z "$(apt-cache show "$1" 2>/dev/null)" ]
 }
 # packages_add MANAGER PACKAGE...: installs them.
 packages_add() {
   manager=$1; shift
   case $manager in
     apt-get)
-      # The list of packages may be outdated: then update it and try again. A lock is another problem: the
-      # caller waits for it.
-      said=$(mktemp)
-      if apt-get -qq install -y --no-install-recommends "$@" 2>"$said"; then rm -f "$said"; return; fi
-      if grep -E 'Could not get lock|dpkg frontend lock' "$said" >&2; then rm -f "$said"; return 100; fi
-      rm -f "$said"
-      apt-get -qq update && apt-get -qq install -y --no-install-recommends "$@" ;;
+      apt-get -qq install -y --no-install-recommends "$@" 2>/dev/null && return
+      # The list of packages may be outdated. The update fails if any source is gone, even one that is not needed.
+      apt-get -qq update || true
+      apt-get -qq install -y --no-install-recommends "$@" ;;
     apk) apk add --quiet "$@" || { apk update --quiet && apk add --quiet "$@"; } ;;
     pacman) pacman -S --noconfirm --needed "$@" || pacman -Syu --noconfirm --needed "$@" ;;
     zypper) zypper --non-interactive --quiet install --no-recommends "$@" ;;
@@ -53,6 +57,40 @@ download_program() (
       unzip -q -o "$directory/$1.zip" "$1" -d "$directory" ;;
   esac
   install -m 0755 "$directory/$1" "$RAPTOR_ROOT/usr/local/bin/$1"
+)
+# install_hashicorp NAME RELEASE URL SHA256: installs the program from URL, or else from HashiCorp's releases. It
+# replaces a binary that an earlier run downloaded from another address, but never one that the operator installed.
+install_hashicorp() (
+  name=$1 url=$3 sha256=$4
+  # HashiCorp has renamed its builds for 32-bit ARM, so the list of checksums says which name a release uses.
+  case $(uname -m) in
+    x86_64) architectures=amd64 ;;
+    aarch64) architectures=arm64 ;;
+    arm*) architectures='arm armhfv6' ;;
+    *) architectures=$(uname -m) ;;
+  esac
+  release=https://releases.hashicorp.com/$name/$2/${name}_$2
+
+  record=$RAPTOR_ROOT/usr/local/lib/raptor-$name/source
+  if has "$name"; then
+    [ -e "$record" ] || exit 0
+    case $(cat "$record") in "${url:-$release}" | "${url:-$release}"_linux_*) exit 0 ;; esac
+  fi
+
+  if [ -z "$url" ]; then
+    sums=$(curl --fail --silent --show-error --location --retry 3 "${release}_SHA256SUMS") ||
+      { echo "cannot download $name $2: check the variable release, or set url and sha256" >&2; exit 1; }
+    for architecture in $architectures; do
+      url=${release}_linux_$architecture.zip
+      listed=$(printf '%s\n' "$sums" | awk -v file="${url##*/}" '$2 == file { print $1 }')
+      [ -z "$listed" ] || break
+    done
+    [ -n "$listed" ] || { echo "$name $2 has no build for $(uname -m): set the variables url and sha256" >&2; exit 1; }
+    sha256=${sha256:-$listed}
+  fi
+  download_program "$name" "$url" "$sha256"
+  mkdir -p "${record%/*}"
+  echo "$url" >"$record"
 )
 # file_there SOURCE PATH MODE OWNER: true if PATH equals the module's SOURCE; OWNER may be empty.
 file_there() {
