@@ -11,7 +11,10 @@ Without arguments, runs everything that `cargo test` runs, and the end-to-end te
 With names, runs the tests of any tier whose names contain one of them.
 
   -1            Run only `cargo test`, which needs no root, Docker or network.
-  --all         Run every test, and enforce limits on real time. This takes about an hour.
+  --all         Run every test, and enforce limits on real time. This takes over an hour.
+                The tests of the tutorial, images, SSH and modules run on both kinds of test host.
+  --forky       Use only the second kind of test host: Debian forky, with the newest Docker, OpenSSH and sudo-rs.
+                Without names, this selects the tests that --all runs on both kinds.
   --ignored     Run only those of the selected tests that `cargo test` ignores.
   --skip NAME   Do not run tests whose names contain NAME.
   --list        Print the selected tests instead of running them.
@@ -31,6 +34,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 TIER=default
 INSTALL=ask
 ONLY_LIST=no
+ONLY_FORKY=no
 NAMES=()
 FILTERS=()        # Options of the test binaries that narrow the selection.
 RUNNER_OPTIONS=() # Other options of the test binaries.
@@ -42,6 +46,7 @@ parse_arguments() {
         case $1 in
         -1) TIER=quick ;;
         --all) TIER=all ;;
+        --forky) ONLY_FORKY=yes ;;
         --ignored) FILTERS+=(--ignored) ;;
         --skip) FILTERS+=(--skip "${2:?--skip needs a name}") && shift ;;
         --list) ONLY_LIST=yes ;;
@@ -88,6 +93,12 @@ without() {
     grep -vxFf <(printf '%s\n' "$1") || true
 }
 
+# Prints the selected tests that run on both kinds of test host.
+tests_on_both_kinds() {
+    # shellcheck disable=SC2086 # The value is a list of words.
+    with_prefix $TESTS_ON_BOTH_KINDS <<<"$SELECTED"
+}
+
 select_tests() {
     local name promises prefix promised long_tier
     SELECTED=$(list_tests "${FILTERS[@]}" "${NAMES[@]}")
@@ -95,6 +106,8 @@ select_tests() {
 
     if [ "$TIER" = quick ]; then
         SELECTED=$(without "$IGNORED_TESTS" <<<"$SELECTED")
+    elif [ "$ONLY_FORKY" = yes ] && [ ${#NAMES[@]} = 0 ]; then
+        SELECTED=$(tests_on_both_kinds)
     elif [ "$TIER" = default ] && [ ${#NAMES[@]} = 0 ]; then
         mapfile -t promises < <(grep -v -e '^#' -e '^$' tests/promises.txt)
         # Renaming a test must not remove it from CI unnoticed.
@@ -141,7 +154,13 @@ run_selected_tests() {
         annotate_summary
 }
 
+run_selected_tests_on_forky() {
+    say "The test hosts are Debian forky."
+    RAPTOR_TEST_IMAGE=${RAPTOR_TEST_FORKY_IMAGE:-} NEXTEST_PROFILE=forky run_selected_tests
+}
+
 parse_arguments "$@"
+. tests/support/requirements.sh
 check_toolchain
 
 say "Building the tests. This installs nothing."
@@ -165,7 +184,6 @@ RAPTOR_TEST_RUN=run-$$-$(date +%s)
 RAPTOR_TEST_CLOSE_CALLS=$(mktemp)
 export RAPTOR_TEST_RUN RAPTOR_TEST_CLOSE_CALLS
 
-. tests/support/requirements.sh
 trap 'rm -f "$RAPTOR_TEST_CLOSE_CALLS"; clean_up_docker' EXIT
 prepare_requirements
 
@@ -174,4 +192,17 @@ if [ -n "$LEFT_OUT" ] && [ "${CI:-false}" != false ]; then
     fail "CI is set, so leaving tests out is a failure."
 fi
 [ -n "$SELECTED" ] || fail "None of the selected tests can run here."
-run_selected_tests
+if [ "$ONLY_FORKY" = yes ]; then
+    run_selected_tests_on_forky
+    exit
+fi
+
+status=0
+run_selected_tests || status=$?
+SELECTED=$(tests_on_both_kinds)
+if [ "$TIER" = all ] && [ -n "$SELECTED" ]; then
+    : >"$RAPTOR_TEST_CLOSE_CALLS"
+    run_selected_tests_on_forky || exit
+    [ "$status" = 0 ] || say "The tests have passed on Debian forky, but the first run above has failed."
+fi
+exit "$status"

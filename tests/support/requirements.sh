@@ -10,6 +10,9 @@ DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests::"
 NSENTER_TESTS="e2e::hosts::slave_failures::host_that_has_not
     e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failover:: e2e::hosts::orchestrators::
     e2e::hosts::relay:: e2e::hosts::systemd:: e2e::hosts::traffic::"
+# `--all` runs these tests a second time, on the hosts with the newest programs.
+TESTS_ON_BOTH_KINDS="e2e::hosts::walkthroughs::tutorial e2e::hosts::images:: e2e::hosts::modules:: e2e::hosts::bans::
+    e2e::hosts::slave:: e2e::hosts::slave_failures:: e2e::hosts::logins:: e2e::hosts::host_keys::"
 
 # For each requirement, the prefixes of the names of the ignored tests that need it.
 declare -A NEEDED_BY=(
@@ -23,7 +26,9 @@ declare -A NEEDED_BY=(
 
     [docker]=$DOCKER_TESTS
     [host-image]=$DOCKER_TESTS
+    [forky-image]="e2e::hosts::forky::"
     [hypervisor-image]="e2e::hosts::hypervisors::"
+    [consul]="e2e::hosts::consul:: e2e::hosts::vagrant::documented_session"
     [mdbook]="docs::book"
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
@@ -77,11 +82,13 @@ declare -A PACKAGE_OF=(
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.
-FIXTURES=(docker host-image hypervisor-image mdbook moto nomad ntfy axe crates advisories)
+FIXTURES=(docker host-image forky-image hypervisor-image consul mdbook moto nomad ntfy axe crates advisories)
 declare -A SETUP_OF=(
     [docker]="start a Docker engine until the tests finish (installs docker.io if it is missing)"
     [host-image]="build a Docker image for the test hosts (installs mmdebstrap if it is missing)"
+    [forky-image]="build a Docker image with Debian forky (installs mmdebstrap and Debian's keys if they are missing)"
     [hypervisor-image]="build a 1.1 GB Docker image with libvirt and LXC (installs mmdebstrap if it is missing)"
+    [consul]="install Consul in /var/lib/raptor-tests with micromamba"
     [mdbook]="install mdBook in /var/lib/raptor-tests with micromamba"
     [moto]="install moto in /var/lib/raptor-tests with pip (installs python3-venv if it is missing)"
     [nomad]="install Nomad in /var/lib/raptor-tests with micromamba"
@@ -139,7 +146,9 @@ find_fixture() {
     case $1 in
     docker) tests/support/docker.sh status ;;
     host-image) export_output RAPTOR_TEST_IMAGE tests/support/base-image.sh --find ;;
+    forky-image) export_output RAPTOR_TEST_FORKY_IMAGE tests/support/base-image.sh --find forky ;;
     hypervisor-image) export_output RAPTOR_TEST_HYPERVISORS tests/support/hypervisors-image.sh --find ;;
+    consul) export_output RAPTOR_TEST_CONSUL tests/support/conda-tool.sh --find consul ;;
     mdbook) export_output RAPTOR_TEST_MDBOOK tests/support/conda-tool.sh --find mdbook ;;
     moto) directory=$(tests/support/moto.sh --find) && PATH=$PATH:$directory ;;
     nomad) export_output RAPTOR_TEST_NOMAD tests/support/conda-tool.sh --find nomad ;;
@@ -157,12 +166,13 @@ set_up() {
         tests/support/docker.sh start
         ;;
     host-image) as_root tests/support/base-image.sh ;;
+    forky-image) as_root tests/support/base-image.sh forky ;;
     hypervisor-image) as_root tests/support/hypervisors-image.sh ;;
     moto)
         python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
         as_root tests/support/moto.sh
         ;;
-    mdbook | nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
+    consul | mdbook | nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
     axe) tests/support/axe.sh ;;
     crates) cargo fetch --locked ;;
     advisories) timeout 120 cargo deny fetch db && FETCHED_ADVISORIES=yes ;;
@@ -237,6 +247,11 @@ install_missing() {
 
 prepare_requirements() {
     local name
+    if [ "$ONLY_FORKY" = yes ]; then
+        NEEDED_BY[forky-image]=$DOCKER_TESTS
+    elif [ "$TIER" = all ]; then
+        NEEDED_BY[forky-image]+=" $TESTS_ON_BOTH_KINDS"
+    fi
     leave_out_impossible_tests
     install_missing
 

@@ -19,6 +19,7 @@ pub(crate) mod driver_plugin;
 mod example;
 mod exposure;
 mod failover;
+mod forky;
 mod guards;
 mod harness;
 mod healing;

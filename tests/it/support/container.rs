@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::support::docker::{LABEL, Network, docker, image, image_with, run_name, try_docker};
+use crate::support::docker::{
+    LABEL, Network, docker, image, image_with, is_forky, run_name, try_docker,
+};
 use crate::support::keys::KeyPair;
 use crate::support::wait::wait_until;
 
@@ -119,8 +121,14 @@ impl Container {
         key: &KeyPair,
         extra: &[&str],
     ) -> Self {
-        let arguments = [&SYSTEMD_RIGHTS[..], extra].concat();
-        let container = Self::run(&image(), name, network, key, &arguments, BOOT_SYSTEMD);
+        let mut arguments = [&SYSTEMD_RIGHTS[..], extra].concat();
+        let mut boot = BOOT_SYSTEMD;
+        // Since version 258, systemd does not boot with cgroup v1.
+        if is_forky() {
+            arguments.extend(["--cgroupns", "private"]);
+            boot = BOOT_CGROUP2;
+        }
+        let container = Self::run(&image(), name, network, key, &arguments, boot);
         container.wait_for_systemd();
         container
     }
@@ -128,8 +136,9 @@ impl Container {
     /// Starts a host with systemd and cgroup v2, on which Docker or Podman can run.
     pub fn start_with_cgroup2(image: &str, name: &str, network: &Network, key: &KeyPair) -> Self {
         let mut arguments = NESTING_RIGHTS.to_vec();
-        // Like Docker, Podman cannot keep its layers on the container's own overlay file system.
-        arguments.extend(["--volume", "/var/lib/containers"]);
+        // Like Docker, Podman and containerd cannot keep their layers on the container's own overlay
+        // file system.
+        arguments.extend(["--volume", "/var/lib/containers", "--volume", "/var/lib/containerd"]);
         arguments.extend(["--cgroupns", "private", "--tmpfs", "/run", "--tmpfs", "/run/lock"]);
         let container = Self::run(image, name, network, key, &arguments, BOOT_CGROUP2);
         container.wait_for_systemd();

@@ -20,18 +20,43 @@ pub fn run_name() -> String {
 /// # Panics
 /// If `./runtests.sh` has not set it.
 pub fn image() -> String {
-    std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {
-        panic!("RAPTOR_TEST_IMAGE is not set: run ./runtests.sh, which starts Docker and builds it")
+    image_named_by("RAPTOR_TEST_IMAGE")
+}
+
+/// Returns the image of the second kind of test host, which has the newest programs.
+///
+/// # Panics
+/// If `./runtests.sh` has not set it.
+pub fn forky_image() -> String {
+    image_named_by("RAPTOR_TEST_FORKY_IMAGE")
+}
+
+/// Returns whether this run starts all its hosts from [`forky_image`].
+pub fn is_forky() -> bool {
+    std::env::var("RAPTOR_TEST_FORKY_IMAGE").is_ok_and(|forky| forky == image())
+}
+
+fn image_named_by(variable: &str) -> String {
+    std::env::var(variable).unwrap_or_else(|_| {
+        panic!("{variable} is not set: run ./runtests.sh, which starts Docker and builds it")
     })
 }
 
 /// Builds the test image with additional Dockerfile `steps`, and returns its id. Docker caches the
 /// image for other tests and later runs.
 pub fn image_with(steps: &str) -> String {
+    image_with_files(steps, &[])
+}
+
+/// The same as [`image_with`], for `steps` that copy `files` by their file names.
+pub fn image_with_files(steps: &str, files: &[&Path]) -> String {
     // Otherwise two tests that start at the same time would both build it.
     let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("images.lock")).unwrap();
     lock.lock().unwrap();
     let directory = tempfile::tempdir().unwrap();
+    for file in files {
+        fs::copy(file, directory.path().join(file.file_name().unwrap())).unwrap();
+    }
     fs::write(directory.path().join("Dockerfile"), format!("FROM {}\n{steps}", image())).unwrap();
     docker(&["build", "--quiet", directory.path().to_str().unwrap()])
 }

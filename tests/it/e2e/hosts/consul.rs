@@ -1,12 +1,14 @@
 //! Tests real Consul servers on the mesh, and their recovery after most machines are lost.
 
+use std::fs::File;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::e2e::hosts::{Site, configure};
 use crate::support::container::Container;
-use crate::support::docker::image_with;
+use crate::support::docker::image_with_files;
 use crate::support::wait::wait_until;
 
 /// How long Consul may take to elect a leader.
@@ -17,9 +19,14 @@ const TOOLS: &str =
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 ";
 
-fn host(site: &Site, name: &str) -> Container {
-    let privileges = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
-    Container::start_from(&image_with(TOOLS), name, &site.network, &site.key, &privileges)
+fn binary() -> PathBuf {
+    std::env::var_os("RAPTOR_TEST_CONSUL").expect("./runtests.sh sets RAPTOR_TEST_CONSUL").into()
+}
+
+/// Builds the test image with `steps` and with Consul, as if the operator had installed it. The
+/// tests cannot download Consul from HashiCorp.
+pub(super) fn image_with_consul(steps: &str) -> String {
+    image_with_files(&format!("{steps}COPY consul /usr/local/bin/\n"), &[&binary()])
 }
 
 /// Checks that only root and the servers' trusted users can connect to Consul's API and to its
@@ -65,21 +72,21 @@ fn wait_for_servers(host: &Container, count: usize) {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     let site = Site::new();
+    let sha256 = raptor_sys::files::sha256(File::open(binary()).unwrap()).unwrap();
     let variables = json!({
         "raft_multiplier": 1, "recover_after_s": 5, "snapshot_s": 2, "trusted_users": ["77"],
+        "url": "file:///srv/consul", "sha256": sha256,
     });
     configure(&site.sandbox, &json!({"provision": {"variables": {"consul": variables}}}));
-    let servers = ["one", "two", "three"].map(|name| host(&site, name));
-    let plain = host(&site, "plain");
-    let spare = host(&site, "spare");
-    // Only one machine installs the package. The servers get a copy of the binary, as if their
-    // operator had installed it.
+    let image = image_with_consul(TOOLS);
+    let privileges = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    let host = |name| Container::start_from(&image, name, &site.network, &site.key, &privileges);
+    let servers = ["one", "two", "three"].map(host);
+    let plain = host("plain");
+    // One machine downloads Consul, and the others already have it.
+    let spare = host("spare");
+    spare.sh("mv /usr/local/bin/consul /srv/");
     let spare_address = site.destination(&spare);
-    site.slave(&["--server-type", "consul", "--no-join", &spare_address]).success();
-    let binary = spare.try_input(&["cat", "/usr/bin/consul"], b"").stdout;
-    for host in &servers {
-        host.input(&["install", "/dev/stdin", "/usr/local/bin/consul"], &binary);
-    }
     let addresses = servers.each_ref().map(|host| site.destination(host));
     let mut arguments = vec!["--server-type", "consul"];
     arguments.extend(addresses.iter().map(String::as_str));

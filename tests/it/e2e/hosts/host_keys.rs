@@ -7,9 +7,9 @@ use crate::support::doctor::{mend, wait_for_finding, wait_for_health};
 /// Makes the host lie by wrapping its `tr` in a script that replaces `from` with `to`. A malicious
 /// host controls every binary on it.
 fn make_lie(host: &Container, from: &str, to: &str) {
-    host.sh("mv /usr/bin/tr /usr/bin/tr.honest");
-    let script = format!("#!/bin/sh\n/usr/bin/tr.honest \"$@\" | sed 's/{from}/{to}/'\n");
-    host.input(&["sh", "-c", "cat >/usr/bin/tr; chmod 0755 /usr/bin/tr"], script.as_bytes());
+    let script = format!("#!/bin/sh\n/usr/bin/tr \"$@\" | sed 's/{from}/{to}/'\n");
+    let install = "cd /usr/local/bin; rm -f tr; cat >tr; chmod 0755 tr";
+    host.input(&["sh", "-c", install], script.as_bytes());
 }
 
 #[test]

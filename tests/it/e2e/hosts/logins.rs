@@ -2,17 +2,41 @@
 //! and sudo settings, and a jump host that limits connections. If a login cannot work, raptor must
 //! suggest a fix.
 
+mod wording;
+
 use std::io::Write as _;
 use std::process::Command;
 
 use crate::e2e::hosts::{Site, WORK_LIMIT, assert_sound, names, wait_for_agreement};
 use crate::support::container::{Container, Sudo};
+use crate::support::run::Run;
 use crate::support::wait::wait_until;
 
 /// Sets sshd options and reloads them.
-fn set_sshd(host: &Container, lines: &str) {
+pub(super) fn set_sshd(host: &Container, lines: &str) {
     host.sh(&format!("printf '{lines}\\n' >/etc/ssh/sshd_config.d/00-test.conf"));
     host.reload_sshd();
+}
+
+/// Runs raptor on a terminal, and types each reply once its question has appeared. Checks that the
+/// sudo password `open sesame` is never shown.
+pub(super) fn converse(site: &Site, arguments: &str, replies: &[(&str, &str)]) -> Run {
+    let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raptor"));
+    let terminal = site.sandbox.program("script").args(["-qec", &line, "/dev/null"]);
+    let (mut running, mut keys) = terminal.start_for_typing();
+    for (question, reply) in replies {
+        let is_asked = wait_until(WORK_LIMIT, question, || {
+            let is_running = running.is_running();
+            let is_asked = running.printed(question);
+            if is_asked || !is_running { Ok(is_asked) } else { Err("not yet") }
+        });
+        assert!(is_asked, "{question}: {:?}", running.finish(WORK_LIMIT));
+        keys.write_all(reply.as_bytes()).unwrap();
+    }
+
+    let run = running.finish(WORK_LIMIT);
+    assert!(!run.stdout.contains("sesame"), "{run:?}");
+    run
 }
 
 #[test]
@@ -78,7 +102,7 @@ fn unusable_ssh_login_is_reported_with_a_fix() {
         .stdin("open sesame\n")
         .run()
         .status(1)
-        .stderr_contains("bob is not in the sudoers file")
+        .stderr_contains("sudo does not allow the SSH user to become root: ")
         .stderr_contains("hint: log in as root, or allow");
     host.sh("chage -d 0 root");
     site.slave(&[&root])
@@ -160,20 +184,7 @@ fn sudo_password_is_asked_for_until_the_login_has_agent_access() {
     let host = site.host("host");
     host.add_user("bob", Sudo::Password("open sesame"));
     let bob = format!("bob@{}", host.address(&site.network));
-    let converse = |arguments: &str, replies: &[(&str, &str)]| {
-        let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raptor"));
-        let terminal = site.sandbox.program("script").args(["-qec", &line, "/dev/null"]);
-        let (mut running, mut keys) = terminal.start_for_typing();
-        for (question, reply) in replies {
-            wait_until(WORK_LIMIT, question, || {
-                if running.printed(question) { Ok(()) } else { Err("not yet") }
-            });
-            keys.write_all(reply.as_bytes()).unwrap();
-        }
-        let run = running.finish(WORK_LIMIT);
-        assert!(!run.stdout.contains("sesame"), "{run:?}");
-        run
-    };
+    let converse = |arguments: &str, replies: &[(&str, &str)]| converse(&site, arguments, replies);
     let prompt = format!("sudo password for {bob}: ");
     let password = (prompt.as_str(), "open sesame\r");
 

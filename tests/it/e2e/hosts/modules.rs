@@ -1,5 +1,6 @@
 //! Tests the bundled modules that can be installed on test hosts, and a user's own module.
 
+use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::support::wait::wait_until;
 /// How long to wait for a connection to a host that may drop it.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-fn accepts_connection(site: &Site, host: &Container, port: u16) -> bool {
+pub(super) fn accepts_connection(site: &Site, host: &Container, port: u16) -> bool {
     let address = SocketAddr::new(host.address(&site.network).parse().unwrap(), port);
     TcpStream::connect_timeout(&address, CONNECT_LIMIT).is_ok()
 }
@@ -61,7 +62,7 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
     assert!(!accepts_connection(&site, &host, 8081), "{}", rules(&host));
 
     // Check the effects of the other modules.
-    let sshd = host.sh("sshd -T");
+    let sshd = host.sh("sshd -T").to_lowercase();
     assert!(
         sshd.contains("passwordauthentication no") && sshd.contains("maxauthtries 3"),
         "{sshd}"
@@ -145,4 +146,53 @@ fn docker_module_restarts_the_engine_without_an_init_system() {
     host.input(&["tee", "/etc/docker/daemon.json"], edited.as_bytes());
     provision_with_log_size("30mb").stderr_contains("your /etc/docker/daemon.json was kept");
     assert_eq!(host.sh("cat /etc/docker/daemon.json"), edited);
+}
+
+/// A module whose packages have aliases. `awk` is a name that Debian's `mawk` provides.
+const ALIASES: &str = r#"kind = "provisioning"
+name = "aliases"
+
+[[steps]]
+name = "real"
+packages = { apt-get = ["rpm"] }
+
+[[steps]]
+name = "deb"
+packages = { apt-get = ["awk"] }
+
+[[steps]]
+name = "rpm"
+check = { inline = "packages_there dnf alias && ! packages_there dnf missing" }
+apply = { inline = """
+printf 'Name: real\\nVersion: 1\\nRelease: 1\\nSummary: s\\nLicense: MIT\\nProvides: alias\\n' >/tmp/spec
+printf '%%description\\n%%files\\n' >>/tmp/spec
+rpmbuild --define '_rpmdir /tmp/built' -bb /tmp/spec
+rpm --install --force-debian /tmp/built/*/*.rpm
+""" }
+"#;
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn packages_are_installed_despite_a_lock_a_lost_source_and_aliases() {
+    let site = Site::new();
+    let directory = site.sandbox.home().join("modules/provisioning/aliases");
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("module.toml"), ALIASES).unwrap();
+    let host = site.host("box");
+    // This apt-get holds the lock until the file `release` appears.
+    host.sh(r#"echo 'deb file:/nowhere gone main' >/etc/apt/sources.list.d/gone.list
+        hold='touch /held; until [ -e /release ]; do sleep 0.1; done; false'
+        apt-get remove -y -o "DPkg::Pre-Invoke::=$hold" curl </dev/null >/dev/null 2>&1 &"#);
+    wait_until(WORK_LIMIT, "the lock", || {
+        let is_held = host.try_input(&["test", "-e", "/held"], b"").status.success();
+        if is_held { Ok(()) } else { Err("not yet") }
+    });
+
+    let arguments = ["--no-join", "--server-type", "aliases", &site.destination(&host)];
+    let mut slave = site.slave(&arguments).start();
+    slave.wait_for_stderr("aliases/real: apt-get is installing packages");
+    host.sh("touch /release");
+
+    slave.finish(WORK_LIMIT).success();
+    assert_eq!(host.sh("rpm -q --queryformat '%{NAME}' real"), "real");
 }

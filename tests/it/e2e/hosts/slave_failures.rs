@@ -117,12 +117,12 @@ fn full_disk_wrong_clock_and_noexec_are_reported_before_any_change() {
     let full = start_with(&site, "full", &["--tmpfs", "/usr/local:exec,size=16m"]);
     let barred = start_with(&site, "barred", &["--tmpfs", "/usr/local:noexec,size=900m"]);
     let late = site.host("late");
-    late.sh("mv /usr/bin/date /usr/bin/date.real
-        cat >/usr/bin/date <<'CLOCK'
+    late.sh("rm -f /usr/local/bin/date
+        cat >/usr/local/bin/date <<'CLOCK'
 #!/bin/sh
-case $* in +%s) echo 1000000000 ;; *) exec date.real \"$@\" ;; esac
+case $* in +%s) echo 1000000000 ;; *) exec /usr/bin/date \"$@\" ;; esac
 CLOCK
-        chmod 0755 /usr/bin/date");
+        chmod 0755 /usr/local/bin/date");
     let full_destination = site.destination(&full);
     let barred_destination = site.destination(&barred);
     let late_destination = site.destination(&late);
