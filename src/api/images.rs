@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::image::ImageBlob;
-use raptor_model::{Name, NodeId};
+use raptor_model::{Name, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// A container image that at least one app needs.
@@ -31,13 +31,39 @@ pub struct FindImages {
     pub images: Vec<String>,
 }
 
-/// An image that a member has.
+/// Asks for the reports of an image from all reachable full members that have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocateImage {
+    /// The reference of the image to look for.
+    pub image: String,
+}
+
+/// Gives an image that the cluster has its name in a member's engine, where it then stays until a
+/// user removes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TagImage {
+    /// The name, pinned to the image's identity.
+    pub image: String,
+    /// True if a member without a Docker engine has forwarded this request.
+    pub is_forwarded: bool,
+}
+
+/// An image that a member has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageReport {
     /// The image's reference, as the request gave it.
     pub image: String,
-    /// The reference, pinned to the registry's digest or to the image's id.
+    /// The reference, pinned to the registry's digest or to the image's identity.
     pub pinned: String,
+    /// The hash of the image's content, or `None` if an earlier version has archived the image.
+    #[serde(default)]
+    pub identity: Option<String>,
+    /// When the image was built, if that is known.
+    #[serde(default)]
+    pub created_at: Option<Timestamp>,
+    /// When the image was last given a name in the member's engine, if that is known.
+    #[serde(default)]
+    pub tagged_at: Option<Timestamp>,
     /// The CPU architecture that the image needs, such as `amd64`.
     pub architecture: String,
     /// The image's size on disk, including layers that other images share.
@@ -53,6 +79,14 @@ pub struct ImageReport {
     /// The paths in the image's `VOLUME` instructions, or `None` if the member does not know them.
     #[serde(default)]
     pub volumes: Option<Vec<String>>,
+}
+
+impl ImageReport {
+    /// Returns since when the member has had the image under its name, as far as that is known. If
+    /// members have different images under one name, the latest counts.
+    pub fn named_at(&self) -> Option<Timestamp> {
+        self.tagged_at.max(self.created_at)
+    }
 }
 
 /// Asks for the paths in the `VOLUME` instructions of an image. The response is `None` if no member
@@ -122,6 +156,10 @@ pub struct ImageContent {
     pub config: ImageBlob,
     /// The image's layers, base layer first.
     pub layers: Vec<ImageLayer>,
+    /// The identity that the image must have once it is loaded. Backups and archives of earlier
+    /// versions lack it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
 }
 
 /// One filesystem layer of an [`ImageContent`].
@@ -129,7 +167,7 @@ pub struct ImageContent {
 pub struct ImageLayer {
     /// The SHA-256 of the uncompressed layer.
     pub diff_id: String,
-    /// The blob with the layer's content, or `None` if the receiver already has the layer.
+    /// The blob with the layer's content, or `None` if the cluster already has the layer.
     pub blob: Option<ImageBlob>,
 }
 
@@ -138,6 +176,7 @@ impl ImageContent {
     /// blob, and omits the layers that need not be sent.
     pub fn new(
         image: &str,
+        identity: String,
         config: ImageBlob,
         layers: Vec<String>,
         blobs: &BTreeMap<String, ImageBlob>,
@@ -146,7 +185,7 @@ impl ImageContent {
             let blob = blobs.get(&diff_id).cloned();
             ImageLayer { diff_id, blob }
         });
-        Self { image: image.to_owned(), config, layers: layers.collect() }
+        Self { image: image.to_owned(), config, layers: layers.collect(), identity: Some(identity) }
     }
 
     /// Returns the blobs that must be sent: those of the layers, and then the configuration.
@@ -174,19 +213,22 @@ pub struct LoadReport {
     pub missing: Vec<String>,
 }
 
-/// Asks a member how many of an image's layers it already has.
+/// Asks which of some layers the full members have, in any image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindLayers {
-    /// The diff IDs of the image's layers, base layer first.
+    /// The diff IDs of the layers.
     pub layers: Vec<String>,
-    /// True if a member without a Docker engine has forwarded this request.
+    /// True if another member has forwarded this request, so that the response is only about the
+    /// receiving member.
     #[serde(default)]
     pub is_forwarded: bool,
 }
 
 /// The response to [`FindLayers`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerReport {
-    /// The number of consecutive layers that the member has, counted from the base layer.
-    pub present: usize,
+    /// For each layer that is present, by diff ID, an image from which it can be exported.
+    pub holders: BTreeMap<String, String>,
+    /// Whether there is an engine that could load an image.
+    pub has_engine: bool,
 }

@@ -63,7 +63,8 @@ pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
 pub use images::{
     AppImage, CopyImage, ExportImage, FindImages, FindLayers, GetImageVolumes, ImageContent,
-    ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
+    ImageLayer, ImageReport, LayerReport, LoadReport, LocateImage, PinImage, PinnedImage,
+    PrefetchImage, TagImage,
 };
 pub use mesh_view::{ClockReadings, LinkView, MemberDetails, MeshView, MeshViewInput, RouteView};
 pub use metrics::{MetricFamily, MetricKind};

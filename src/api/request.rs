@@ -58,11 +58,11 @@ use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReports, AppStatus, BootstrapInfo,
     CertificateStatus, CommandRequest, CopyImage, DocumentLogLine, EchoReport, EchoRequest,
     ExecEvent, ExecRequest, ExecStream, ExportImage, FindImages, FindLayers, GetImageVolumes,
-    ImageContent, ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord,
-    LogsRequest, MemberReport, MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest,
-    PrefetchImage, Presence, SshInfo, TaskAction, TaskCommand, TaskReport, TerminalRequest,
-    TicketRequest, TicketRow, UpgradedStream, VolumeReport, VolumeRequest, WatchRequest,
-    WatchUpdate, WriteRequest,
+    ImageContent, ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LocateImage,
+    LogRecord, LogsRequest, MemberReport, MeshView, MetricFamily, PinImage, PinnedImage,
+    PlanRequest, PrefetchImage, Presence, SshInfo, TagImage, TaskAction, TaskCommand, TaskReport,
+    TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport, VolumeRequest,
+    WatchRequest, WatchUpdate, WriteRequest,
 };
 
 /// A request to an agent's API. The implementing type determines the route and the type of the
@@ -220,6 +220,8 @@ routes! {
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;
     POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
+    POST   "/v1/images/locate"                LocateImage => Vec<ImageReport>, SLOW;
+    POST   "/v1/images/tag"                   TagImage => (), UNLIMITED;
     POST   "/v1/images/pin"                   PinImage => PinnedImage, SLOW;
     POST   "/v1/images/volumes"               GetImageVolumes => Option<Vec<String>>, UNLIMITED;
     POST   "/v1/images/layers"                FindLayers => LayerReport, SLOW;

@@ -1,5 +1,7 @@
 //! Translates a service's `build` section into the arguments of `docker build`.
 
+use std::collections::BTreeMap;
+
 use crate::engine_options;
 use crate::fields::PairValue;
 use crate::load::resolve_lexically;
@@ -13,10 +15,32 @@ pub struct Build {
     pub context: String,
     /// The contents of `dockerfile_inline`, or `None` if the Dockerfile is a separate file.
     pub dockerfile: Option<String>,
+    /// The absolute path of the Dockerfile, or its path in a context that is a URL. `None` means
+    /// `Dockerfile` in the context.
+    pub file: Option<String>,
+    /// The `additional_contexts` by name: absolute paths, URLs or `service:NAME`.
+    pub contexts: BTreeMap<String, String>,
+    /// The platforms that the file asks for, such as `linux/arm64`. Empty leaves the choice to
+    /// raptor.
+    pub platforms: Vec<String>,
+    /// Additional names for the image on this host.
+    pub tags: Vec<String>,
     /// Additional flags for `docker build`, such as `--target=release`.
     pub options: Vec<String>,
     /// Whether to build only if the service's `image` is neither present nor can be pulled.
     pub is_fallback: bool,
+}
+
+impl Build {
+    /// Returns the service whose image an additional `context` stands for, if it names a service.
+    pub fn service_of(context: &str) -> Option<&str> {
+        context.strip_prefix("service:")
+    }
+
+    /// Returns the services whose images this build uses.
+    pub fn base_services(&self) -> impl Iterator<Item = &str> {
+        self.contexts.values().filter_map(|context| Self::service_of(context))
+    }
 }
 
 const DOCKERFILE: &str = "Dockerfile";
@@ -69,15 +93,69 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
         let is_url = build.context.contains("://");
         let path = if is_url { dockerfile } else { resolve_lexically(&build.context, &dockerfile) };
         check_links(reader, &path, node.location);
-        build.options.push(format!("--file={path}"));
+        build.file = Some(path);
     } else if build.dockerfile.is_none() {
         check_links(reader, &resolve_lexically(&build.context, DOCKERFILE), node.location);
     }
+    if let Some(node) = map.get("additional_contexts") {
+        for (name, path) in reader.diagnostics.parse_plain_pairs(node) {
+            build.contexts.insert(name, resolve_input(reader, &path, node.location));
+        }
+    }
+    let mut list =
+        |key| map.get(key).map_or_default(|node| reader.diagnostics.parse_string_list(node));
+    build.platforms = list("platforms");
+    build.tags = list("tags");
     build.options.extend(flags(reader, map));
     if let Some(node) = map.get("secrets") {
         build.options.extend(secrets(reader, node));
     }
     Some(build)
+}
+
+/// Reads the builds that other builds name as `service:NAME`, even if their profile is not active.
+/// Rejects a name that has no build, and builds that need each other.
+pub(super) fn read_base_builds(reader: &mut Reader<'_>, services: &Map) {
+    let build_of = |name: &str| services.get(name).and_then(|service| service.get("build"));
+    let location_of = |name: &str| build_of(name).map_or_default(|node| node.location);
+
+    let mut bases = BTreeMap::new();
+    let mut pending: Vec<(String, Build)> = reader.reading.builds.clone().into_iter().collect();
+    while let Some((user, build)) = pending.pop() {
+        for name in build.base_services() {
+            if bases.contains_key(name) {
+                continue;
+            }
+            let Some(node) = build_of(name) else {
+                let reason = format!("`service:{name}` names no service that has `build`");
+                let advice = "For an existing image, write `docker-image://NAME`";
+                reader.diagnostics.reject(location_of(&user), reason, advice);
+                continue;
+            };
+            let known = reader.reading.builds.get(name).cloned();
+            if let Some(base) = known.or_else(|| read(reader, node)) {
+                pending.push((name.to_owned(), base.clone()));
+                bases.insert(name.to_owned(), base);
+            }
+        }
+    }
+
+    // Remove the builds that can be done, until only those that wait for a cycle are left.
+    let mut waiting: BTreeMap<&str, &Build> =
+        bases.iter().map(|(name, build)| (name.as_str(), build)).collect();
+    while let Some((&ready, _)) = waiting
+        .iter()
+        .find(|(_, build)| build.base_services().all(|base| !waiting.contains_key(base)))
+    {
+        waiting.remove(ready);
+    }
+    let names: Vec<&str> = waiting.into_keys().collect();
+    if let Some(first) = names.first() {
+        let reason = format!("the builds of {} depend on each other", names.join(", "));
+        let advice = "Remove one `service:` entry from `additional_contexts`";
+        reader.diagnostics.reject(location_of(first), reason, advice);
+    }
+    reader.reading.base_builds = bases;
 }
 
 /// Records an error if a symlink leads `path` out of the project directory. Docker follows symlinks
@@ -143,13 +221,12 @@ fn context(reader: &mut Reader<'_>, node: &Node) -> String {
 
 fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     let mut flags = Vec::new();
-    for (key, flag) in [("additional_contexts", "build-context"), ("ssh", "ssh")] {
-        let Some(node) = map.get(key) else { continue };
+    if let Some(node) = map.get("ssh") {
         for (name, path) in reader.diagnostics.parse_plain_pairs(node) {
             flags.push(if path.is_empty() {
-                format!("--{flag}={name}")
+                format!("--ssh={name}")
             } else {
-                format!("--{flag}={name}={}", resolve_input(reader, &path, node.location))
+                format!("--ssh={name}={}", resolve_input(reader, &path, node.location))
             });
         }
     }
@@ -173,15 +250,10 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("provenance", "provenance"),
         ("sbom", "sbom"),
         ("isolation", "isolation"),
-        ("tags", "tag"),
         ("target", "target"),
     ] {
         let values = map.get(key).map_or_default(|node| diagnostics.parse_string_list(node));
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
-    }
-    let platforms = map.get("platforms").map_or_default(|node| diagnostics.parse_string_list(node));
-    if !platforms.is_empty() {
-        flags.push(format!("--platform={}", platforms.join(",")));
     }
     let switches = [
         ("no_cache", "--no-cache"),

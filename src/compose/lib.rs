@@ -156,6 +156,9 @@ pub struct ParsedProject {
     pub files: Vec<String>,
     /// The images to build before the deploy, keyed by service name.
     pub builds: BTreeMap<String, Build>,
+    /// The builds whose images other builds use as `service:NAME`, keyed by service name. They have
+    /// no cycle.
+    pub base_builds: BTreeMap<String, Build>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
     /// Warnings about settings that raptor ignores or treats differently. They do not prevent the

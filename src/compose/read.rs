@@ -15,7 +15,7 @@ use crate::load::{Loader, locate_compose_files, resolve_lexically};
 use crate::yaml::{Location, Map, Node};
 use crate::{
     ParsedProject, ProjectFileError, ProjectFiles, ReadRequest, SecretFile, config, differences,
-    mounts, project_paths, resources, service,
+    image_build, mounts, project_paths, resources, service,
 };
 
 /// The advice shown when a needed service belongs to an inactive profile.
@@ -228,6 +228,7 @@ impl Reader<'_> {
             self.diagnostics.reject(node.location, reason, INACTIVE_PROFILE_ADVICE);
         }
 
+        image_build::read_base_builds(self, services);
         mounts::read_volumes_from(self, services);
         project_paths::share_written_paths(self, services);
         read_shared_networks(self, services);

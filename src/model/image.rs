@@ -1,4 +1,10 @@
 //! References to container images: `[REGISTRY/]NAME[:TAG][@sha256:DIGEST]`.
+//!
+//! An image that no registry has is pinned to its *identity* instead, as `NAME[:TAG]@content:HASH`.
+//! The identity is a hash of the image's content that is the same in every engine. Only raptor
+//! understands such a reference.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -6,6 +12,12 @@ const DOCKER_HUB: &str = "docker.io";
 
 /// The prefix of the name of a secret that holds the login for a registry.
 const LOGIN_PREFIX: &str = "registry-";
+
+const DIGEST_SEPARATOR: &str = "@sha256:";
+const IDENTITY_SEPARATOR: &str = "@content:";
+
+/// The start of the tag that an engine stores a copied image under.
+const COPY_TAG_PREFIX: &str = "sha256-";
 
 /// The number of digits of a digest that are shown to users.
 const SHORT_DIGITS: usize = 12;
@@ -17,25 +29,33 @@ pub struct ImageReference<'a> {
     pub repository: &'a str,
     /// The tag, such as `1.2`, or `None` if the reference has none.
     pub tag: Option<&'a str>,
-    /// The hexadecimal digits of the registry's digest, or of the image's id if no registry has the
-    /// image.
+    /// The hexadecimal digits of the registry's digest, or of the image's identity. Stored
+    /// revisions may also have an engine's image id here.
     pub digest: Option<&'a str>,
+    is_identity: bool,
 }
 
 impl<'a> ImageReference<'a> {
     /// Splits `text` into repository, tag and digest, without validating the parts.
     pub fn parse(text: &'a str) -> Self {
-        let (name, digest) = match text.split_once("@sha256:") {
+        let is_identity = text.contains(IDENTITY_SEPARATOR);
+        let separator = if is_identity { IDENTITY_SEPARATOR } else { DIGEST_SEPARATOR };
+        let (name, digest) = match text.split_once(separator) {
             Some((name, digest)) => (name, Some(digest)),
             None => (text, None),
         };
         match name.rsplit_once(':') {
             // A colon that is followed by a slash introduces the registry's port, not a tag.
             Some((repository, tag)) if !tag.contains('/') => {
-                Self { repository, tag: Some(tag), digest }
+                Self { repository, tag: Some(tag), digest, is_identity }
             }
-            _ => Self { repository: name, tag: None, digest },
+            _ => Self { repository: name, tag: None, digest, is_identity },
         }
+    }
+
+    /// Returns the identity that the image must have, if the reference is pinned to an identity.
+    pub fn identity(&self) -> Option<&'a str> {
+        self.digest.filter(|_| self.is_identity)
     }
 
     /// Returns whether `text` has only the characters of a reference, and cannot be mistaken for an
@@ -83,6 +103,30 @@ impl<'a> ImageReference<'a> {
         }
     }
 
+    /// Returns the reference without its digest, and with the tag `latest` if it has no tag. Some
+    /// Docker commands take a name without a tag to mean all its tags.
+    pub fn with_explicit_tag(&self) -> String {
+        format!("{}:{}", self.repository, self.tag.unwrap_or("latest"))
+    }
+
+    /// Returns the reference pinned to the hexadecimal `identity` of an image.
+    pub fn pinned_to_identity(&self, identity: &str) -> String {
+        format!("{}{IDENTITY_SEPARATOR}{identity}", self.without_digest())
+    }
+
+    /// Returns the name of a built image: its repository, with the first digits of `hash` as the
+    /// tag.
+    pub fn with_content_tag(&self, hash: &str) -> String {
+        let digits: String = hash.chars().take(SHORT_DIGITS).collect();
+        format!("{}:{digits}", self.repository)
+    }
+
+    /// Returns the digits of the digest or identity, which the reference has either as its pin or
+    /// in a [tag for a copy](Self::tag_for_copied_image).
+    pub fn digest_or_copied_digest(&self) -> Option<&'a str> {
+        self.digest.or_else(|| self.tag?.strip_prefix(COPY_TAG_PREFIX))
+    }
+
     /// Returns the reference pinned to `digest`, which must have the form `sha256:DIGITS`.
     pub fn pinned(&self, digest: &str) -> String {
         format!("{}@{digest}", self.without_digest())
@@ -94,7 +138,7 @@ impl<'a> ImageReference<'a> {
     /// The copy needs a tag, because Docker knows an image's digest only if it pulled the image
     /// from the registry.
     pub fn tag_for_copied_image(&self) -> Option<String> {
-        self.digest.map(|digest| format!("{}:sha256-{digest}", self.repository))
+        self.digest.map(|digest| format!("{}:{COPY_TAG_PREFIX}{digest}", self.repository))
     }
 
     /// Formats the reference for users. The digest is shortened, and omitted if the tag already
@@ -106,8 +150,30 @@ impl<'a> ImageReference<'a> {
         if self.tag == Some(digits.as_str()) {
             return self.without_digest();
         }
+        if self.is_identity {
+            return self.pinned_to_identity(&digits);
+        }
         self.pinned(&format!("sha256:{digits}"))
     }
+}
+
+/// What a service's image was built from. A deploy of the same inputs keeps the image, even if its
+/// own build gives other bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BuildRecord {
+    /// The image's name in the Compose file, or the name that raptor has derived from the service.
+    pub name: String,
+    /// The CPU architecture of the service's main image.
+    pub architecture: String,
+    /// The hash of the Dockerfile, the files that it reads and the build's options. `None` if the
+    /// build also depends on something that raptor cannot see.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<String>,
+    /// The identity and the registry digests of each base image that the building engine had, by
+    /// the name in the Dockerfile.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub bases: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// One file of a container image, such as a layer, identified by its hash.
@@ -135,7 +201,11 @@ mod tests {
             ("a@sha256:0f", "docker.io", "a", None, Some("0f")),
         ] {
             let parsed = ImageReference::parse(text);
-            assert_eq!(parsed, ImageReference { repository, tag, digest }, "{text}");
+            assert_eq!(
+                parsed,
+                ImageReference { repository, tag, digest, is_identity: false },
+                "{text}"
+            );
             assert_eq!(parsed.registry(), registry, "{text}");
         }
         let login = ImageReference::parse("reg.example:5000/a").login_secret();
@@ -148,6 +218,18 @@ mod tests {
             ImageReference::parse("docker.io/library/nginx:1").familiar_repository(),
             "nginx"
         );
+    }
+
+    #[test]
+    fn identity_is_told_from_the_digest_of_a_registry() {
+        let pinned = ImageReference::parse("reg:5000/web").pinned_to_identity("0123456789abcdef");
+        let parsed = ImageReference::parse(&pinned);
+        assert_eq!(parsed.identity(), Some("0123456789abcdef"));
+        assert_eq!(parsed.with_explicit_tag(), "reg:5000/web:latest");
+        assert_eq!(parsed.short(), "reg:5000/web@content:0123456789ab");
+        let copy = parsed.tag_for_copied_image().unwrap();
+        assert_eq!(ImageReference::parse(&copy).digest_or_copied_digest(), parsed.digest);
+        assert_eq!(ImageReference::parse("web@sha256:0f").identity(), None);
     }
 
     #[test]

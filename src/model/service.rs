@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 use crate::app::Revision;
 use crate::exposure::PortLimits;
 use crate::hash_key::HashKey;
+use crate::image::BuildRecord;
 use crate::json::Json;
 use crate::label::Selector;
 use crate::member::MemberAttributes;
@@ -50,6 +51,14 @@ pub struct ServiceSpec {
     /// Whether the service runs as a container or as a plain process.
     #[serde_with(skip_apply)]
     pub runtime: Runtime,
+    /// The images that replace the image of [`Self::runtime`] on members with other CPU
+    /// architectures, by Docker's name of the architecture.
+    pub other_images: BTreeMap<String, String>,
+    /// What the image was built from, if a deploy has built it.
+    pub build: Option<BuildRecord>,
+    /// The digest that a registry had under the image's name when a deploy chose a local image
+    /// instead. Only another digest in the registry counts as an update.
+    pub shadowed_digest: Option<String>,
     /// The runtime plug-in through which all commands of a process service run
     /// (`docs/guides/runtime-plugins.md`).
     pub plugin: Option<Name>,
@@ -154,7 +163,7 @@ pub struct ServiceSpec {
 pub enum Runtime {
     /// A Docker container.
     Docker {
-        /// The reference of the image, which `raptor deploy` pins to its digest.
+        /// The reference of the image, which `raptor deploy` pins to its digest or identity.
         image: String,
         /// When the image is pulled from its registry.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -383,7 +392,7 @@ impl ServiceSpec {
             .chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
     }
 
-    /// Returns the service's image, followed by the images of its `pre_start` commands.
+    /// Returns the service's images for all architectures, followed by the images of its `pre_start` commands.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         self.images_with_policy().map(|(image, _)| image)
     }
@@ -398,7 +407,29 @@ impl ServiceSpec {
         let commands = self.pre_start.iter().filter_map(move |command| {
             Some((command.image.as_deref()?, command.pull.unwrap_or(inherited)))
         });
-        own.into_iter().chain(commands)
+        let others = self.other_images.values().map(move |image| (image.as_str(), inherited));
+        own.into_iter().chain(others).chain(commands)
+    }
+
+    /// Returns the image that a member with the CPU `architecture` runs, or `None` for a process
+    /// service.
+    pub fn image_for(&self, architecture: &str) -> Option<&str> {
+        let Runtime::Docker { image, .. } = &self.runtime else { return None };
+        let is_listed = self.placement.architectures.contains(architecture);
+        let compatible = self.other_images.iter().find(|(built_for, _)| {
+            *built_for == architecture
+                || (!is_listed && is_architecture_compatible(architecture, built_for))
+        });
+        Some(compatible.map_or(image, |(_, image)| image))
+    }
+
+    /// Leaves only the image that a member with the CPU `architecture` runs.
+    pub fn select_architecture(&mut self, architecture: &str) {
+        let selected = self.image_for(architecture).map(str::to_owned);
+        if let (Runtime::Docker { image, .. }, Some(selected)) = (&mut self.runtime, selected) {
+            *image = selected;
+        }
+        self.other_images.clear();
     }
 
     /// Returns whether the tasks write to a volume or a directory on their machine. Such tasks stay
@@ -563,6 +594,12 @@ impl ServiceSpec {
         }
         None
     }
+}
+
+/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs
+/// its 32-bit form.
+pub fn is_architecture_compatible(member: &str, image: &str) -> bool {
+    member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
 /// Returns whether `value` equals its default, so that serde can omit it.

@@ -12,7 +12,9 @@
 
 mod archive;
 pub(crate) mod keeper;
+mod layers;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -25,8 +27,8 @@ use futures_util::future::join_all;
 use raptor_api::blobs::BlobKind;
 use raptor_api::error::format_error_chain;
 use raptor_api::{
-    AgentError, AppImage, ClientError, CopyImage, ExportImage, FindImages, FindLayers,
-    ImageContent, ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, Request,
+    AgentError, AppImage, ClientError, CopyImage, ExportImage, FindImages, ImageContent,
+    ImageReport, LoadReport, PinImage, PinnedImage, Request, TagImage,
 };
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::ArtefactDirectory;
@@ -37,6 +39,7 @@ use raptor_model::{
     Timestamp,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::services::build_platform::architecture_of;
 use raptor_runtime::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest,
     ImageSource, NamedLocks, ProgressCallback,
@@ -101,7 +104,7 @@ pub struct Images {
 struct Shared {
     me: NodeId,
     docker: DockerImages,
-    docker_root: OnceLock<PathBuf>,
+    engine_directories: OnceLock<Vec<PathBuf>>,
     /// The layers and image configurations that are being transferred to or from this member.
     artefacts: ArtefactDirectory,
     blobs: Blobs,
@@ -243,7 +246,7 @@ impl Images {
         let shared = Shared {
             me: cluster.me(),
             docker: DockerImages::new(docker_binary),
-            docker_root: OnceLock::new(),
+            engine_directories: OnceLock::new(),
             fetched: FetchedImages::read(artefacts.directory()),
             archive: ImageArchive::open(artefacts.clone()),
             artefacts,
@@ -274,13 +277,13 @@ impl Images {
         self.shared.docker.architecture().await.is_ok()
     }
 
-    /// Returns Docker's data directory, or `None` while the engine is unavailable.
-    pub(crate) async fn docker_root(&self) -> Option<PathBuf> {
-        if let Some(root) = self.shared.docker_root.get() {
-            return Some(root.clone());
+    /// Returns the directories with the engine's data, or `None` while the engine is unavailable.
+    pub(crate) async fn engine_directories(&self) -> Option<&[PathBuf]> {
+        if let Some(known) = self.shared.engine_directories.get() {
+            return Some(known);
         }
-        let root = self.shared.docker.data_root().await?;
-        Some(self.shared.docker_root.get_or_init(|| root).clone())
+        let found = self.shared.docker.storage_directories().await.ok()?;
+        Some(self.shared.engine_directories.get_or_init(|| found))
     }
 
     /// Removes the images that no kept revision needs, if the engine's disk would be short of space
@@ -294,9 +297,10 @@ impl Images {
         let Some(needed) = needed_images(&apps) else { return };
 
         for name in fetched.dispensable(&needed, wall_clock()) {
-            let Some(root) = self.docker_root().await else { return };
+            // The images are in the last directory.
+            let Some([.., root]) = self.engine_directories().await else { return };
             // A disk that the agent's sandbox hides counts as short.
-            if let Some((free, size)) = disk_space::free_and_total_bytes(&root).await
+            if let Some((free, size)) = disk_space::free_and_total_bytes(root).await
                 && leaves_reserve(free, size, incoming_bytes.saturating_mul(LOAD_SPACE_FACTOR))
             {
                 return;
@@ -361,7 +365,7 @@ impl Images {
             if let Ok(Some(local)) = self.shared.docker.find(image).await {
                 // A deploy that finds its image on this member does not send it, so the image must
                 // stay.
-                self.shared.fetched.reserve(&local.name, wall_clock());
+                self.shared.fetched.reserve(image, wall_clock());
                 found.push(report(image, &local));
             } else if let Some(archived) = self.shared.archive.find(image) {
                 found.push(archived.report);
@@ -370,9 +374,29 @@ impl Images {
         found
     }
 
-    /// Returns how many of an image's `layers` Docker already has, counted from the base layer.
-    pub async fn count_present_layers(&self, layers: &[String]) -> Result<usize, AgentError> {
-        self.shared.docker.count_present_layers(layers).await.map_err(engine_error)
+    /// Returns the reports of all reachable full members that have `image`.
+    pub async fn locate(&self, image: &str) -> Vec<ImageReport> {
+        self.holders(image).await.into_iter().map(|(_, report)| report).collect()
+    }
+
+    /// Gives an image of the cluster its name in this member's engine. A member without an engine
+    /// forwards the request.
+    pub async fn tag(&self, request: &TagImage) -> Result<(), AgentError> {
+        if let Some(cause) = self.missing_engine().await {
+            if request.is_forwarded {
+                return Err(engine_error(cause));
+            }
+            let forwarded = TagImage { is_forwarded: true, ..request.clone() };
+            return self.ask_others(&forwarded, cause).await;
+        }
+
+        let docker = &self.shared.docker;
+        let image = &request.image;
+        let wanted =
+            ImageRequest { image, policy: PullPolicy::Never, platform: None, logins: None };
+        let found = docker.ensure_available(wanted, Some(self), &|_| {}).await;
+        let found = found.map_err(engine_error)?;
+        docker.tag(&found, &ImageReference::parse(image)).await.map_err(engine_error)
     }
 
     /// Resolves an image reference to a digest. The registry is asked first. The fallbacks are the
@@ -427,13 +451,11 @@ impl Images {
         }
     }
 
-    /// Returns the report of `image` from this member, or else from another member that has it.
+    /// Returns the report of `image` from the full member that has most recently got it. Members
+    /// may have different images under a name that is not pinned.
     pub(crate) async fn find_on_members(&self, image: &str) -> Option<ImageReport> {
-        let images = [image.to_owned()];
-        if let Some(found) = self.find(&images).await.into_iter().next() {
-            return Some(found);
-        }
-        self.reports(&images).await.into_iter().flat_map(|(_, reports)| reports).next()
+        // `max_by_key` takes the last of equals, which is then this member.
+        self.locate(image).await.into_iter().rev().max_by_key(ImageReport::named_at)
     }
 
     /// Downloads an image to this member before a task needs it.
@@ -479,7 +501,7 @@ impl Images {
         };
         export.layers.retain(|diff_id, _| request.layers.contains(diff_id));
         let ExportedImage { config, layers } = export;
-        Ok(ImageContent::new(&request.image, config, image.layers(), &layers))
+        Ok(ImageContent::new(&request.image, image.identity(), config, image.layers(), &layers))
     }
 
     /// Returns whether the file with the digest `sha256` is an exported part of `image`.
@@ -540,7 +562,8 @@ impl Images {
     }
 
     /// Loads an image into Docker from its uploaded files, or reports which files are still
-    /// missing. Fails with [`AgentError::Refused`] if the engine lacks a layer.
+    /// missing. Fails with [`AgentError::Refused`] if no member has a layer that was left out, or
+    /// if the result is not the expected image.
     pub async fn load(&self, content: &ImageContent) -> Result<LoadReport, AgentError> {
         Ok(self.load_files(content).await?)
     }
@@ -560,15 +583,12 @@ impl Images {
             return Ok(self.load_elsewhere(content, cause).await?);
         }
 
-        let file = |layer: &ImageLayer| {
-            let path = layer.blob.as_ref().and_then(|blob| artefacts.find(&blob.sha256));
-            (layer.diff_id.clone(), path)
-        };
-        let layers = content.layers.iter().map(file).collect();
-        let tag = ImageReference::parse(&content.image).tag_for_copied_image();
-        let tag = tag.unwrap_or_else(|| content.image.clone());
+        let layers = self.layer_files(content).await?;
+        let reference = ImageReference::parse(&content.image);
+        let tag = reference.tag_for_copied_image().unwrap_or_else(|| reference.with_explicit_tag());
 
-        if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
+        let docker = &self.shared.docker;
+        if let Err(cause) = docker.load(tag.clone(), config, layers).await {
             if !matches!(cause, DockerError::System(SystemError::NoSpace { .. })) {
                 return Err(engine_error(cause).into());
             }
@@ -576,14 +596,20 @@ impl Images {
             return Err(LoadError::NoSpaceInEngine { member, cause });
         }
 
-        match self.shared.docker.find(&content.image).await.map_err(engine_error)? {
-            Some(image) => self.shared.fetched.note(&image.name, wall_clock()),
-            None => {
-                return Err(
-                    AgentError::Refused("the engine has not kept the image".to_owned()).into()
-                );
-            }
+        let Some(loaded) = docker.find(&tag).await.map_err(engine_error)? else {
+            return Err(AgentError::Refused("the engine has not kept the image".to_owned()).into());
+        };
+        let expected = reference.identity().or(content.identity.as_deref());
+        if expected.is_some_and(|expected| expected != loaded.identity()) {
+            docker.remove(&tag).await.map_err(engine_error)?;
+            let reason = format!(
+                "the image that {} has loaded differs from {}",
+                self.shared.cluster.own_name(),
+                reference.short()
+            );
+            return Err(AgentError::Refused(reason).into());
         }
+        self.shared.fetched.note(&tag, wall_clock());
         Ok(LoadReport::default())
     }
 
@@ -698,11 +724,14 @@ fn report(image: &str, local: &Image) -> ImageReport {
     ImageReport {
         image: image.to_owned(),
         pinned: local.pin_reference(image),
+        identity: Some(local.identity()),
+        created_at: local.created_at(),
+        tagged_at: local.tagged_at(),
         architecture: local.architecture.clone(),
         size_bytes: local.size,
         layers: local.layers(),
         is_archived: false,
-        is_unpublished: local.registry_digest(&ImageReference::parse(image)).is_none(),
+        is_unpublished: !local.is_known_as_published(&ImageReference::parse(image)),
         volumes: Some(local.volumes()),
     }
 }
@@ -801,8 +830,7 @@ impl FetchedImages {
     /// Records that raptor has fetched an image. An image without a digest in its name is not
     /// recorded and thus never removed, because other users of Docker may need it too.
     fn note(&self, name: &str, now: Timestamp) {
-        let parsed = ImageReference::parse(name);
-        if parsed.digest.is_some() || parsed.tag.is_some_and(|tag| tag.starts_with("sha256-")) {
+        if digest_of(name).is_some() {
             lock(&self.reserved).insert(name.to_owned(), now);
             self.change(|known| known.insert(name.to_owned(), now));
         }
@@ -810,22 +838,20 @@ impl FetchedImages {
 
     /// Protects a fetched image from removal for [`IN_USE_FOR`], because a deploy is about to use
     /// it.
-    fn reserve(&self, name: &str, now: Timestamp) {
-        let is_known = lock(&self.known).contains_key(name);
-        if is_known {
-            lock(&self.reserved).insert(name.to_owned(), now);
-        }
+    fn reserve(&self, image: &str, now: Timestamp) {
+        let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
+        names.retain(|name| digest_of(name) == digest_of(image));
+        lock(&self.reserved).extend(names.into_iter().map(|name| (name, now)));
     }
 
     /// Returns the images that can be removed immediately if space is short: those that are not
     /// `needed` or reserved.
     fn dispensable(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        let needed: BTreeSet<String> = engine_names(needed).collect();
         let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
 
         let mut reserved = lock(&self.reserved);
-        reserved.retain(|name, at| !needed.contains(name) && now.since(*at) < IN_USE_FOR);
-        names.retain(|name| !needed.contains(name) && !reserved.contains_key(name));
+        reserved.retain(|name, at| !is_needed(name, needed) && now.since(*at) < IN_USE_FOR);
+        names.retain(|name| !is_needed(name, needed) && !reserved.contains_key(name));
         names
     }
 
@@ -857,18 +883,19 @@ impl FetchedImages {
     }
 }
 
-/// Returns all names under which Docker may store `images`.
-fn engine_names(images: &BTreeSet<String>) -> impl Iterator<Item = String> {
-    images.iter().flat_map(|image| {
-        ImageReference::parse(image).tag_for_copied_image().into_iter().chain([image.clone()])
-    })
+fn digest_of(name: &str) -> Option<&str> {
+    ImageReference::parse(name).digest_or_copied_digest()
+}
+
+/// Returns whether the fetched image `name` is one of the `needed` images. Only the digest counts,
+/// because an app also finds its image under the name that another app has given it.
+fn is_needed(name: &str, needed: &BTreeSet<String>) -> bool {
+    needed.iter().any(|image| digest_of(image) == digest_of(name))
 }
 
 fn unneeded(known: &mut LastNeeded, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-    for name in engine_names(needed) {
-        if let Some(last) = known.get_mut(&name) {
-            *last = now;
-        }
+    for (_, last) in known.iter_mut().filter(|(name, _)| is_needed(name, needed)) {
+        *last = now;
     }
     let limit = u64::try_from(UNUSED_IMAGE_RETENTION.as_millis()).unwrap_or(u64::MAX);
     let is_old = |last: &Timestamp| now.as_millis().saturating_sub(last.as_millis()) >= limit;
@@ -911,7 +938,7 @@ impl RegistryLogin {
 }
 
 /// How long a member may take to report whether it has an image.
-const FIND_TIMEOUT: Duration = Duration::from_secs(3);
+const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the download of one image file is attempted.
 const DOWNLOAD_ATTEMPTS: u32 = 5;
@@ -1004,10 +1031,18 @@ impl Images {
         let layers = report.layers.iter().filter(|layer| !known.contains_key(*layer));
         let request =
             ExportImage { image: report.image.clone(), layers: layers.cloned().collect() };
+        self.request_export(node, &request).await
+    }
+
+    async fn request_export(
+        &self,
+        node: NodeId,
+        request: &ExportImage,
+    ) -> Result<ImageContent, AgentError> {
         if node == self.shared.me {
-            return self.export(&request).await;
+            return self.export(request).await;
         }
-        Ok(self.shared.client.api(node).call(&request).await?)
+        Ok(self.shared.client.api(node).call(request).await?)
     }
 
     /// Downloads the files of `content` from `node`, and completes it with the layers in `known`.
@@ -1042,12 +1077,14 @@ impl Images {
         let found: Vec<ImageReport> = self.shared.client.api(node).call(&request).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
         let layers = found.into_iter().next().ok_or_else(gone)?.layers;
-        let present = self.count_present_layers(&layers).await?;
-        match self.copy_layers(node, image, &layers[present..], stage).await {
-            // podman and containerd's store need the files of all layers. What was copied is not
-            // sent again.
-            Err(LoadError::Request(AgentError::Refused(_))) if present > 0 => {
-                self.copy_layers(node, image, &layers, stage).await
+        let own = self.own_layers(&layers).await.holders;
+        let mut missing = layers.clone();
+        missing.retain(|layer| !own.contains_key(layer));
+        match self.copy_layers(node, image, missing, stage).await {
+            // The engine may be unable to export a layer that it has. What was copied is not sent
+            // again.
+            Err(LoadError::Request(AgentError::Refused(_))) if !own.is_empty() => {
+                self.copy_layers(node, image, layers, stage).await
             }
             copied => copied,
         }
@@ -1057,11 +1094,11 @@ impl Images {
         &self,
         node: NodeId,
         image: &str,
-        layers: &[String],
+        layers: Vec<String>,
         stage: ProgressCallback<'_>,
     ) -> Result<(), LoadError> {
         stage("waiting for another member's copy of the image");
-        let request = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
+        let request = ExportImage { image: image.to_owned(), layers };
         let content: ImageContent = self.shared.client.api(node).call(&request).await?;
         self.ensure_space(&content).await?;
         let _transfer = self.shared.transfers.read().await;
@@ -1101,15 +1138,18 @@ impl Images {
 impl ImageSource for Images {
     async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId> {
         let wanted = match request.platform {
-            // A platform looks like `linux/arm64/v8`.
-            Some(platform) => platform.split('/').nth(1).unwrap_or(platform).to_owned(),
+            Some(platform) => architecture_of(platform).to_owned(),
             None => self.shared.docker.architecture().await.unwrap_or_default(),
         };
         let mut holders = self.holders(request.image).await;
-        holders.retain(|(_, report)| report.architecture == wanted);
-        // The tag of an unpinned image may have moved since the image was archived.
-        if ImageReference::parse(request.image).digest.is_none() {
-            holders.sort_by_key(|(_, report)| report.is_archived);
+        let reference = ImageReference::parse(request.image);
+        // A name or a registry's digest may stand for several platforms, but an identity does not.
+        if reference.identity().is_none() {
+            holders.retain(|(_, report)| report.architecture == wanted);
+        }
+        // The tag of an unpinned image may have moved since a member has got the image.
+        if reference.digest.is_none() {
+            holders.sort_by_key(|(_, report)| (report.is_archived, Reverse(report.named_at())));
         }
         holders.into_iter().map(|(node, _)| node).collect()
     }
@@ -1155,22 +1195,6 @@ impl Images {
         self.shared.docker.architecture().await.err().filter(DockerError::has_no_engine)
     }
 
-    /// Returns how many of an image's layers are present in the Docker engine that would load the
-    /// image. A member without an engine forwards the request.
-    pub async fn count_layers_in_engine(
-        &self,
-        request: &FindLayers,
-    ) -> Result<LayerReport, AgentError> {
-        if let Some(cause) = self.missing_engine().await
-            && !request.is_forwarded
-        {
-            let forwarded = FindLayers { is_forwarded: true, ..request.clone() };
-            return self.ask_others(&forwarded, cause).await;
-        }
-        let present = self.count_present_layers(&request.layers).await?;
-        Ok(LayerReport { present })
-    }
-
     /// Asks another member to load an image whose files are on this member.
     async fn load_elsewhere(
         &self,
@@ -1201,13 +1225,18 @@ impl Images {
         request: &impl Request<Response = T>,
         cause: DockerError,
     ) -> Result<T, AgentError> {
+        let mut refusal = None;
         for member in self.source_members().await {
             match self.shared.client.api(member.id).call(request).await {
                 Ok(response) => return Ok(response),
+                Err(ClientError::Rejected(error @ AgentError::Refused(_))) => refusal = Some(error),
                 Err(error) => tracing::debug!(node = %member.id.short(), %error, "no engine there"),
             }
         }
-        Err(self.no_engine(&cause).await)
+        match refusal {
+            Some(refusal) => Err(refusal),
+            None => Err(self.no_engine(&cause).await),
+        }
     }
 
     /// Returns the error for a missing Docker engine. It names this member, because the user's own
@@ -1322,8 +1351,8 @@ mod tests {
         for name in ["a:1@sha256:0a", "b:sha256-0b", "c:1"] {
             images.note(name, at(0));
         }
-        // The second image is needed under its pinned name.
-        let needed = BTreeSet::from(["b:2@sha256:0b".to_owned()]);
+        // The second image is needed under another name.
+        let needed = BTreeSet::from(["other:2@content:0b".to_owned()]);
         assert_eq!(images.unneeded(&needed, at(23)), Vec::<String>::new());
         assert_eq!(images.unneeded(&needed, at(24)), ["a:1@sha256:0a"]);
         images.forget("a:1@sha256:0a");

@@ -1,5 +1,6 @@
 //! Monitors the free space on the disks that hold raptor's home directory and Docker's data.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::process::file_job::FileJob;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often Docker is asked for its data directory, until it responds.
+/// How often Docker is asked for its data directories, until it responds.
 const DOCKER_ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often a disk is checked if the agent's sandbox hides it, as it does below `/home`. Each
@@ -73,45 +74,51 @@ pub(crate) struct DiskMonitor {
     home: PathBuf,
     home_fill: FillLevel,
     docker_fill: FillLevel,
-    docker_root: Option<PathBuf>,
-    /// The tokio task that asks Docker for `docker_root`. It runs separately, because Docker may
-    /// hang.
-    search: JoinSet<PathBuf>,
-    /// The free and total bytes of Docker's disk at the last check, if the agent's sandbox hides
-    /// that disk.
-    hidden_space: Option<(u64, u64)>,
+    docker_directories: Vec<PathBuf>,
+    /// The tokio task that asks Docker for `docker_directories`. It runs separately, because Docker
+    /// may hang.
+    search: JoinSet<Vec<PathBuf>>,
+    /// The free and total bytes at the last check, for each of Docker's directories that the
+    /// agent's sandbox hides.
+    hidden_space: BTreeMap<PathBuf, Option<(u64, u64)>>,
     next_hidden_check: Instant,
 }
 
 impl DiskMonitor {
     pub(crate) fn new(cluster: Cluster, images: Images, home: PathBuf) -> Self {
         Self {
-            search: JoinSet::from_iter([find_docker_root(images.clone()).boxed()]),
+            search: JoinSet::from_iter([find_docker_directories(images.clone()).boxed()]),
             cluster,
             images,
             home,
             home_fill: FillLevel::Normal,
             docker_fill: FillLevel::Normal,
-            docker_root: None,
-            hidden_space: None,
+            docker_directories: Vec::new(),
+            hidden_space: BTreeMap::new(),
             next_hidden_check: Instant::now(),
         }
     }
 
     async fn measure_docker(&mut self) -> FillLevel {
-        if let Some(Ok(root)) = self.search.try_join_next() {
-            self.docker_root = Some(root);
+        if let Some(Ok(directories)) = self.search.try_join_next() {
+            self.docker_directories = directories;
         }
-        let Some(root) = &self.docker_root else { return FillLevel::Normal };
 
-        let visible_space = free_and_total_bytes(root).await;
-        if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
-            self.next_hidden_check = Instant::now() + HIDDEN_DISK_INTERVAL;
-            self.hidden_space = MeasureSpace(root.clone()).run().await.unwrap_or(self.hidden_space);
+        let may_check_hidden = Instant::now() >= self.next_hidden_check;
+        let mut fullest = FillLevel::Normal;
+        for directory in &self.docker_directories {
+            let visible_space = free_and_total_bytes(directory).await;
+            let hidden_space = self.hidden_space.entry(directory.clone()).or_default();
+            if visible_space.is_none() && may_check_hidden {
+                self.next_hidden_check = Instant::now() + HIDDEN_DISK_INTERVAL;
+                *hidden_space =
+                    MeasureSpace(directory.clone()).run().await.unwrap_or(*hidden_space);
+            }
+            if let Some((free, size)) = visible_space.or(*hidden_space) {
+                fullest = fullest.max(FillLevel::classify(free, size, self.docker_fill));
+            }
         }
-        visible_space.or(self.hidden_space).map_or(FillLevel::Normal, |(free, size)| {
-            FillLevel::classify(free, size, self.docker_fill)
-        })
+        fullest
     }
 
     async fn announce(&self) {
@@ -161,11 +168,11 @@ impl Controller for DiskMonitor {
     }
 }
 
-async fn find_docker_root(images: Images) -> PathBuf {
+async fn find_docker_directories(images: Images) -> Vec<PathBuf> {
     sleep(CHECK_INTERVAL).await;
     loop {
-        if let Some(root) = images.docker_root().await {
-            return root;
+        if let Some(directories) = images.engine_directories().await {
+            return directories.to_vec();
         }
         sleep(DOCKER_ROOT_RETRY_INTERVAL).await;
     }

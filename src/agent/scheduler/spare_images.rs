@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_model::service::Runtime;
+use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::time::backoff;
 use raptor_model::{AppSpec, NodeId, Problem, Reason, Subject};
 use raptor_planner::services::AppView;
-use raptor_planner::services::plan::{MemberViews, fallback_member};
+use raptor_planner::services::plan::{MemberViews, fallback_member, members_without_image};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -30,6 +30,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 /// downloads.
 pub(crate) struct SpareImages {
     single_member_images: Vec<SingleMemberImage>,
+    /// The warnings of members for whose architecture a built or uploaded image does not exist.
+    missing_architectures: Vec<Problem>,
     _keepers: JoinSet<()>,
 }
 
@@ -55,9 +57,18 @@ impl SpareImages {
         link: &Arc<dyn MemberLink>,
     ) -> Self {
         let mut single_member_images = Vec::new();
+        let mut missing_architectures = Vec::new();
         let mut keepers = JoinSet::new();
         for (name, service) in &spec.services {
-            let Runtime::Docker { image, .. } = &service.runtime else { continue };
+            let Runtime::Docker { image, pull } = &service.runtime else { continue };
+            if *pull == PullPolicy::Never {
+                missing_architectures.extend(architecture_warning(view, members, name));
+            }
+            let image_for = |node: &NodeId| {
+                let own =
+                    members.get(node).and_then(|member| service.image_for(&member.architecture));
+                own.unwrap_or(image).to_owned()
+            };
             let only = nodes.get(name).filter(|nodes| nodes.len() == 1).and_then(BTreeSet::first);
             let only = only.and_then(|node| Some((*node, members.get(node)?)));
 
@@ -81,12 +92,13 @@ impl SpareImages {
                 |other: &NodeId| nodes.get(name).is_some_and(|nodes| nodes.contains(other));
             for standby in standbys.iter().filter(|other| **other != node && !runs_it(other)) {
                 let failure = watch::Sender::default();
-                keepers
-                    .spawn(keep_copy(Arc::clone(link), *standby, image.clone(), failure).boxed());
+                keepers.spawn(
+                    keep_copy(Arc::clone(link), *standby, image_for(standby), failure).boxed(),
+                );
             }
 
             let (failure, failures) = watch::channel(None);
-            keepers.spawn(keep_copy(Arc::clone(link), node, image.clone(), failure).boxed());
+            keepers.spawn(keep_copy(Arc::clone(link), node, image_for(&node), failure).boxed());
             if let (Some((_, holder)), Some(other)) = (only, members.get(&node)) {
                 let app = &view.name;
                 let holder = &holder.name;
@@ -98,13 +110,13 @@ impl SpareImages {
                 single_member_images.push(SingleMemberImage { subjects, start, failure: failures });
             }
         }
-        Self { single_member_images, _keepers: keepers }
+        Self { single_member_images, missing_architectures, _keepers: keepers }
     }
 
     /// Returns a warning for each image that only one member has, because its spare copy is late or
-    /// has failed.
+    /// has failed, and for each image that some members cannot run.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
-        self.single_member_images.iter().filter_map(
+        let single_copies = self.single_member_images.iter().filter_map(
             |SingleMemberImage { subjects, start, failure }| {
                 let message = format!("{start} {}", failure.borrow().as_deref()?);
                 let effect = "shows which members have the image; raptor retries automatically";
@@ -117,8 +129,33 @@ impl SpareImages {
                 );
                 Some(problem.into_warning())
             },
-        )
+        );
+        single_copies.chain(self.missing_architectures.iter().cloned())
     }
+}
+
+/// Returns a warning if members cannot take over `service` for lack of an image for their
+/// architecture.
+fn architecture_warning(view: &AppView, members: &MemberViews, service: &str) -> Option<Problem> {
+    let mut lacking = members_without_image(view, members, service);
+    if lacking.is_empty() {
+        return None;
+    }
+    lacking.sort_by_key(|member| &member.name);
+
+    let names: Vec<&str> = lacking.iter().map(|member| member.name.as_str()).collect();
+    let architectures: BTreeSet<&str> =
+        lacking.iter().map(|member| member.architecture.as_str()).collect();
+    let message = format!(
+        "{} cannot take over {}/{service}, which has no image for {}",
+        names.join(", "),
+        view.name,
+        Vec::from_iter(architectures).join(", ")
+    );
+    let remedy = "deploy it with `build` from a computer whose Docker can build for that architecture \
+                  (package qemu-user-static), or add a placement constraint";
+    let subjects = [Subject::service(&view.name, service)];
+    Some(Problem::new(Reason::ArchitectureMissing, subjects, message, remedy).into_warning())
 }
 
 /// Keeps making `node` download `image`, and publishes the current problem, or `None`, in

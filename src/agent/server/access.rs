@@ -28,7 +28,7 @@ use raptor_api::snapshots::{
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
     AgentError, CopyImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
-    PrefetchImage, Request,
+    PrefetchImage, Request, TagImage,
 };
 use raptor_machines::config::AcceptConfig;
 use raptor_model::{NodeId, Role};
@@ -118,6 +118,7 @@ static TASK_ROUTES: RouteList = routes_of![
     FindLayers,
     ExportImage,
     CopyImage,
+    TagImage,
     PrefetchImage,
 ];
 

@@ -14,7 +14,9 @@ use raptor_api::compression::{compressed_body, decompressed};
 use raptor_api::error::format_error_chain;
 use raptor_api::request::{HasSecondCopy, ListImages, ListProjectFiles};
 use raptor_api::transport::file_body;
-use raptor_api::{AgentError, ExportImage, FindImages, GetImageVolumes, PrefetchImage};
+use raptor_api::{
+    AgentError, ExportImage, FindImages, GetImageVolumes, LocateImage, PrefetchImage,
+};
 use raptor_machines::config::ArtefactError;
 use raptor_model::Status;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -42,9 +44,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
             images.retain(|image| may_have_image(&agent, image));
             Ok(agent.images().find(&images).await)
         })
+        .json(|agent, LocateImage { image }| async move { Ok(agent.images().locate(&image).await) })
+        .json(|agent, tag| run_detached(async move { agent.images().tag(&tag).await }))
         .json(image_volumes)
         .json(|agent, pin| async move { agent.images().resolve_digest(&pin).await })
-        .json(|agent, find| async move { agent.images().count_layers_in_engine(&find).await })
+        .json(|agent, find| async move { agent.images().find_layers(&find).await })
         .json(|agent, PrefetchImage { image }| {
             run_detached(async move { agent.images().prefetch(&image).await })
         })

@@ -22,7 +22,7 @@ use crate::blobs::images::RegistryLogin;
 use crate::process::file_job::{FileJob, FileJobError};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::data_directories::RemoveDirectory;
-use crate::tasks::known_task::KnownTask;
+use crate::tasks::known_task::{KnownTask, architecture};
 use crate::tasks::marker::TaskMarker;
 use crate::tasks::project_directory::ProjectDirectories;
 use crate::tasks::{hidden_home, nested_mounts};
@@ -90,6 +90,7 @@ impl TaskPreparer {
             self.vault.decrypt_for_app(&app.name, name).map_err(SecretsError::Vault)?;
             return Err(SecretsError::Incomplete { secret: name.clone() });
         }
+        service.select_architecture(architecture());
         hidden_home::hide_with_repositories(self.home.root(), app, &mut service);
         assign_default_user(app, task.id.service(), &mut service);
         Ok(TaskSpec {

@@ -255,7 +255,7 @@ impl PreparedDeploy {
         .await?;
         warnings.extend(files.warnings.iter().cloned());
         protect_nested_mounts(&mut spec)?;
-        let images = pin_images(session, client, &mut spec, old, &mut warnings).await?;
+        let images = pin_images(session, client, &mut spec, record.as_ref(), &mut warnings).await?;
         let added = changes(None, &spec);
         secrets.seal_sensitive_settings(&mut spec, &renewed)?;
         let mut writes =

@@ -16,7 +16,7 @@ use crate::apps::copies::{
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
 use crate::apps::exposure::renaming_advice;
-use crate::apps::images::{build_images, drop_needless_builds};
+use crate::apps::images::{build_images, retain_selected_builds};
 use crate::apps::live_merge::find_live_merges;
 use crate::apps::rootless::rootless_risks;
 use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
@@ -86,12 +86,9 @@ pub async fn prepare(
         let record = deployed_app_records(&connection.client.app_sections().await?)
             .remove(&reading.app.name);
         only = with_dependencies(record.as_deref(), &reading.app, &only);
-        reading.builds.retain(|service, _| only.contains(service));
+        retain_selected_builds(&mut reading, &only);
     }
-    if !session.dry_run {
-        drop_needless_builds(session, &connection.client, &mut reading).await;
-        build_images(session, &connection.client, &mut reading.app, &reading.builds).await?;
-    }
+    build_images(session, &connection.client, &mut reading).await?;
 
     let client = connection.client.clone();
     let directory = PathBuf::from(&reading.directory);

@@ -145,3 +145,23 @@ fn process_keeps_its_user_and_hears_of_paths_that_nobody_may_not_write() {
         "{warnings:?}"
     );
 }
+
+#[test]
+fn build_may_use_the_image_of_another_service() {
+    let read = |base: &str| {
+        let web = "web: {build: {additional_contexts: {x: 'service:base'}}}";
+        Project::new(&[("compose.yaml", &format!("services: {{{web}, base: {base}}}"))]).read()
+    };
+
+    let reading = read("{build: ./base, profiles: [build]}");
+    assert_eq!(reading.errors, []);
+    assert_eq!(reading.builds["web"].base_services().collect::<Vec<_>>(), ["base"]);
+    assert!(reading.base_builds["base"].context.ends_with("/base"));
+
+    let reason = |base: &str| read(base).errors[0].reason.clone();
+    assert_eq!(reason("{image: x}"), "`service:base` names no service that has `build`");
+    assert_eq!(
+        reason("{build: {additional_contexts: {y: 'service:web'}}}"),
+        "the builds of base, web depend on each other"
+    );
+}

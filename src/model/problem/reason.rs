@@ -295,6 +295,9 @@ reasons! {
     Image: [
         /// Only one member has an image, because the spare copy has failed or is slow.
         NoSpareImage,
+        /// Some members cannot take over a service, because its image does not exist for their CPU
+        /// architecture.
+        ArchitectureMissing,
     ]
     Spread: [
         /// One member or host runs several replicas that another could take.

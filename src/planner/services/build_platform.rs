@@ -1,93 +1,75 @@
-//! Chooses the CPU architecture for which `build:` builds an image. Its tasks run only on
+//! Chooses the CPU architectures for which `build:` builds an image. Its tasks run only on
 //! compatible members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::ServiceSpec;
+use raptor_model::service::is_architecture_compatible;
 
-use crate::services::plan::is_architecture_compatible;
 use crate::services::survey::MemberInventory;
 
-/// The platform to build an image for, as returned by [`choose`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct BuildPlatform {
-    /// The value for `docker build --platform`, or `None` if the flag is not needed.
-    pub platform: Option<String>,
-    /// A message that names the members which cannot run the image natively, if there are any.
-    pub warning: Option<String>,
+/// The members that a service's placement rules allow, grouped by CPU architecture.
+#[derive(Debug)]
+pub struct EligibleMembers<'a> {
+    by_architecture: BTreeMap<&'a str, Vec<&'a str>>,
+    /// Whether the architecture of some member is unknown, because it has not responded.
+    is_incomplete: bool,
 }
 
-/// Chooses the architecture for which to build the image of `service`.
-///
-/// `builder` is the architecture of the engine that builds, as Docker names it. `running` is the
-/// service in the running revision. An explicit `platform` in the Compose file always wins. Next
-/// comes the architecture of `running`, because its data is on such a member. Then comes `builder`,
-/// which needs no emulator, and finally the architecture that most members have.
-pub fn choose(
-    service: &ServiceSpec,
-    running: Option<&ServiceSpec>,
-    builder: &str,
-    members: &[MemberInventory],
-) -> BuildPlatform {
-    let mut members_by_architecture: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for member in members {
-        let Some(inventory) = &member.inventory else { continue };
-        let Some(architecture) = inventory.docker_architecture.as_deref() else { continue };
-        if service.placement.allows(&member.attributes(), architecture) {
-            members_by_architecture.entry(architecture).or_default().push(member.name.as_str());
+impl<'a> EligibleMembers<'a> {
+    /// Finds the `members` that have Docker and may run `service`.
+    pub fn of(service: &ServiceSpec, members: &'a [MemberInventory]) -> Self {
+        let mut by_architecture: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut is_incomplete = false;
+        for member in members {
+            let Some(inventory) = &member.inventory else {
+                is_incomplete |= service.placement.allows(&member.attributes(), "");
+                continue;
+            };
+            let Some(architecture) = inventory.docker_architecture.as_deref() else { continue };
+            if service.placement.allows(&member.attributes(), architecture) {
+                by_architecture.entry(architecture).or_default().push(member.name.as_str());
+            }
         }
+        Self { by_architecture, is_incomplete }
     }
 
-    let mut options = service.engine_options.iter();
-    if let Some(named) = options.find_map(|option| option.strip_prefix("--platform=")) {
-        let architecture = named.split('/').nth(1).unwrap_or(named);
-        let warning = incompatible_members(&members_by_architecture, architecture).map(|members| {
-            format!(
-                "`platform: {named}` needs an emulator on {members}; without `platform`, the service runs \
-                 only on members with a matching architecture"
-            )
-        });
-        return BuildPlatform { platform: Some(named.to_owned()), warning };
+    /// Returns the architectures to build for, by Docker's names. The result is empty if no member
+    /// is eligible. `running` is the service in the running revision.
+    pub fn architectures(&self, running: Option<&ServiceSpec>) -> BTreeSet<String> {
+        let mut wanted: BTreeSet<String> =
+            self.by_architecture.keys().map(|name| (*name).to_owned()).collect();
+        // A member that is away must still find its image when it returns.
+        if self.is_incomplete
+            && let Some(running) = running
+        {
+            wanted.extend(running.placement.architectures.iter().cloned());
+        }
+        wanted
     }
 
-    let mut candidates: Vec<&str> = members_by_architecture.keys().copied().collect();
-    // A member that responds too slowly must not change the architecture.
-    let is_unsure = members.iter().any(|member| member.is_alive && member.inventory.is_none());
-    if is_unsure && let Some(running) = running {
-        candidates.extend(running.placement.architectures.iter().map(String::as_str));
+    /// Lists the members that can run none of the `built` architectures, such as `m1, m3 (arm64)`.
+    /// Returns `None` if there is no such member.
+    pub fn left_out(&self, built: &BTreeSet<String>) -> Option<String> {
+        let mut groups = Vec::new();
+        for (architecture, names) in &self.by_architecture {
+            if !built.iter().any(|image| is_architecture_compatible(architecture, image)) {
+                groups.push(format!("{} ({architecture})", names.join(", ")));
+            }
+        }
+        if groups.is_empty() { None } else { Some(groups.join(", ")) }
     }
-
-    let best = candidates.into_iter().max_by_key(|architecture| {
-        let is_running =
-            running.is_some_and(|running| running.placement.architectures.contains(*architecture));
-        let member_count = members_by_architecture.get(architecture).map(Vec::len);
-        (is_running, *architecture == builder, member_count)
-    });
-    let Some(best) = best else { return BuildPlatform::default() };
-
-    let warning = incompatible_members(&members_by_architecture, best).map(|members| {
-        format!(
-            "it is built for {best}, so it will not run on {members}; use the placement constraint \
-             `node.platform.arch == NAME` to choose the architecture"
-        )
-    });
-    let platform = if best == builder { None } else { Some(format!("linux/{best}")) };
-    BuildPlatform { platform, warning }
 }
 
-/// Lists the members that cannot run an image, such as `m1, m3 (arm64)`. Returns `None` if all
-/// members can.
-fn incompatible_members(
-    members_by_architecture: &BTreeMap<&str, Vec<&str>>,
-    image_architecture: &str,
-) -> Option<String> {
-    let mut groups = Vec::new();
-    for (architecture, names) in members_by_architecture {
-        if !is_architecture_compatible(architecture, image_architecture) {
-            groups.push(format!("{} ({architecture})", names.join(", ")));
-        }
+/// Returns the architecture of a platform, such as `arm64` for `linux/arm64/v8`.
+pub fn architecture_of(platform: &str) -> &str {
+    match platform.split('/').nth(1).unwrap_or(platform) {
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" => "arm64",
+        "armhf" | "armel" => "arm",
+        "i386" => "386",
+        other => other,
     }
-    if groups.is_empty() { None } else { Some(groups.join(", ")) }
 }
 
 #[cfg(test)]
@@ -116,42 +98,32 @@ mod tests {
         (1..).zip(architectures).map(member).collect()
     }
 
-    #[test]
-    fn image_is_built_for_the_members_and_those_left_out_are_named() {
-        for (own, cluster, platform, left_out) in [
-            ("arm64", &["amd64", "amd64"][..], Some("linux/amd64"), None),
-            ("amd64", &["amd64"], None, None),
-            ("arm64", &[], None, None),
-            ("amd64", &["", "arm64"], Some("linux/arm64"), None),
-            ("amd64", &["arm64", "amd64", "arm64"], None, Some("on m1, m3 (arm64);")),
-            ("arm64", &["arm", "amd64", "amd64"], Some("linux/amd64"), Some("on m1 (arm);")),
-            ("amd64", &["arm", "arm", "arm64"], Some("linux/arm"), None),
-        ] {
-            let chosen = choose(&ServiceSpec::default(), None, own, &members(cluster));
-            assert_eq!(chosen.platform.as_deref(), platform, "{own} for {cluster:?}");
-            assert_eq!(chosen.warning.is_some(), left_out.is_some(), "{chosen:?}");
-            assert!(chosen.warning.unwrap_or_default().contains(left_out.unwrap_or_default()));
-        }
+    fn set(names: &[&str]) -> BTreeSet<String> {
+        names.iter().map(|name| (*name).to_owned()).collect()
     }
 
     #[test]
-    fn file_and_running_revision_come_before_the_local_architecture() {
-        let cluster = members(&["amd64", "amd64", "arm64"]);
-        let arm = Some("linux/arm64".to_owned());
-        let [mut placed, mut last, mut named] = [(); 3].map(|()| ServiceSpec::default());
-        placed.placement.members = ["m3".to_owned()].into();
-        let expected = BuildPlatform { platform: arm.clone(), warning: None };
-        assert_eq!(choose(&placed, None, "amd64", &cluster), expected);
+    fn image_is_built_for_every_member_and_those_left_out_are_named() {
+        let cluster = members(&["arm64", "amd64", "arm64", ""]);
+        let eligible = EligibleMembers::of(&ServiceSpec::default(), &cluster);
 
-        last.placement.architectures = ["arm64".to_owned()].into();
-        assert_eq!(choose(&ServiceSpec::default(), Some(&last), "amd64", &cluster).platform, arm);
-        let mut slow = cluster.clone();
-        slow[2].inventory = None;
-        assert_eq!(choose(&ServiceSpec::default(), Some(&last), "amd64", &slow).platform, arm);
+        assert_eq!(eligible.architectures(None), set(&["amd64", "arm64"]));
+        assert_eq!(eligible.left_out(&set(&["amd64"])).unwrap(), "m1, m3 (arm64)");
+        assert_eq!(eligible.left_out(&set(&["amd64", "arm"])), None);
+    }
 
-        named.engine_options = vec!["--platform=linux/arm64".to_owned()];
-        let chosen = choose(&named, None, "amd64", &cluster);
-        assert_eq!(chosen.platform, arm);
-        assert!(chosen.warning.unwrap().contains("emulator on m1, m2 (amd64)"));
+    #[test]
+    fn placement_rules_limit_the_architectures_but_an_absent_member_does_not() {
+        let mut cluster = members(&["amd64", "amd64", "arm64"]);
+        let mut running = ServiceSpec::default();
+        running.placement.architectures = set(&["amd64", "arm64"]);
+        let mut placed = ServiceSpec::default();
+        placed.placement.members = set(&["m1"]);
+        cluster[2].inventory = None;
+        cluster[2].is_alive = false;
+
+        let wanted = |service| EligibleMembers::of(service, &cluster).architectures(Some(&running));
+        assert_eq!(wanted(&placed), set(&["amd64"]));
+        assert_eq!(wanted(&running), set(&["amd64", "arm64"]));
     }
 }

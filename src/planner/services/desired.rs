@@ -152,6 +152,9 @@ fn has_ports(service: &ServiceSpec) -> bool {
 fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     let mut job = service.clone();
     if let (Runtime::Docker { image, pull }, Some(other)) = (&mut job.runtime, &command.image) {
+        if image != other {
+            job.other_images.clear();
+        }
         image.clone_from(other);
         *pull = command.pull.unwrap_or(*pull);
     }
@@ -369,6 +372,8 @@ fn fingerprint_input(
     let mut task = service.clone();
     task.replicas = Replicas::default();
     task.placement = Placement::default();
+    task.build = None;
+    task.shadowed_digest = None;
     task.update = UpdatePolicy::default();
     task.depends_on.clear();
     task.volumes_from.clear();

@@ -40,8 +40,9 @@ pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::{OneOffError, place_one_off};
-pub(crate) use placement::is_architecture_compatible;
-pub use placement::{MemberView, MemberViews, PlacementError, fallback_member};
+pub use placement::{
+    MemberView, MemberViews, PlacementError, fallback_member, members_without_image,
+};
 pub use relocations::MoveOutcome;
 pub use stall::{Pace, ProgressClocks};
 pub(crate) use standbys::ZONE_LABEL;

@@ -92,13 +92,10 @@ pub(super) fn unpack(
 
     // `docker save` fails unless its output is read to the end.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
-    let manifest = manifest.and_then(|images| images.into_iter().next());
-    let manifest = manifest.ok_or_else(|| lacks(MANIFEST))?;
-    let config = files.get(&manifest.config).ok_or_else(|| lacks(&manifest.config))?.clone();
-    let parsed: Config = read_json(&mut File::open(&config.path)?)?;
+    let manifests = manifest.ok_or_else(|| lacks(MANIFEST))?;
+    let (manifest, config) = select_image(manifests, &files, layers)?;
     let mut found = BTreeMap::new();
-    for (diff_id, name) in parsed.rootfs.diff_ids.iter().zip(&manifest.layers) {
-        let diff_id = digest_hex(diff_id);
+    for (diff_id, name) in layers.iter().cloned().zip(&manifest.layers) {
         if wanted.contains(&diff_id) {
             let plain = files.values().find(|file| file.sha256 == diff_id);
             let file = plain.or_else(|| files.get(name)).ok_or_else(|| lacks(name))?;
@@ -106,6 +103,23 @@ pub(super) fn unpack(
         }
     }
     Ok(ImageFiles { config, layers: found })
+}
+
+/// Returns the manifest and the configuration of the image that has exactly `layers`. An archive
+/// may also have other platforms and attestations.
+fn select_image(
+    manifests: Vec<Manifest>,
+    files: &BTreeMap<String, ImageFile>,
+    layers: &[String],
+) -> io::Result<(Manifest, ImageFile)> {
+    for manifest in manifests {
+        let config = files.get(&manifest.config).ok_or_else(|| lacks(&manifest.config))?;
+        let parsed: Config = read_json(&mut File::open(&config.path)?)?;
+        if parsed.rootfs.diff_ids.iter().map(|id| digest_hex(id)).eq(layers.iter().cloned()) {
+            return Ok((manifest, config.clone()));
+        }
+    }
+    Err(lacks("the requested image"))
 }
 
 fn lacks(name: &str) -> io::Error {
@@ -228,6 +242,24 @@ mod tests {
             assert_eq!((file.sha256.clone(), file.bytes), (digest(stored), stored.len() as u64));
             assert_eq!(fs::read(&file.path).unwrap(), stored);
         }
+    }
+
+    #[test]
+    fn another_image_in_the_archive_is_never_taken() {
+        let entry = |name: &str| json!({"Config": format!("{name}.json"), "Layers": [name]});
+        let both = archive(&[
+            ("old".to_owned(), b"old".to_vec()),
+            ("new".to_owned(), b"new".to_vec()),
+            ("old.json".to_owned(), config(&[b"old"])),
+            ("new.json".to_owned(), config(&[b"new"])),
+            (MANIFEST.to_owned(), json!([entry("old"), entry("new")]).to_string().into_bytes()),
+        ]);
+        let directory = tempfile::tempdir().unwrap();
+        let unpack =
+            |layer| unpack(&both[..], &[digest(layer)], &BTreeSet::new(), directory.path());
+
+        assert_eq!(unpack(b"new").unwrap().config.sha256, digest(&config(&[b"new"])));
+        assert!(unpack(b"other").is_err());
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! Manages the images of a container engine: finds them locally, pulls them, or copies them from
 //! another member.
 
+mod description;
+mod store;
+
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::{self, PipeReader, PipeWriter};
@@ -9,20 +13,22 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use hyper::{Method, StatusCode};
-use raptor_model::service::{HealthTest, Healthcheck, PullPolicy};
+use raptor_model::service::PullPolicy;
 use raptor_model::{ImageReference, NodeId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine};
 use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::{Notify, OnceCell, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use crate::docker::archive::{self, ImageFiles, digest_hex};
+use crate::docker::archive::{self, ImageFiles};
 use crate::docker::podman_pull;
 use crate::docker::progress::{OpaqueTransfer, PullProgress};
+
+pub use description::Image;
 
 /// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow
 /// connection.
@@ -145,6 +151,9 @@ impl NamedLocks {
 struct Shared {
     client: DockerClient,
     locks: NamedLocks,
+    is_podman: OnceCell<bool>,
+    /// The engine's images at the last listing, by id.
+    listed: Mutex<BTreeMap<String, Arc<Image>>>,
 }
 
 #[derive(Deserialize)]
@@ -157,29 +166,38 @@ impl DockerImages {
     /// Creates a handle that uses the Docker CLI binary `program`. It connects to the engine on
     /// first use.
     pub fn new(program: &str) -> Self {
-        let client = DockerClient::new(program);
-        let locks = NamedLocks::default();
-        Self { shared: Arc::new(Shared { client, locks }) }
+        let shared = Shared {
+            client: DockerClient::new(program),
+            locks: NamedLocks::default(),
+            is_podman: OnceCell::new(),
+            listed: Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     async fn engine(&self) -> Result<&Engine, DockerError> {
         self.shared.client.engine().await
     }
 
-    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by
-    /// the tag that a copy from another member has. Returns `None` if the engine does not have the
-    /// image.
+    /// Looks up `image` in the engine. Returns `None` if the engine does not have the image.
+    ///
+    /// A reference with an identity matches only an image with that identity, whatever its name. A
+    /// reference with a digest is also found by image ID, or by the tag that a copy from another
+    /// member has.
     ///
     /// # Errors
     ///
     /// Fails if the engine is unreachable or its response is invalid.
     pub async fn find(&self, image: &str) -> Result<Option<Image>, DockerError> {
         let reference = ImageReference::parse(image);
+        if let Some(identity) = reference.identity() {
+            return self.find_by_identity(&reference, identity).await;
+        }
         if let Some(found) = self.find_exact(image).await? {
             return Ok(Some(found));
         }
         let Some(digest) = reference.digest else { return Ok(None) };
-        // An image that was never pushed to a registry is pinned by its ID instead of a digest.
+        // Revisions of earlier versions pin an image that no registry has to its ID.
         let id = format!("sha256:{digest}");
         if let Some(found) =
             self.find_exact(&reference.without_digest()).await?.filter(|image| image.id == id)
@@ -194,10 +212,56 @@ impl DockerImages {
         Ok(None)
     }
 
+    async fn find_by_identity(
+        &self,
+        reference: &ImageReference<'_>,
+        identity: &str,
+    ) -> Result<Option<Image>, DockerError> {
+        let has_identity = |image: &Image| image.identity() == identity;
+        let names = reference.tag_for_copied_image().into_iter();
+        for name in names.chain([reference.with_explicit_tag()]) {
+            if let Some(found) = self.find_exact(&name).await?.filter(has_identity) {
+                return Ok(Some(found));
+            }
+        }
+
+        // Another app may use the image under another name, or a rebuild has taken its tag.
+        let all = self.list().await?;
+        let Some(other) = all.iter().find(|image| has_identity(image)) else { return Ok(None) };
+        Ok(self.find_exact(&other.id).await?.filter(has_identity))
+    }
+
     async fn find_exact(&self, name: &str) -> Result<Option<Image>, DockerError> {
-        let found: Option<Image> =
-            self.engine().await?.get(&format!("/images/{name}/json")).await?;
-        Ok(found.map(|image| image.with_name(name)))
+        let engine = self.engine().await?;
+        let found: Option<Image> = engine.get(&format!("/images/{name}/json")).await?;
+        let Some(mut image) = found else { return Ok(None) };
+
+        // Podman's imitation of Docker's API leaves out the health check.
+        if self.is_podman().await {
+            let path = format!("/v4.0.0/libpod/images/{}/json", image.id);
+            let Some(native) = engine.get(&path).await? else { return Ok(None) };
+            image = image.completed_from(native);
+        }
+        Ok(Some(image.with_name(name)))
+    }
+
+    /// Returns all images of the engine, named by their ids. Only new images are inspected.
+    async fn list(&self) -> Result<Vec<Arc<Image>>, DockerError> {
+        let engine = self.engine().await?;
+        let listed: Vec<ListedImage> = engine.get("/images/json").await?.unwrap_or_default();
+        let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
+        lock(&self.shared.listed).retain(|id, _| ids.contains(id));
+
+        let new: Vec<String> =
+            ids.into_iter().filter(|id| !lock(&self.shared.listed).contains_key(id)).collect();
+        let inspect = |id: String| async move {
+            // One damaged image must not hide the others.
+            if let Ok(Some(image)) = self.find_exact(&id).await {
+                lock(&self.shared.listed).insert(id, Arc::new(image));
+            }
+        };
+        stream::iter(new).for_each_concurrent(INSPECTIONS_AT_ONCE, inspect).await;
+        Ok(lock(&self.shared.listed).values().cloned().collect())
     }
 
     /// Makes an image available and returns it. Subject to the pull policy, this tries the engine
@@ -216,6 +280,12 @@ impl DockerImages {
         // Only one caller at a time fetches an image. The others then find it in the engine.
         let _lock = self.shared.locks.lock(request.image).await;
         let present = self.find(request.image).await?;
+        let is_unpublished = ImageReference::parse(request.image).identity().is_some();
+        let request = if is_unpublished {
+            ImageRequest { policy: PullPolicy::Never, ..request }
+        } else {
+            request
+        };
         if let (Some(image), PullPolicy::Missing | PullPolicy::Never) = (&present, request.policy) {
             return Ok(image.clone());
         }
@@ -256,7 +326,7 @@ impl DockerImages {
     pub(super) async fn find_after_fetch(&self, name: &str) -> Result<Image, DockerError> {
         self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
             image: name.to_owned(),
-            message: "it disappeared after it had been fetched".to_owned(),
+            message: "it disappeared or changed after it had been fetched".to_owned(),
         })
     }
 
@@ -384,8 +454,13 @@ impl DockerImages {
     /// Returns whether the engine is known to be Podman, which does not implement
     /// [`Self::registry_digest`].
     pub async fn is_podman(&self) -> bool {
-        let Ok(engine) = self.engine().await else { return false };
-        engine.fetch_profile().await.is_ok_and(|profile| profile.is_podman)
+        // Podman adds this field to Docker's API.
+        let ask = || async { self.info().await.map(|info| info["Rootless"].is_boolean()) };
+        self.shared.is_podman.get_or_try_init(ask).await.is_ok_and(|is_podman| *is_podman)
+    }
+
+    async fn info(&self) -> Result<serde_json::Value, DockerError> {
+        Ok(self.engine().await?.get("/info").await?.unwrap_or_default())
     }
 
     /// Returns the CPU architecture of the engine's host, such as `amd64`.
@@ -403,11 +478,14 @@ impl DockerImages {
         Ok(version.map_or_default(|version| version.arch))
     }
 
-    /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if
-    /// it is unknown.
-    pub async fn data_root(&self) -> Option<PathBuf> {
-        let info: serde_json::Value = self.engine().await.ok()?.get("/info").await.ok()??;
-        info["DockerRootDir"].as_str().map(PathBuf::from)
+    /// Returns the directories in which the engine keeps images, containers and volumes. They may
+    /// be on different disks. The images are in the last directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or its response is invalid.
+    pub async fn storage_directories(&self) -> Result<Vec<PathBuf>, DockerError> {
+        Ok(store::directories(&self.info().await?))
     }
 
     /// Inspects the image `name` through the Docker CLI, which also works with a remote engine.
@@ -417,36 +495,78 @@ impl DockerImages {
     ///
     /// Fails if `docker image inspect` fails for another reason, or if its output cannot be parsed.
     pub async fn inspect_with_cli(&self, name: &str) -> Result<Option<Image>, DockerError> {
-        let arguments = ["image", "inspect", name];
-        let mut found: Vec<Image> =
-            self.shared.client.inspect(DockerCommand::new(&arguments)).await?;
-        Ok(found.pop().map(|image| image.with_name(name)))
+        let reference = ImageReference::parse(name);
+        let name = if reference.identity().is_some() { &reference.without_digest() } else { name };
+        let arguments = ["image", "inspect", "--format", "{{json .}}", name];
+        let response = match self.shared.client.run(DockerCommand::new(&arguments)).await {
+            Ok(response) => response,
+            Err(cause) if cause.rejection_message().is_none() => return Err(cause),
+            // The exit status is the same for every failure, so a listing decides.
+            Err(cause) => {
+                let tagged = reference.with_explicit_tag();
+                let filter = if reference.digest.is_some() { name } else { &tagged };
+                let listed =
+                    self.shared.client.run_for_text(&["image", "ls", "--quiet", filter]).await;
+                return if listed.is_ok_and(|ids| ids.is_empty()) { Ok(None) } else { Err(cause) };
+            }
+        };
+
+        let command = "docker image inspect".to_owned();
+        let mut image = serde_json::from_slice::<Image>(&response)
+            .map_err(|source| SystemError::UnreadableOutput { command, source })?;
+        // Docker's client does not get the health check from Podman.
+        if image.is_from_podman()
+            && image.id.starts_with("sha256:")
+            && let Ok(Some(complete)) = self.find_exact(&image.id).await
+        {
+            image = complete;
+        }
+        let is_meant = reference.identity().is_none_or(|identity| identity == image.identity());
+        Ok(is_meant.then(|| image.with_name(name)))
     }
 
-    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix
-    /// that they share with any of its images.
+    /// Finds those of `layers` (diff IDs) that any image of the engine has. Returns the id of such
+    /// an image for each, and prefers images that have many of them.
     ///
     /// # Errors
     ///
-    /// Fails if the engine's images cannot be listed or inspected.
-    pub async fn count_present_layers(&self, layers: &[String]) -> Result<usize, DockerError> {
-        let engine = self.engine().await?;
-        let listed: Vec<ListedImage> = engine.get("/images/json").await?.unwrap_or_default();
-        let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
-        let images: Vec<Option<Image>> = stream::iter(ids)
-            .map(async |id| engine.get(&format!("/images/{id}/json")).await)
-            .buffer_unordered(INSPECTIONS_AT_ONCE)
-            .try_collect()
-            .await?;
-        let in_common = |image: Image| {
-            image
-                .layers()
-                .iter()
-                .zip(layers)
-                .take_while(|(present, needed)| present == needed)
-                .count()
+    /// Fails if the engine's images cannot be listed.
+    pub async fn find_layers(
+        &self,
+        layers: &[String],
+    ) -> Result<BTreeMap<String, String>, DockerError> {
+        let mut shared = Vec::new();
+        for image in self.list().await? {
+            let mut own = image.layers();
+            own.retain(|layer| layers.contains(layer));
+            shared.push((image, own));
+        }
+        shared.sort_by_key(|(_, own)| Reverse(own.len()));
+
+        let mut holders = BTreeMap::new();
+        for (image, own) in shared {
+            for layer in own {
+                holders.entry(layer).or_insert_with(|| image.id.clone());
+            }
+        }
+        Ok(holders)
+    }
+
+    /// Returns for how many of `layers` (diff IDs, base layer first) [`Self::load`] needs no file.
+    /// In Docker's classic store, that is the longest prefix that they share with any image. The
+    /// containerd store and Podman need every file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or its images cannot be listed.
+    pub async fn count_reusable_layers(&self, layers: &[String]) -> Result<usize, DockerError> {
+        if self.is_podman().await || store::uses_containerd(&self.info().await?) {
+            return Ok(0);
+        }
+        let in_common = |image: &Arc<Image>| {
+            image.layers().iter().zip(layers).take_while(|(own, needed)| own == needed).count()
         };
-        Ok(images.into_iter().flatten().map(in_common).max().unwrap_or_default())
+        Ok(self.list().await?.iter().map(in_common).max().unwrap_or_default())
     }
 
     /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as
@@ -462,7 +582,8 @@ impl DockerImages {
         wanted: BTreeSet<String>,
         directory: PathBuf,
     ) -> Result<ImageFiles, DockerError> {
-        let arguments = ["save", &image.name];
+        // A name without a tag would export all its tags, and a tag may have moved.
+        let arguments = ["save", &image.id];
         let layers = image.layers();
         let call = DockerCommand::new(&arguments).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, output: PipeReader| {
@@ -492,6 +613,16 @@ impl DockerImages {
         self.shared.client.run_piped(call, work).await
     }
 
+    /// Gives `image` the repository and the tag of `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable, or rejects the name.
+    pub async fn tag(&self, image: &Image, name: &ImageReference<'_>) -> Result<(), DockerError> {
+        let arguments = ["image", "tag", &image.id, &name.with_explicit_tag()];
+        self.shared.client.run(DockerCommand::new(&arguments)).await.map(drop)
+    }
+
     /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the
     /// image is in use.
     ///
@@ -517,110 +648,8 @@ pub(super) fn with_registry(image: &str) -> String {
     if image.starts_with(&prefix) { image.to_owned() } else { format!("{prefix}{image}") }
 }
 
-/// A container image in the local engine, as described by `GET /images/NAME/json`.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Image {
-    /// The image ID, `sha256:DIGITS`. The same image has different IDs in engines with different
-    /// storage backends.
-    pub id: String,
-    /// The image's size on disk in bytes, including layers that it shares with other images.
-    pub size: u64,
-    /// The CPU architecture that the image was built for, such as `amd64`.
-    pub architecture: String,
-    /// The name under which the image was found in the engine.
-    #[serde(skip)]
-    pub name: String,
-    repo_digests: Option<Vec<String>>,
-    #[serde(rename = "RootFS")]
-    root_fs: RootFs,
-    config: Option<ImageConfig>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RootFs {
-    layers: Option<Vec<String>>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageConfig {
-    healthcheck: Option<ImageHealthcheck>,
-    volumes: Option<BTreeMap<String, serde_json::Value>>,
-}
-
-/// An image's `HEALTHCHECK`. Durations are in nanoseconds, and 0 selects the default.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ImageHealthcheck {
-    test: Vec<String>,
-    interval: u64,
-    timeout: u64,
-    start_period: u64,
-    start_interval: u64,
-    retries: u32,
-}
-
-impl Image {
-    pub(super) fn with_name(self, name: &str) -> Self {
-        Self { name: name.to_owned(), ..self }
-    }
-
-    /// Returns the diff IDs (SHA-256 of the uncompressed contents) of the image's layers, base
-    /// layer first.
-    pub fn layers(&self) -> Vec<String> {
-        self.root_fs.layers.iter().flatten().map(|layer| digest_hex(layer)).collect()
-    }
-
-    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if
-    /// it has none there.
-    pub fn registry_digest(&self, reference: &ImageReference<'_>) -> Option<&str> {
-        let mut known = self.repo_digests.iter().flatten().filter_map(|text| text.split_once('@'));
-        let repository = reference.familiar_repository();
-        known.find(|(name, _)| *name == repository).map(|(_, digest)| digest)
-    }
-
-    /// Pins the reference `image` to this exact image, by adding the registry's digest or else the
-    /// image ID. A reference that already has a digest is returned unchanged.
-    pub fn pin_reference(&self, image: &str) -> String {
-        let reference = ImageReference::parse(image);
-        match reference.digest {
-            Some(_) => image.to_owned(),
-            None => reference.pinned(self.registry_digest(&reference).unwrap_or(&self.id)),
-        }
-    }
-
-    /// Returns the paths from the image's `VOLUME` instructions, without normalising them.
-    pub fn volumes(&self) -> Vec<String> {
-        let volumes = self.config.as_ref().and_then(|config| config.volumes.as_ref());
-        volumes.into_iter().flat_map(|volumes| volumes.keys().cloned()).collect()
-    }
-
-    pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
-        let check = self.config.as_ref()?.healthcheck.as_ref()?;
-        let (kind, words) = check.test.split_first()?;
-        let test = match kind.as_str() {
-            "CMD" => HealthTest::Command(words.to_vec()),
-            "CMD-SHELL" => HealthTest::Shell(words.first()?.clone()),
-            _ => return None,
-        };
-        let millis = |nanos: u64| (nanos > 0).then_some(nanos / 1_000_000);
-        Some(Healthcheck {
-            test,
-            interval_ms: millis(check.interval),
-            timeout_ms: millis(check.timeout),
-            retries: (check.retries > 0).then_some(check.retries),
-            start_period_ms: millis(check.start_period),
-            start_interval_ms: millis(check.start_interval),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -629,31 +658,5 @@ mod tests {
         for image in ["docker.io/web", "localhost/web", "registry.test:5000/web:1"] {
             assert_eq!(with_registry(image), image);
         }
-    }
-
-    #[test]
-    fn health_check_of_an_image_is_read() {
-        let read = |check: serde_json::Value| {
-            let image = json!({"Id": "sha256:1", "Config": {"Healthcheck": check}});
-            serde_json::from_value::<Image>(image).unwrap().healthcheck()
-        };
-        let found =
-            read(json!({"Test": ["CMD-SHELL", "curl -f x"], "Interval": 5_000_000_000_u64}));
-        let found = found.unwrap();
-        assert_eq!(found.test, HealthTest::Shell("curl -f x".to_owned()));
-        assert_eq!((found.interval_ms, found.timeout_ms, found.retries), (Some(5000), None, None));
-        assert_eq!(read(json!({"Test": ["NONE"]})), None);
-        assert_eq!(read(json!(null)), None);
-    }
-
-    #[test]
-    fn digest_of_an_image_is_that_of_its_own_repository() {
-        let image = json!({"RepoDigests": ["other@sha256:1", "nginx@sha256:2"]});
-        let image: Image = serde_json::from_value(image).unwrap();
-        let digest = |name: &str| image.registry_digest(&ImageReference::parse(name));
-        assert_eq!(digest("docker.io/library/nginx:1"), Some("sha256:2"));
-        assert_eq!(digest("ghcr.io/nginx"), None);
-        let bare: Image = serde_json::from_value(json!({"RepoDigests": null})).unwrap();
-        assert_eq!(bare.registry_digest(&ImageReference::parse("nginx")), None);
     }
 }

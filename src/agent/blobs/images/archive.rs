@@ -80,6 +80,18 @@ impl ImageArchive {
         layers.filter(|(_, blob)| self.has(blob)).collect()
     }
 
+    /// Returns an archived image for each of `layers` that any has, keyed by diff id.
+    pub(super) fn find_layers(&self, layers: &[String]) -> BTreeMap<String, String> {
+        let names: Vec<String> = lock(&self.index).images.keys().cloned().collect();
+        let mut holders = BTreeMap::new();
+        for archived in names.iter().filter_map(|name| self.find(name)) {
+            for layer in archived.report.layers.into_iter().filter(|layer| layers.contains(layer)) {
+                holders.insert(layer, archived.report.image.clone());
+            }
+        }
+        holders
+    }
+
     /// Adds an image whose files are present.
     pub(super) fn insert(&self, report: &ImageReport, content: ImageContent) -> io::Result<()> {
         let report = ImageReport { is_archived: true, ..report.clone() };
@@ -128,21 +140,19 @@ mod tests {
             BTreeMap::from([("base".to_owned(), blob("one")), ("top".to_owned(), blob("two"))]);
         let report = ImageReport {
             image: "web".to_owned(),
-            pinned: "web@sha256:0a".to_owned(),
-            architecture: "arm64".to_owned(),
-            size_bytes: 6,
             layers: blobs.keys().cloned().collect(),
-            is_archived: false,
-            is_unpublished: true,
-            volumes: None,
+            ..ImageReport::default()
         };
-        let content = ImageContent::new("web", blob("cfg"), report.layers.clone(), &blobs);
+        let layers = report.layers.clone();
+        let content = ImageContent::new("web", "0a".to_owned(), blob("cfg"), layers, &blobs);
         ImageArchive::open(files.clone()).insert(&report, content.clone()).unwrap();
 
         let archive = ImageArchive::open(files.clone());
         let archived = archive.find("web").unwrap();
         assert!(archived.report.is_archived);
         assert_eq!(archive.digests().len(), 3);
+        let holders = archive.find_layers(&["top".to_owned(), "other".to_owned()]);
+        assert_eq!(holders, [("top".to_owned(), "web".to_owned())].into());
         let partial = archived.content_with(&["top".to_owned()]);
         assert_eq!(partial.blobs().collect::<Vec<_>>(), [&blobs["top"], &content.config]);
 

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
 use raptor_model::identity::testing::key;
-use raptor_model::service::{Replicas, UpdateOrder};
+use raptor_model::service::{PullPolicy, Replicas, Runtime, UpdateOrder};
 use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
 use serde_json::json;
 
@@ -197,6 +197,22 @@ async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
                 .all(|problem| problem.kind == ProblemKind::Image && problem.is_warning())
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_without_an_image_for_their_architecture_are_named() {
+    let cluster = Cluster::start(2).await;
+    let mut service = ServiceSpec { replicas: Replicas::Count(0), ..web("one") };
+    service.runtime = Runtime::Docker { image: "web".to_owned(), pull: PullPolicy::Never };
+    service.placement.architectures = ["other".to_owned()].into();
+    cluster.deploy("shop", service);
+    pass(5).await;
+
+    let problems = report(&cluster).problems;
+    let [warning] = &problems[..] else { panic!("{problems:?}") };
+    assert!(warning.is_warning() && warning.kind == ProblemKind::Image);
+    let expected = "m0, m1 cannot take over shop/main, which has no image for ";
+    assert!(warning.message.starts_with(expected), "{warning}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ mod error;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::service::is_architecture_compatible;
 use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::desired::owning_service;
@@ -136,12 +137,6 @@ pub(super) fn are_on_same_host(members: &MemberViews, one: NodeId, other: NodeId
     host_of(one) == host_of(other)
 }
 
-/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs
-/// its 32-bit form.
-pub(crate) fn is_architecture_compatible(member: &str, image: &str) -> bool {
-    member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
-}
-
 /// The number of one app's tasks on a member at which new tasks prefer another member. Below this
 /// number, an app's tasks stay together, because they talk to each other.
 const NEIGHBOURS_MAX: usize = 20;
@@ -258,6 +253,23 @@ pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> 
         others.remove(&task.node);
     }
     Placer::new(view, &others).best(service, target, &[]).ok()
+}
+
+/// Returns the members that could run `service`, if only its image existed for their architecture.
+pub fn members_without_image<'a>(
+    view: &AppView,
+    members: &'a MemberViews,
+    service: &str,
+) -> Vec<&'a MemberView> {
+    let Some(target) = view.service(service) else { return Vec::new() };
+    let lacking = members.iter().filter(|(node, member)| {
+        member.has_docker
+            && !member.is_drained
+            && !target.members_lacking_paths.contains(node)
+            && member.meets_placement_rules(**node, target)
+            && !member.supports_image_architecture(target)
+    });
+    lacking.map(|(_, member)| member).collect()
 }
 
 /// Returns the member of each replica of an app, by service and slot.

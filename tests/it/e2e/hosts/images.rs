@@ -1,5 +1,7 @@
 //! Tests how the images of services reach hosts that each have their own Docker engine.
 
+mod identity;
+
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::iter;
@@ -94,18 +96,9 @@ fn received_bytes(host: &Container) -> u64 {
     host.sh("cat /sys/class/net/eth0/statistics/rx_bytes").trim().parse().unwrap()
 }
 
-/// An image that was built on the host that runs the test.
-struct ChangedImage {
-    name: String,
-    /// The name with the image ID, as `NAME@ID`.
-    pinned: String,
-}
-
-impl ChangedImage {
-    fn is_on(&self, host: &Container) -> bool {
-        let id = self.pinned.split_once('@').unwrap().1;
-        host.try_input(&["docker", "image", "inspect", id], b"").status.success()
-    }
+/// Returns whether the engine of `host` has an image called `name`.
+fn has_image(host: &Container, name: &str) -> bool {
+    host.try_input(&["docker", "image", "inspect", name], b"").status.success()
 }
 
 /// An app whose image is built on the host that runs the test.
@@ -155,18 +148,18 @@ secrets: {{password: {{file: ./password}}}}
         self.write(name, &bytes);
     }
 
-    /// Builds the image with new contents in the small file, without deploying it.
-    fn build_changed(&self) -> ChangedImage {
+    /// Builds the image with new contents in the small file, without deploying it. Returns its
+    /// name.
+    fn build_changed(&self, tag: &str) -> String {
         self.write_random("small", SMALL_FILE_BYTES);
         // Pad the file with zeros. Unless the transfer is compressed, they exceed what a member may
         // receive.
         let small = File::options().write(true).open(self.directory().join("small")).unwrap();
         small.set_len(SMALL_FILE_BYTES + 2 * OTHER_TRAFFIC_MAX).unwrap();
-        let name = format!("{}-web:changed", self.name);
+        let name = format!("{}-web:{tag}", self.name);
         let directory = self.directory();
         docker(&["build", "--quiet", "--tag", &name, directory.to_str().unwrap()]);
-        let id = docker(&["image", "inspect", "--format", "{{.Id}}", &name]);
-        ChangedImage { pinned: format!("{name}@{id}"), name }
+        name
     }
 
     /// Deploys the app with new contents in the small file. Returns the image's reference.
@@ -246,18 +239,18 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
 
     // A small change reaches all three hosts. One host gets it from the CLI, and the others get it
     // from that host.
-    let changed = app.build_changed();
+    let changed = app.build_changed("changed");
     let before = hosts.each_ref().map(received_bytes);
-    site.sandbox.raptor(["image", "push", &changed.name]).limit(WORK_LIMIT).success();
+    site.sandbox.raptor(["image", "push", &changed]).limit(WORK_LIMIT).success();
     let after = hosts.each_ref().map(received_bytes);
     let mut bytes: Vec<u64> =
         iter::zip(after, before).map(|(after, before)| after - before).collect();
     // The byte counts cannot show which host got the push. Under load, the push takes long, and the
     // agents exchange other traffic meanwhile.
-    let target = hosts.iter().position(|host| changed.is_on(host)).unwrap();
+    let target = hosts.iter().position(|host| has_image(host, &changed)).unwrap();
     for (number, host) in hosts.iter().enumerate().filter(|(number, _)| *number != target) {
         let before = received_bytes(host);
-        prefetch(host, &changed.pinned).unwrap();
+        prefetch(host, &changed).unwrap();
         bytes[number] = received_bytes(host) - before;
     }
     println!("received for a file of {SMALL_FILE_BYTES} bytes: {bytes:?}");
@@ -270,26 +263,26 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
 
     // The member with the newest image dies after one other member has fetched it. There is no
     // registry, and the test's own host no longer has the image.
-    let newest = app.build_changed();
-    site.sandbox.raptor(["image", "push", &newest.name]).limit(WORK_LIMIT).success();
-    let (with, without): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| newest.is_on(host));
+    let newest = app.build_changed("newest");
+    site.sandbox.raptor(["image", "push", &newest]).limit(WORK_LIMIT).success();
+    let (with, without): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| has_image(host, &newest));
     let ([first], [next, last]) = (&with[..], &without[..]) else {
         panic!("{} have it", with.len())
     };
-    prefetch(next, &newest.pinned).unwrap();
+    prefetch(next, &newest).unwrap();
     first.kill();
     app.forget_images();
-    prefetch(last, &newest.pinned).unwrap();
+    prefetch(last, &newest).unwrap();
     // Now the last member has no other member from which to fetch an image.
     next.kill();
     let killed = Instant::now();
     wait_until(WORK_LIMIT, "the service on the last member", || app.secret_on(last));
     check_duration("the failover", killed.elapsed(), FAILOVER_MAX);
-    last.sh(&format!("raptor run --name again '{}' -- sleep 1000", newest.pinned));
+    last.sh(&format!("raptor run --name again '{newest}' -- sleep 1000"));
     let nobody = prefetch(last, "no/such:image").unwrap_err();
     assert!(nobody.contains("no other reachable member has it"), "{nobody}");
 
-    let compose = ORDERED.replace("IMAGE", &newest.pinned);
+    let compose = ORDERED.replace("IMAGE", &newest);
     last.input(&["raptor", "deploy", "--app", "ordered", "-"], compose.as_bytes());
 
     // The secret is available after a reboot, even without a network. A server exits with status 0

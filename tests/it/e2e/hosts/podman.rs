@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::e2e::hosts::{Site, WORK_LIMIT};
 use crate::support::container::Container;
-use crate::support::docker::{image_with, small_image};
+use crate::support::docker::{docker, image_with, small_image};
 use crate::support::wait::wait_until;
 
 const PACKAGES: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends \
@@ -100,6 +100,18 @@ services:
         .arg("cat </dev/tcp/db/8000")
         .success()
         .stdout_is("hush");
+
+    // Podman finds the same identity as Docker, although it reports a health check elsewhere.
+    let steps = "ENV WORD=built\nEXPOSE 80\nLABEL a=b\nHEALTHCHECK --interval=1s CMD [\"cat\"]\n";
+    fs::write(directory.join("Dockerfile"), format!("FROM {}\n{steps}", small_image())).unwrap();
+    let built = client.replace("image: 'team/tools:1'", "build: .");
+    fs::write(directory.join("compose.yaml"), format!("{compose}{built}")).unwrap();
+    raptor("deploy").success();
+    raptor("service exec shop/client -- bash -c").arg("echo $WORD").success().stdout_is("built\n");
+    let images = docker(&["image", "ls", "--format", "{{.Repository}}:{{.Tag}}", "shop-client"]);
+    for image in images.lines() {
+        docker(&["image", "rm", image]);
+    }
 
     let data = "/var/lib/containers/storage/volumes/shop_data/_data";
     host.sh(&format!("echo before >{data}/file"));

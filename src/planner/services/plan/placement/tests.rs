@@ -267,6 +267,23 @@ fn image_runs_only_on_architectures_that_it_exists_for() {
 }
 
 #[test]
+fn member_lacks_an_image_only_if_it_could_otherwise_run_the_service() {
+    let mut members = members(3);
+    for number in [1, 2] {
+        members.get_mut(&node(number)).unwrap().architecture = "arm64".to_owned();
+    }
+    members.get_mut(&node(2)).unwrap().is_drained = true;
+    let lacking = |built: &[&str]| {
+        let mut web = target(1);
+        web.placement.architectures = built.iter().map(|name| (*name).to_owned()).collect();
+        members_without_image(&view(&[("web", web)]), &members, "web")
+    };
+
+    assert_eq!(lacking(&["amd64"]), [&members[&node(1)]]);
+    assert_eq!(lacking(&["amd64", "arm64"]).len(), 0);
+}
+
+#[test]
 fn dry_run_goes_on_after_a_service_that_must_complete() {
     let needs = vec![ServiceDependency {
         service: "migrate".to_owned(),

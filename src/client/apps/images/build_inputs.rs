@@ -1,0 +1,299 @@
+//! Hashes what goes into a build.
+//!
+//! Few builds are reproducible: file times and downloads make each result differ. Only the inputs
+//! show that another computer has built the same project.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use data_encoding::HEXLOWER;
+use raptor_compose::Build;
+use raptor_sys::files::sha256;
+use sha2::{Digest as _, Sha256};
+use walkdir::WalkDir;
+
+use crate::apps::images::dockerfile;
+use crate::apps::images::dockerignore::{self, IgnoreRules};
+
+/// The starts of the options with which a user asks for a fresh result, or that pass values which
+/// must not be hashed into the document.
+const UNTRACKED_OPTIONS: [&str; 3] = ["--no-cache", "--pull", "--secret="];
+
+/// The starts of the options that differ between computers without changing the image.
+const LOCAL_OPTIONS: [&str; 3] = ["--cache-from=", "--cache-to=", "--ssh="];
+
+const GROUP_WRITE: u32 = 0o020;
+
+/// The inputs of a build.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct BuildInputs {
+    /// The SHA-256 of the Dockerfile, the options and the files, in hexadecimal.
+    pub(super) hash: String,
+    /// The names of the images that the build starts or copies from. Their content is not hashed.
+    pub(super) bases: BTreeSet<String>,
+}
+
+/// Determines the inputs of `build`. `base_builds` has the builds of the services that it uses, and
+/// `platform` is the platform that the user has chosen outside `build`. This function blocks.
+///
+/// Returns `None` if the build depends on something that cannot be hashed.
+pub(super) fn read(
+    build: &Build,
+    base_builds: &BTreeMap<String, Build>,
+    platform: Option<&str>,
+) -> Option<BuildInputs> {
+    let mut hasher = Hasher::new().ok()?;
+    hasher.add(platform.unwrap_or_default());
+    let mut bases = hasher.add_build(build)?;
+
+    let mut seen = BTreeSet::new();
+    let mut pending: Vec<&str> = build.base_services().collect();
+    while let Some(service) = pending.pop() {
+        if seen.insert(service) {
+            let base = base_builds.get(service)?;
+            hasher.add(service);
+            bases.extend(hasher.add_build(base)?);
+            pending.extend(base.base_services());
+        }
+    }
+    Some(BuildInputs { hash: HEXLOWER.encode(&hasher.state.finalize()), bases })
+}
+
+struct Hasher {
+    state: Sha256,
+    /// The permission bits to flip, so that a checkout has the same hash under both common umasks.
+    mode_mask: u32,
+}
+
+impl Hasher {
+    fn new() -> io::Result<Self> {
+        // The umask cannot be read without changing it.
+        let probe =
+            tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile()?;
+        let mode_mask = probe.as_file().metadata()?.mode() & GROUP_WRITE;
+        Ok(Self { state: Sha256::new(), mode_mask })
+    }
+
+    fn add(&mut self, field: impl AsRef<[u8]>) {
+        self.state.update((field.as_ref().len() as u64).to_le_bytes());
+        self.state.update(field);
+    }
+
+    /// Adds one build, and returns the names of its base images.
+    fn add_build(&mut self, build: &Build) -> Option<BTreeSet<String>> {
+        let starts_with =
+            |option: &str, starts: &[&str]| starts.iter().any(|start| option.starts_with(start));
+        let context = Path::new(&build.context);
+        if !context.is_absolute()
+            || build.options.iter().any(|option| starts_with(option, &UNTRACKED_OPTIONS))
+        {
+            return None;
+        }
+        let options = build.options.iter().filter(|option| !starts_with(option, &LOCAL_OPTIONS));
+        options.chain(&build.platforms).for_each(|option| self.add(option));
+
+        let file = build.file.as_ref().map_or_else(|| context.join("Dockerfile"), PathBuf::from);
+        let text = build.dockerfile.clone().or_else(|| fs::read_to_string(&file).ok())?;
+        self.add(&text);
+        let arguments = build
+            .options
+            .iter()
+            .filter_map(|option| option.strip_prefix("--build-arg=")?.split_once('='));
+        let mut reads = dockerfile::scan(&text, &arguments.collect())?;
+        self.add_context(context, &reads.sources, Some(&file)).ok()?;
+
+        for (name, source) in &build.contexts {
+            reads.images.remove(name);
+            self.add(name);
+            if Path::new(source).is_absolute() {
+                self.add_context(Path::new(source), &[".".to_owned()].into(), None).ok()?;
+                continue;
+            }
+            self.add(source);
+            if Build::service_of(source).is_none() {
+                reads.images.insert(source.strip_prefix("docker-image://")?.to_owned());
+            }
+        }
+        Some(reads.images)
+    }
+
+    /// Adds the files that `sources` name in the directory `context`.
+    fn add_context(
+        &mut self,
+        context: &Path,
+        sources: &BTreeSet<String>,
+        dockerfile: Option<&Path>,
+    ) -> io::Result<()> {
+        let context = fs::canonicalize(context)?;
+        // Which file counts depends on the builder, so only what all of them ignore is left out.
+        let others = dockerfile.map(|file| file.with_added_extension("dockerignore"));
+        let others = others.into_iter().chain([context.join(".containerignore")]);
+        let mut texts: Vec<String> =
+            others.filter_map(|path| fs::read_to_string(path).ok()).collect();
+        texts.push(fs::read_to_string(context.join(".dockerignore")).unwrap_or_default());
+        for text in &texts {
+            self.add(text);
+        }
+        let ignores: Vec<IgnoreRules> = texts.iter().map(|text| IgnoreRules::parse(text)).collect();
+
+        let mut roots = BTreeSet::new();
+        for source in sources {
+            roots.extend(resolve(&context, source)?);
+        }
+        let is_outermost =
+            |root: &&PathBuf| !root.ancestors().skip(1).any(|above| roots.contains(above));
+        for root in roots.iter().filter(is_outermost) {
+            self.add_tree(&context, root, &ignores)?;
+        }
+        Ok(())
+    }
+
+    fn add_tree(&mut self, context: &Path, root: &Path, ignores: &[IgnoreRules]) -> io::Result<()> {
+        let mut entries = WalkDir::new(root).sort_by_file_name().into_iter();
+        while let Some(entry) = entries.next() {
+            let entry = entry?;
+            let path = entry.path().strip_prefix(context).map_err(io::Error::other)?;
+            let kind = entry.file_type();
+            if kind.is_dir() && ignores.iter().all(|rules| rules.ignores_tree(path)) {
+                entries.skip_current_dir();
+                continue;
+            }
+            if path.as_os_str().is_empty() || ignores.iter().all(|rules| rules.ignores(path)) {
+                continue;
+            }
+
+            self.add(path.as_os_str().as_bytes());
+            if kind.is_symlink() {
+                self.add(fs::read_link(entry.path())?.as_os_str().as_bytes());
+                continue;
+            }
+            self.add((entry.metadata()?.mode() ^ self.mode_mask).to_le_bytes());
+            if kind.is_file() {
+                self.add(sha256(File::open(entry.path())?)?);
+            } else if kind.is_dir()
+                && entry.file_name() == ".git"
+                && let Some(checkout) = describe_checkout(entry.path())
+            {
+                self.add(checkout);
+                entries.skip_current_dir();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the commit and the tags of a repository's `HEAD`. Its files differ in every clone.
+fn describe_checkout(repository: &Path) -> Option<Vec<u8>> {
+    let mut description = Vec::new();
+    for arguments in [&["rev-parse", "HEAD"][..], &["tag", "--points-at", "HEAD"]] {
+        let output =
+            Command::new("git").arg("--git-dir").arg(repository).args(arguments).output().ok()?;
+        if !output.status.success() {
+            return None;
+        }
+        description.extend(output.stdout);
+    }
+    Some(description)
+}
+
+/// Returns existing paths in `context` that together contain all that `source` names.
+fn resolve(context: &Path, source: &str) -> io::Result<Vec<PathBuf>> {
+    let parts: Vec<&str> = source.split('/').filter(|part| !["", "."].contains(part)).collect();
+    let plain_count = parts.iter().take_while(|part| !part.contains(['*', '?', '['])).count();
+    let (plain, patterns) = parts.split_at(plain_count);
+    let mut start = context.to_owned();
+    start.extend(plain);
+
+    let mut paths = vec![start.clone()];
+    if let [pattern] = patterns
+        && let Some(pattern) = dockerignore::compile(pattern)
+        && start.is_dir()
+    {
+        let names = fs::read_dir(&start)?.map(|entry| Ok(entry?.file_name()));
+        let names = names.collect::<io::Result<Vec<_>>>()?.into_iter();
+        paths = names.filter(|name| pattern.is_match(name)).map(|name| start.join(name)).collect();
+    }
+
+    // Docker follows the symbolic links in a source, to any place in the context.
+    let is_direct = |path: &PathBuf| fs::canonicalize(path).is_ok_and(|real| real == *path);
+    Ok(if paths.iter().all(is_direct) { paths } else { vec![context.to_owned()] })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    struct Project(TempDir);
+
+    impl Project {
+        fn new() -> Self {
+            let project = Self(tempfile::tempdir().unwrap());
+            project.write("Dockerfile", "FROM base\nCOPY src *.json /app/\n");
+            project.write(".dockerignore", "**/*.log\n");
+            project.write("src/main", "one");
+            project.write("package.json", "{}");
+            project
+        }
+
+        fn write(&self, name: &str, text: &str) {
+            let path = self.0.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+
+        fn inputs(&self, options: &[&str]) -> Option<BuildInputs> {
+            let context = self.0.path().to_str().unwrap().to_owned();
+            let options = options.iter().map(|option| (*option).to_owned()).collect();
+            read(&Build { context, options, ..Build::default() }, &BTreeMap::new(), None)
+        }
+    }
+
+    #[test]
+    fn another_checkout_has_the_same_inputs() {
+        let other = Project::new();
+        other.write("src/debug.log", "ignored");
+        other.write(".env", "never copied");
+
+        let inputs = Project::new().inputs(&[]).unwrap();
+        assert_eq!(inputs.bases, ["base".to_owned()].into());
+        assert_eq!(other.inputs(&["--cache-from=a"]), Some(inputs));
+    }
+
+    #[test]
+    fn every_change_that_may_reach_the_image_changes_the_hash() {
+        let project = Project::new();
+        let root = project.0.path();
+        let mut hashes = BTreeSet::new();
+        let mut expect_new =
+            |options: &[&str]| assert!(hashes.insert(project.inputs(options).unwrap().hash));
+        expect_new(&[]);
+        expect_new(&["--build-arg=A=1"]);
+
+        for (name, text) in
+            [("src/main", "two"), ("src/new", ""), ("lock.json", ""), (".dockerignore", "")]
+        {
+            project.write(name, text);
+            expect_new(&[]);
+        }
+        fs::set_permissions(root.join("src/main"), Permissions::from_mode(0o755)).unwrap();
+        expect_new(&[]);
+        symlink("target", root.join("link.json")).unwrap();
+        for text in ["one", "two"] {
+            project.write("target", text);
+            expect_new(&[]);
+        }
+
+        for option in ["--no-cache", "--no-cache-filter=a", "--pull", "--secret=id=a,env=A"] {
+            assert_eq!(project.inputs(&[option]), None, "{option}");
+        }
+    }
+}
