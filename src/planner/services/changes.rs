@@ -164,8 +164,14 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
         return details;
     };
 
+    let mut hidden = vec!["runtime", "sealed"];
+    // These fields change together with the image, which is already named.
+    if !details.is_empty() {
+        hidden.extend(["build", "other_images", "shadowed_digest"]);
+    }
+
     let names: BTreeSet<&String> = old_fields.keys().chain(new_fields.keys()).collect();
-    for name in names.into_iter().filter(|name| !["runtime", "sealed"].contains(&name.as_str())) {
+    for name in names.into_iter().filter(|name| !hidden.contains(&name.as_str())) {
         if old_fields.get(name) == new_fields.get(name) {
             continue;
         }
@@ -230,6 +236,7 @@ mod tests {
         let mut new = app("a:1", &["db", "web", "x"]);
         let web = new.services.get_mut("web").unwrap();
         web.runtime = Runtime::Docker { image: "a:2".to_owned(), pull: PullPolicy::Missing };
+        web.other_images.insert("arm64".to_owned(), "a:3".to_owned());
         web.environment.insert("TZ".to_owned(), "UTC".to_owned());
         old.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
         let found = changes_with_order(&AppRecord::default(), Some(&old), &new, &BTreeSet::new());
