@@ -24,9 +24,18 @@ const LINES_MAX: usize = 3;
 
 const LINE_LENGTH_MAX: usize = 200;
 
-/// The beginnings of the lines of `ssh` that never explain a failure. `** ` begins its advice about
-/// weak cryptography. The option that turns this advice off would make `ssh` before 10.1 fail.
-const NOISE_PREFIXES: [&str; 3] = ["Warning: Permanently added", "debug", "** "];
+/// The beginnings of the lines of `ssh` that never explain a failure.
+const NOISE_PREFIXES: [&str; 7] = [
+    "Warning: Permanently added",
+    // Advice about weak cryptography. The option that turns it off would make ssh before 10.1 fail.
+    "** ",
+    // These appear when raptor retries with `LogLevel=DEBUG1`.
+    "debug",
+    "Authenticated to ",
+    "Killed by signal ",
+    "Transferred: ",
+    "Bytes per second: ",
+];
 
 /// The parts of the connection attempt that matter for the meaning of a message.
 #[derive(Debug, Clone)]
@@ -405,6 +414,10 @@ mod tests {
         let silent = "Connection timed out during banner exchange\r\n\
             Connection to UNKNOWN port 65535 timed out\r\n";
         assert_eq!(shown(silent, Some("hop")), "no response within 10 s through the jump host hop");
+        let verbose = format!(
+            "Authenticated to hop ([10.0.0.9]:22) using \"publickey\".\r\n{silent}Killed by signal 1.\r\n"
+        );
+        assert_eq!(shown(&verbose, Some("hop")), shown(silent, Some("hop")));
         let closed = format!(
             "channel 0: open failed: administratively prohibited: open failed\r\n\
              stdio forwarding failed\r\n{end}"
