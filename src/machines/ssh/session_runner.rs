@@ -168,14 +168,10 @@ impl SessionRunner<'_> {
 
         loop {
             let attempt = self.sudo.password_to_try(self.login);
-            let mut session = self.start(program, Some(&attempt)).await?;
-            // Without a prompt, do not wait for the start. That costs a round trip, and the caller
-            // gets the same error when it reads.
-            if !self.sudo.has_prompt() {
-                return Ok(session);
-            }
-
-            let Err(cause) = session.wait_until_started().await else { return Ok(session) };
+            let cause = match self.start(program, Some(&attempt)).await {
+                Ok(session) => return Ok(session),
+                Err(cause) => cause,
+            };
             if !cause.needs_sudo_password()
                 || !self.sudo.ask_for_another_password(self.login, &attempt)
             {
@@ -212,14 +208,22 @@ impl SessionRunner<'_> {
         let mut session = Session::new(channel, &mark, elevation, self.login_timeout);
 
         if let Some(password) = password {
-            let mut lines = Zeroizing::new(Vec::with_capacity(2 * password.line().len() + 64));
+            let mut lines = Zeroizing::new(Vec::with_capacity(2 * password.line().len()));
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(&password.line());
-            lines.extend_from_slice(mark.line().as_bytes());
             // Ignore errors, because a session that exits before it has read the lines reports the
             // reason itself.
             let _ = session.stdin.write_all(&lines).await;
             let _ = session.stdin.flush().await;
+
+            // sudo-rs 0.2.8 and earlier read ahead, and would swallow any further input.
+            session.wait_until_started().await?;
+            let _ = session.stdin.write_all(mark.line().as_bytes()).await;
+            let _ = session.stdin.flush().await;
+        } else if sudo.is_some() && self.sudo.has_prompt() {
+            // Without a prompt, do not wait for the start. That costs a round trip, and the caller
+            // gets the same error when it reads.
+            session.wait_until_started().await?;
         }
         Ok(session)
     }

@@ -28,14 +28,10 @@ const EMPTY_LINES: &str = "\n\n\n";
 const RUN_LINE_FROM_STDIN: &str =
     "exec sh -c 'while IFS= read -r t; do test -z \"$t\" || break; done; eval \"$t\"'";
 
-/// Prefixes shell code with commands that print the [`OutputMark`], which is in `$0`, to standard
-/// output and standard error. The prefix also resets the umask, because the login's umask must not
+/// Shell code that precedes every program. It prints the [`OutputMark`], which is in `$0`, to
+/// standard output and standard error. It also resets the umask, because the login's umask must not
 /// apply to files that everyone should be able to read.
-macro_rules! with_mark {
-    ($text:expr) => {
-        concat!("umask 022; echo \"$0\"; echo \"$0\" >&2; ", $text)
-    };
-}
+const PRINT_MARK: &str = "umask 022; echo \"$0\"; echo \"$0\" >&2; ";
 
 /// Shell code that reads a script of `$1` bytes from standard input, and runs it in its own process
 /// group.
@@ -43,14 +39,14 @@ macro_rules! with_mark {
 /// If standard input closes before the script has finished, the group is killed: the caller has
 /// then dropped the call, was killed, or lost the connection. `head -c` must be the only reader
 /// before the watching `read`, because busybox's `head` reads ahead.
-const GUARD: &str = with_mark!(concat!(
+const GUARD: &str = concat!(
     "p=$(head -c \"$1\"); case $p in *\"#raptor-end\") ;; *) exit 255;; esac; exec 3<&0; ",
     "if command -v setsid >/dev/null 2>&1; then s=setsid; g=-; else s=; g=; fi; ",
     "printf %s \"$p\" | $s sh -s 3<&- & c=$!; ",
     "( while read -r x; do :; done; trap \"\" TERM; kill -s TERM -- $g$c; sleep 2; ",
     "kill -s KILL -- $g$c ) <&3 >/dev/null 2>&1 & w=$!; ",
     "exec 3<&-; wait $c; r=$?; kill $w 2>/dev/null; exit $r",
-));
+);
 
 /// Shell code that receives a file. `$1` is its path, `$2` its mode, `$3` its length and `$4` its
 /// SHA-256.
@@ -58,7 +54,7 @@ const GUARD: &str = with_mark!(concat!(
 /// If the host already has the file, the code sets its mode and prints `same`. Otherwise it prints
 /// `send`, waits for the line `go`, reads the bytes and prints `done`. It writes nothing before
 /// `go`, and leaves no file behind if it fails.
-const RECEIVE: &str = with_mark!(concat!(
+const RECEIVE: &str = concat!(
     "d=$1; t=; ",
     "sum() { if command -v sha256sum >/dev/null 2>&1; then sha256sum <\"$1\"; ",
     "else shasum -a 256 <\"$1\"; fi | cut -c 1-64; }; ",
@@ -72,10 +68,10 @@ const RECEIVE: &str = with_mark!(concat!(
     "test \"$(($(wc -c <\"$t\")))\" = \"$3\" || exit 75; ",
     "test \"$(sum \"$t\")\" = \"$4\" || exit 75; ",
     "chmod \"$2\" \"$t\" && mv -f \"$t\" \"$d\" || exit 73; t=; echo done",
-));
+);
 
 /// Shell code that runs its arguments as a command on the session's own streams.
-const BRIDGE: &str = with_mark!("exec \"$@\"");
+const BRIDGE: &str = "exec \"$@\"";
 
 /// The exit status of [`ELEVATE`] and [`ELEVATE_WITH_PASSWORD`] if the host has no sudo.
 pub(crate) const STATUS_SUDO_MISSING: i32 = 251;
@@ -140,9 +136,8 @@ const IN_TERMINAL: &str = "eval \"exec sudo -n sh -c $RAPTOR_LINE\" <&3 >&4 2>&5
 /// standard input.
 ///
 /// The first line is tested on its own, because after a wrong password sudo would treat the
-/// following input as further attempts. The second line is for the real sudo, which reads byte by
-/// byte and leaves the rest to the command. `-k` makes sure that sudo reads the line. If sudo needs
-/// no password, [`SKIP_PASSWORD_LINES`] skips the line.
+/// following input as further attempts. The second line is for the real sudo. `-k` makes sure that
+/// sudo reads the line. If sudo needs no password, [`SKIP_PASSWORD_LINES`] skips the line.
 const ELEVATE_WITH_PASSWORD: &str = concat!(
     "IFS= read -r q; if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || exit 251; ",
@@ -219,7 +214,7 @@ impl OutputMark {
     }
 }
 
-/// Shell code for `sh -c` that starts by printing an [`OutputMark`], together with its arguments.
+/// Shell code for `sh -c` and its arguments. Its command line prints an [`OutputMark`] first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MarkedProgram {
     text: &'static str,
@@ -278,7 +273,7 @@ impl MarkedProgram {
              exec sh -c {bridge} sudo -n {arguments}; fi; ",
             marker = paths.sudoers_marker_file(),
             binary = paths.active_binary(),
-            bridge = quote_all(&[self.text, &mark.0]),
+            bridge = quote_all(&[&format!("{PRINT_MARK}{}", self.text), &mark.0]),
             arguments = quote_all(&self.arguments),
         )
     }
@@ -287,8 +282,10 @@ impl MarkedProgram {
     /// `elevation`.
     pub(crate) fn command_line(&self, mark: &OutputMark, elevation: Elevation) -> String {
         let text = match elevation {
-            Elevation::SudoWithPassword => format!("{SKIP_PASSWORD_LINES}{}", self.text),
-            _ => self.text.to_owned(),
+            Elevation::SudoWithPassword => {
+                format!("{PRINT_MARK}{SKIP_PASSWORD_LINES}{}", self.text)
+            }
+            _ => format!("{PRINT_MARK}{}", self.text),
         };
         let mut words = vec![text, mark.0.clone()];
         words.extend(self.arguments.iter().cloned());
@@ -347,7 +344,7 @@ mod tests {
             IN_TERMINAL_WITH_PASSWORD,
             SKIP_PASSWORD_LINES,
         ];
-        for text in [GUARD, RECEIVE, BRIDGE].into_iter().chain(elevating) {
+        for text in [PRINT_MARK, GUARD, RECEIVE, BRIDGE].into_iter().chain(elevating) {
             for part in ["'", "\\\\", "\n"] {
                 assert!(!text.contains(part), "{part:?} in {text}");
             }

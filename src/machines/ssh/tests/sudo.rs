@@ -12,8 +12,8 @@ use crate::ssh::error::SshCause;
 use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
 
-/// A script that imitates sudo: `-n` fails if a password is needed, `-S` reads lines byte by byte,
-/// and `-k` works without a command. It records every command line.
+/// A script that imitates sudo: `-n` fails if a password is needed, `-S` reads ahead as some
+/// versions of sudo-rs do, and `-k` works without a command. It records every command line.
 const SUDO: &str = r#"#!/bin/bash
 echo "$@" >>"$DIRECTORY/calls"
 test ! -e "$DIRECTORY/broken" || { echo "sudo: not setuid" >&2; exit 1; }
@@ -26,7 +26,7 @@ if test -e "$DIRECTORY/terminal" && ! ( : </dev/tty ) 2>/dev/null; then
 fi
 test -e "$DIRECTORY/needs" || exec env AS_ROOT=1 "$@"
 test -z "$quiet" || { echo "sudo: a password is required" >&2; exit 1; }
-while printf %s "$prompt" >&2; IFS= read -r typed; do
+while printf %s "$prompt" >&2; IFS= read -r typed < <(dd bs=4096 count=1 status=none); do
     test "$typed" != "$(cat "$DIRECTORY/needs")" || exec env AS_ROOT=1 "$@"
     echo >>"$DIRECTORY/failures"
 done

@@ -167,7 +167,7 @@ apply = { inline = """
 printf 'Name: real\\nVersion: 1\\nRelease: 1\\nSummary: s\\nLicense: MIT\\nProvides: alias\\n' >/tmp/spec
 printf '%%description\\n%%files\\n' >>/tmp/spec
 rpmbuild --define '_rpmdir /tmp/built' -bb /tmp/spec
-rpm --install --force-debian /tmp/built/*/*.rpm
+rpm --install /tmp/built/*/*.rpm
 """ }
 "#;
 
