@@ -20,7 +20,7 @@ const VERSION_MARKER: &str =
 
 /// The text by which a binary states its `PROTOCOL_MIN` and `PROTOCOL`. The numbers are repeated
 /// here because `concat!` cannot read constants. A test compares them.
-const PROTOCOL_MARKER: &str = "<raptor-protocols>1-2</raptor-protocols>";
+const PROTOCOL_MARKER: &str = "<raptor-protocols>1-3</raptor-protocols>";
 
 const VERSION_LENGTH_MAX: usize = 64;
 

@@ -8,7 +8,7 @@ pub const RELEASE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The protocol version. It increases with each release that can write something which the previous
 /// release cannot read.
-pub const PROTOCOL: u32 = 2;
+pub const PROTOCOL: u32 = 3;
 
 /// The oldest protocol version that this binary still supports.
 pub const PROTOCOL_MIN: u32 = 1;
@@ -24,11 +24,14 @@ pub struct ProtocolAddition {
     pub word: &'static str,
 }
 
-/// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member
-/// supports its protocol.
+/// All additions since [`PROTOCOL_MIN`]. No agent writes an addition while a full member is known
+/// to lack its protocol.
 pub const PROTOCOL_ADDITIONS: &[ProtocolAddition] = &[
     ProtocolAddition { protocol: 2, section: "apps", word: "is_job" },
     ProtocolAddition { protocol: 2, section: "apps", word: "volumes_from" },
+    ProtocolAddition { protocol: 3, section: "apps", word: "build" },
+    ProtocolAddition { protocol: 3, section: "apps", word: "other_images" },
+    ProtocolAddition { protocol: 3, section: "apps", word: "shadowed_digest" },
 ];
 
 impl ProtocolAddition {

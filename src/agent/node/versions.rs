@@ -127,7 +127,7 @@ impl Core {
         statuses
     }
 
-    /// Fails if `changes` use a feature that the raptor version of some full member may be too old
+    /// Fails if `changes` use a feature that the raptor version of some full member is too old
     /// to read.
     pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
         self.check_is_converted(changes)?;
@@ -135,7 +135,14 @@ impl Core {
             .iter()
             .filter(|addition| changes.iter().any(|change| addition.is_written_by(change)));
         let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
-        let Some(name) = self.member_without(newest.protocol) else { return Ok(()) };
+
+        // A member that has been dead since this agent started must not prevent deploys. If it
+        // returns with an old version, it reports what it cannot read until it has upgraded.
+        let mut members = self.document_members().members.iter();
+        let lagging = members.find(|(node, member)| {
+            is_known_to_lag(member.role, self.parts.gossip.facts(**node), newest.protocol)
+        });
+        let Some(name) = lagging.map(|(_, member)| &member.name) else { return Ok(()) };
         Err(AgentError::Conflict(format!(
             "`{}` needs a newer raptor than {name} is known to run; run `raptor upgrade` to upgrade all members",
             newest.word
@@ -165,6 +172,11 @@ fn blocks_protocol(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     settled.map_or(PROTOCOL_MIN, |facts| facts.protocol) < protocol
 }
 
+/// Returns whether a member [blocks](blocks_protocol) `protocol`, and its version is known.
+fn is_known_to_lag(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
+    facts.is_some() && blocks_protocol(role, facts, protocol)
+}
+
 fn sanitize(text: &str) -> String {
     printable_prefix(text, TEXT_LENGTH_MAX)
 }
@@ -186,5 +198,18 @@ mod tests {
     fn version_of_a_worker_blocks_no_write() {
         assert!(blocks_protocol(Role::Full, None, PROTOCOL_MIN + 1));
         assert!(!blocks_protocol(Role::Worker, None, PROTOCOL_MIN + 1));
+    }
+
+    #[test]
+    fn member_of_unknown_version_blocks_no_deploy() {
+        let old = serde_json::json!({
+            "node": raptor_model::identity::testing::key(1).node_id(), "version": 1, "name": "old",
+            "build": "0.1.0", "protocol": 2, "compute_type": "adopted", "server_type": "headless",
+            "joined_at": "2027-01-01T00:00:00Z", "started_at": "2027-01-01T00:00:00Z",
+        });
+        let old: Facts = serde_json::from_value(old).unwrap();
+        assert!(is_known_to_lag(Role::Full, Some(&old), 3));
+        assert!(!is_known_to_lag(Role::Full, Some(&old), 2));
+        assert!(!is_known_to_lag(Role::Full, None, 3));
     }
 }
