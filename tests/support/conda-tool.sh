@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: conda-tool.sh [--find] docker29|mdbook|nomad|ntfy|seaweedfs
+# Usage: conda-tool.sh [--find] consul|docker29|mdbook|nomad|ntfy|seaweedfs
 #
 # Prints the path of a binary that Debian does not package. If the binary is missing, this installs it into its own
 # directory with micromamba. With --find, this fails instead.
@@ -14,6 +14,7 @@ fi
 name=${1:?the name of the tool is missing}
 binary=$name
 case $name in
+consul) package='consul=1.7' ;;
 docker29) package='docker-cli=29' binary=docker ;;
 mdbook) package='mdbook=0.5' ;;
 nomad) package='nomad=1.11' ;;

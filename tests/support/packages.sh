@@ -29,6 +29,7 @@ clean_up() {
     for package in "${PACKAGES[@]}"; do
         case $package in
         openssh-server) disable_service ssh ;;
+        caddy) disable_service caddy ;;
         nginx-light) disable_service nginx ;;
         prometheus) disable_service prometheus ;;
         docker.io) disable_service docker ;;

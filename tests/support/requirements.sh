@@ -5,7 +5,7 @@
 
 PATH=$PATH:/usr/sbin:/sbin
 
-DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests::"
+DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests:: docker::diagnosis::"
 # These tests enter the network namespaces of their containers, for example to add firewall rules.
 NSENTER_TESTS="e2e::hosts::slave_failures::host_that_has_not
     e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failover:: e2e::hosts::orchestrators::
@@ -29,21 +29,26 @@ declare -A NEEDED_BY=(
     [forky-image]="e2e::hosts::forky::"
     [hypervisor-image]="e2e::hosts::hypervisors::"
     [consul]="e2e::hosts::consul:: e2e::hosts::vagrant::documented_session"
+    [docker29]="docker::diagnosis::"
     [mdbook]="docs::book"
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
     [ntfy]="e2e::notify::ntfy"
+    [seaweedfs]="e2e::backups::servers::seaweedfs"
+    [nginx-modules]="e2e::backups::servers::nginx e2e::namespaces::web_servers::nginx"
     [axe]="e2e::browser::accessibility::"
     [crates]="dependencies::"
     [advisories]="dependencies::no_dependency_has_a_security_advisory"
 
     [age]="e2e::secrets::age_itself"
     [bwrap]="e2e::services::runtime_plugins::"
+    [caddy]="e2e::namespaces::web_servers::caddy"
     [chromedriver]="e2e::browser::"
     [chromium]="e2e::browser::"
     [cloud-init]="compute::cloud::user_data::"
     [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics
-        e2e::notify::ntfy e2e::hosts::monitoring::prometheus e2e::hosts::walkthroughs:: e2e::ci::example"
+        e2e::notify::ntfy e2e::hosts::monitoring::prometheus e2e::hosts::walkthroughs:: e2e::ci::example
+        e2e::namespaces::web_servers::"
     [dpkg]="e2e::install::debian_package"
     [free]="e2e::hosts::monitoring::top"
     [git]="e2e::modules::"
@@ -51,7 +56,7 @@ declare -A NEEDED_BY=(
     [jq]="e2e::hosts::driver_plugin::"
     [miniupnpd]="e2e::namespaces::port_mapping::"
     [nft]="e2e::namespaces:: $NSENTER_TESTS"
-    [nginx]="e2e::namespaces::caches::"
+    [nginx]="e2e::namespaces::caches:: e2e::backups::servers::nginx e2e::namespaces::web_servers::nginx"
     [npm]="e2e::browser::accessibility::"
     [pebble]="e2e::namespaces::certificates::"
     [perl]="e2e:: tests::sizes::watched"
@@ -62,11 +67,12 @@ declare -A NEEDED_BY=(
     [restic]="e2e::copies::snapshots_of e2e::copies::idle e2e::copies::offsite:: e2e::hosts::copies::databases"
     [script]="e2e::terminal:: e2e::chat:: e2e::pending_edits:: e2e::trust:: e2e::hosts::"
     [ssh]="ssh:: release:: executor:: e2e::loopback:: e2e::install:: e2e::moto:: e2e::secrets::
-        e2e::removal::cloud $DOCKER_TESTS"
+        e2e::removal::cloud backup::sftp:: $DOCKER_TESTS"
     [sshd]="ssh::tests::commands:: ssh::tests::connecting:: ssh::tests::logins:: ssh::tests::uploads::
         e2e::loopback::"
     [tcpdump]="e2e::namespaces::no_plaintext::"
-    [vagrant]="e2e::hosts::vagrant::"
+    [tinyproxy]="e2e::backups::servers::nginx"
+    [vagrant]="e2e::hosts::vagrant:: compute::vagrant::boxes::tests::real_vagrant"
     [wget]="e2e::install::"
     [yggdrasil]="e2e::namespaces::external::"
 )
@@ -78,21 +84,25 @@ declare -A PACKAGE_OF=(
     [nginx]=nginx-light [npm]=npm [pebble]=pebble [perl]=perl-base [ping]=iputils-ping [pkill]=procps
     [restic]=restic [script]=bsdutils [ssh]=openssh-client [sshd]=openssh-server [tcpdump]=tcpdump
     [bwrap]=bubblewrap [vagrant]=vagrant [wget]=wget [yggdrasil]=yggdrasil
-    [free]=procps [promtool]=prometheus [python3]=python3
+    [free]=procps [promtool]=prometheus [python3]=python3 [caddy]=caddy [tinyproxy]=tinyproxy-bin
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.
-FIXTURES=(docker host-image forky-image hypervisor-image consul mdbook moto nomad ntfy axe crates advisories)
+FIXTURES=(docker host-image forky-image hypervisor-image consul docker29 mdbook moto nomad ntfy seaweedfs
+    nginx-modules axe crates advisories)
 declare -A SETUP_OF=(
     [docker]="start a Docker engine until the tests finish (installs docker.io if it is missing)"
     [host-image]="build a Docker image for the test hosts (installs mmdebstrap if it is missing)"
     [forky-image]="build a Docker image with Debian forky (installs mmdebstrap and Debian's keys if they are missing)"
     [hypervisor-image]="build a 1.1 GB Docker image with libvirt and LXC (installs mmdebstrap if it is missing)"
     [consul]="install Consul in /var/lib/raptor-tests with micromamba"
+    [docker29]="install the Docker 29 client in /var/lib/raptor-tests with micromamba"
     [mdbook]="install mdBook in /var/lib/raptor-tests with micromamba"
     [moto]="install moto in /var/lib/raptor-tests with pip (installs python3-venv if it is missing)"
     [nomad]="install Nomad in /var/lib/raptor-tests with micromamba"
     [ntfy]="install ntfy in /var/lib/raptor-tests with micromamba"
+    [seaweedfs]="install SeaweedFS in /var/lib/raptor-tests with micromamba"
+    [nginx-modules]="install nginx's WebDAV and stream modules with apt-get"
     [axe]="download axe-core to ~/.cache/raptor-tests with npm"
     [crates]="download the crates for other platforms, which cargo-deny checks too"
     [advisories]="download the RustSec advisory database with cargo-deny"
@@ -149,10 +159,13 @@ find_fixture() {
     forky-image) export_output RAPTOR_TEST_FORKY_IMAGE tests/support/base-image.sh --find forky ;;
     hypervisor-image) export_output RAPTOR_TEST_HYPERVISORS tests/support/hypervisors-image.sh --find ;;
     consul) export_output RAPTOR_TEST_CONSUL tests/support/conda-tool.sh --find consul ;;
+    docker29) export_output RAPTOR_TEST_DOCKER29 tests/support/conda-tool.sh --find docker29 ;;
     mdbook) export_output RAPTOR_TEST_MDBOOK tests/support/conda-tool.sh --find mdbook ;;
     moto) directory=$(tests/support/moto.sh --find) && PATH=$PATH:$directory ;;
     nomad) export_output RAPTOR_TEST_NOMAD tests/support/conda-tool.sh --find nomad ;;
     ntfy) export_output RAPTOR_TEST_NTFY tests/support/conda-tool.sh --find ntfy ;;
+    seaweedfs) export_output RAPTOR_TEST_SEAWEEDFS tests/support/conda-tool.sh --find seaweedfs ;;
+    nginx-modules) ls /usr/lib/nginx/modules/ngx_{http_dav_ext,stream}_module.so >/dev/null ;;
     axe) export_output RAPTOR_TEST_AXE tests/support/axe.sh --find ;;
     crates) cargo fetch --locked --offline ;;
     advisories) [ "${FETCHED_ADVISORIES:-no}" = yes ] ;;
@@ -172,7 +185,8 @@ set_up() {
         python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
         as_root tests/support/moto.sh
         ;;
-    consul | mdbook | nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
+    consul | docker29 | mdbook | nomad | ntfy | seaweedfs) as_root tests/support/conda-tool.sh "$1" ;;
+    nginx-modules) apt_install libnginx-mod-http-dav-ext libnginx-mod-stream ;;
     axe) tests/support/axe.sh ;;
     crates) cargo fetch --locked ;;
     advisories) timeout 120 cargo deny fetch db && FETCHED_ADVISORIES=yes ;;

@@ -95,7 +95,7 @@ impl Browser {
             driver.start()
         });
         let driver = starting.join().unwrap();
-        let client = raptor_sys::http::client_builder(true).unwrap().timeout(REQUEST_LIMIT);
+        let client = raptor_sys::http::direct_client_builder().unwrap().timeout(REQUEST_LIMIT);
         let mut browser = Self {
             runtime: Builder::new_current_thread().enable_all().build().unwrap(),
             client: client.pool_max_idle_per_host(0).build().unwrap(),

@@ -5,6 +5,7 @@ use std::fs;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 
+use crate::e2e::hosts::consul::image_with_consul;
 use crate::e2e::hosts::{WORK_LIMIT, configure, names};
 use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::sandbox::Sandbox;
@@ -184,7 +185,9 @@ fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
     let mut site = Site::new();
     let file = site.sandbox.home().join("mutable_config.json");
     let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    config["compute_types"]["docker"] = json!({"base_image": image()});
+    let base_image = format!("{}-consul", image());
+    docker(&["tag", &image_with_consul(""), &base_image]);
+    config["compute_types"]["docker"] = json!({"base_image": base_image});
     fs::write(file, json!({"compute_types": config["compute_types"]}).to_string()).unwrap();
 
     let page =
