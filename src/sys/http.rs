@@ -53,16 +53,6 @@ pub fn direct_client_builder() -> Result<ClientBuilder, rustls::Error> {
     Ok(builder(&Environment::default(), "")?.no_proxy())
 }
 
-/// Returns a builder like [`direct_client_builder`]. Without `bypass_proxy`, its client uses the
-/// proxy variables.
-///
-/// # Errors
-///
-/// Fails if rustls rejects the TLS configuration.
-pub fn client_builder(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error> {
-    if bypass_proxy { direct_client_builder() } else { builder(&Environment::current(), "") }
-}
-
 fn builder(environment: &Environment, extra_roots: &str) -> Result<ClientBuilder, rustls::Error> {
     Ok(reqwest::Client::builder()
         .tls_backend_preconfigured(trust::tls_config(environment, extra_roots)?)

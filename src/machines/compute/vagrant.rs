@@ -134,6 +134,7 @@ impl VagrantDriver {
         command
             .args(arguments)
             .current_dir(directory)
+            .envs(raptor_sys::http::Environment::current().variables())
             .env("VAGRANT_CHECKPOINT_DISABLE", "1")
             .envs(self.settings.provider.as_ref().map(|name| ("VAGRANT_DEFAULT_PROVIDER", name)))
             .envs(self.home().map(|home| ("VAGRANT_HOME", home)))

@@ -208,6 +208,18 @@ fn compute_type_examples_in_the_documentation_are_valid() {
     let plugin =
         code_blocks(include_str!("../../../../docs/guides/drivers.md"), "json").next().unwrap();
     assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
+
+    // Defines a compute type in both ways that the page describes.
+    let page = include_str!("../../../../docs/guides/clouds.md");
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let manifest = home.modules_directory().join("compute_types/helsinki/module.toml");
+    std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
+    std::fs::write(&manifest, code_blocks(page, "toml").next().unwrap()).unwrap();
+    let installed = load(&home, None, None).unwrap().config;
+    let line = load_text(code_blocks(page, "json").next().unwrap()).unwrap().config;
+    let parameters = |config: &Config| config.compute_types["helsinki"].parameters.clone();
+    assert_eq!(parameters(&installed), parameters(&line));
 }
 
 #[test]
