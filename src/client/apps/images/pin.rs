@@ -338,7 +338,7 @@ mod tests {
     const CONTAINERD_ID: &str = "sha256:2";
 
     fn at(seconds: u64) -> Option<Timestamp> {
-        Some(Timestamp::from_millis(seconds * 1000))
+        seconds.checked_mul(1000).map(Timestamp::from_millis)
     }
 
     #[test]
