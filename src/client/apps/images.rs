@@ -1,5 +1,6 @@
 //! Builds an app's images on this host, pins them to their content, and copies them to the cluster.
 
+mod base_images;
 mod build;
 mod build_inputs;
 mod dockerfile;

@@ -88,7 +88,7 @@ pub async fn prepare(
         only = with_dependencies(record.as_deref(), &reading.app, &only);
         retain_selected_builds(&mut reading, &only);
     }
-    build_images(session, &connection.client, &mut reading).await?;
+    Box::pin(build_images(session, &connection.client, &mut reading)).await?;
 
     let client = connection.client.clone();
     let directory = PathBuf::from(&reading.directory);

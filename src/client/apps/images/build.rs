@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::error::format_error_chain;
-use raptor_api::{ApiClient, ImageReport, PinImage};
+use raptor_api::{ApiClient, PinImage};
 use raptor_compose::{Build, ParsedProject};
 use raptor_model::image::BuildRecord;
 use raptor_model::service::{PullPolicy, Runtime};
@@ -16,7 +16,7 @@ use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::task::spawn_blocking;
 
 use crate::apps::images::build_inputs::{self, BuildInputs};
-use crate::apps::images::{DOCKER, LocalImage, find_here, locate, named_platform};
+use crate::apps::images::{DOCKER, LocalImage, base_images, find_here, locate, named_platform};
 use crate::error::CommandError;
 use crate::session::Session;
 
@@ -183,10 +183,9 @@ impl Builder<'_> {
         }
 
         let inputs = self.read_inputs(job).await;
-        let running = job.last.and_then(BuiltImages::of).filter(|running| {
-            let hash = inputs.as_ref().map(|inputs| &inputs.hash);
-            running.record.name == image && running.record.inputs.as_ref() == hash
-        });
+        let last = job.last.and_then(BuiltImages::of).filter(|last| last.record.name == image);
+        let hash = inputs.as_ref().map(|inputs| &inputs.hash);
+        let running = last.clone().filter(|last| last.record.inputs.as_ref() == hash);
         let kept = match (&running, &inputs) {
             (Some(running), Some(inputs)) => self.still_current(running, inputs).await?,
             _ => BTreeMap::new(),
@@ -196,10 +195,10 @@ impl Builder<'_> {
         }
 
         let images = self.build_all(job, &kept).await?;
-        if let Some(running) = running
-            && running.images == images
-        {
-            return Ok(Some(running));
+        // BuildKit overlooks an edit that keeps a file's size and time. If the new inputs were
+        // recorded with the old image, that image would stay even after BuildKit has noticed.
+        if let Some(last) = last.filter(|last| last.images == images) {
+            return Ok(Some(last));
         }
         let record = self.describe(job, &images, inputs).await;
         Ok(Some(BuiltImages { record, images }))
@@ -231,7 +230,7 @@ impl Builder<'_> {
     }
 
     /// Returns those of the `running` images, which have the same `inputs`, that the cluster still
-    /// has. Returns none if the user has since changed a base image, or built the image by hand.
+    /// has. Returns none if a base image may have changed, or if the user has built the image by hand.
     async fn still_current(
         &self,
         running: &BuiltImages,
@@ -246,8 +245,8 @@ impl Builder<'_> {
             }
         }
 
-        for (name, base) in local_bases(inputs).await {
-            if !is_same_base(&running.record, &reports, name, &base) {
+        for (name, base) in base_images::find(&inputs.bases).await {
+            if !base.is_base_of(name, &running.record, &reports) {
                 return Ok(BTreeMap::new());
             }
         }
@@ -382,8 +381,8 @@ impl Builder<'_> {
             }
         }
 
-        for (name, base) in local_bases(&inputs).await {
-            record.bases.insert(name.to_owned(), marks_of(name, &base));
+        for (name, base) in base_images::find(&inputs.bases).await {
+            record.bases.insert(name.to_owned(), base.marks(name));
         }
         record.inputs = Some(inputs.hash);
         record
@@ -413,10 +412,10 @@ impl Builder<'_> {
                 let named = project.app.services.get(base).and_then(|base| base.images().next());
                 let image =
                     named.map_or_else(|| format!("{}-{base}", project.app.name), str::to_owned);
-                let built = Box::pin(self.build(base, &image, build, target)).await?;
+                let result = Box::pin(self.build(base, &image, build, target)).await?;
                 context = format!(
                     "docker-image://{}",
-                    ImageReference::parse(&built.reference).without_digest()
+                    ImageReference::parse(&result.reference).without_digest()
                 );
             }
             flags.push(format!("--build-context={name}={context}"));
@@ -451,9 +450,9 @@ impl Builder<'_> {
         }
 
         let reference = ImageReference::parse(&tag).pinned_to_identity(&identity);
-        let built = LocalImage { reference, image: found };
-        self.done.insert(key, built.clone());
-        Ok(built)
+        let result = LocalImage { reference, image: found };
+        self.done.insert(key, result.clone());
+        Ok(result)
     }
 }
 
@@ -466,33 +465,6 @@ async fn is_built_by_deploy(image: &str, here: &Image) -> Result<bool, CommandEr
         }
     }
     Ok(false)
-}
-
-/// Returns the base images that this host's Docker has, with their names.
-async fn local_bases(inputs: &BuildInputs) -> Vec<(&str, Image)> {
-    let mut bases = Vec::new();
-    for name in inputs.bases.iter().filter(|name| ImageReference::has_valid_characters(name)) {
-        if let Ok(Some(base)) = find_here(name).await {
-            bases.push((name.as_str(), base));
-        }
-    }
-    bases
-}
-
-/// Returns the hashes by which the image `base`, called `name`, can be recognised on another
-/// computer. Only the registry's digest is the same for all architectures.
-fn marks_of(name: &str, base: &Image) -> BTreeSet<String> {
-    let digest = base.registry_digest(&ImageReference::parse(name)).map(str::to_owned);
-    digest.into_iter().chain([base.identity()]).collect()
-}
-
-/// Returns whether the images in `reports` were built from the local image `base`, called `name`.
-fn is_same_base(record: &BuildRecord, reports: &[ImageReport], name: &str, base: &Image) -> bool {
-    match record.bases.get(name) {
-        Some(marks) => !marks.is_disjoint(&marks_of(name, base)),
-        // BuildKit does not put the bases that it downloads into the engine.
-        None => reports.iter().any(|report| report.layers.starts_with(&base.layers())),
-    }
 }
 
 /// Runs `docker build` with additional `flags`.
@@ -556,7 +528,6 @@ fn no_docker(error: &DockerError) -> CommandError {
 #[cfg(test)]
 mod tests {
     use raptor_model::service::LifecycleCommand;
-    use serde_json::json;
 
     use super::*;
 
@@ -582,21 +553,5 @@ mod tests {
         assert_eq!(worker.image_for("arm64"), Some("for-arm"));
         worker.select_architecture("arm");
         assert_eq!(worker.images().next(), Some("for-arm"));
-    }
-
-    #[test]
-    fn other_base_image_on_this_computer_is_a_change() {
-        let base = |layer: &str| -> Image {
-            serde_json::from_value(json!({"RootFS": {"Layers": [layer]}})).unwrap()
-        };
-        let bases = [("known".to_owned(), marks_of("known", &base("a")))].into();
-        let record = BuildRecord { bases, ..BuildRecord::default() };
-        let reports =
-            [ImageReport { layers: vec!["a".into(), "top".into()], ..Default::default() }];
-
-        for name in ["known", "downloaded"] {
-            assert!(is_same_base(&record, &reports, name, &base("a")));
-            assert!(!is_same_base(&record, &reports, name, &base("b")));
-        }
     }
 }

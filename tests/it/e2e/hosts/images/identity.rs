@@ -243,6 +243,15 @@ fn unchanged_project_changes_nothing_from_any_computer() {
     laptop.sh("docker builder prune --all --force");
     assert_eq!(laptop.deploy(&app).0, "already_deployed");
 
+    // BuildKit may overlook this edit, until the file's time changes.
+    laptop.sh("cp -p word before; printf owe >word; touch -r before word; rm before");
+    laptop.deploy(&app);
+    laptop.sh("touch word");
+    laptop.deploy(&app);
+    assert_word(&members, "owe");
+    laptop.write("word", "one");
+    assert_eq!(laptop.deploy(&app).0, "deployed");
+
     // The test's own host has another engine, and its own checkout.
     let checkout = site.sandbox.path().join("words");
     fs::create_dir(&checkout).unwrap();
@@ -264,8 +273,29 @@ fn unchanged_project_changes_nothing_from_any_computer() {
     assert_eq!(deploy_here("two"), "deployed");
     assert_word(&members, "two");
 
+    check_new_base_in_a_registry(&laptop, &members);
     check_nothing_is_uploaded_twice(&site, &laptop, members);
     check_other_service_and_architecture(&site, &laptop, &members);
+}
+
+/// Changes only a base image that the workstation's engine does not have.
+fn check_new_base_in_a_registry(laptop: &Workstation, members: &[&Container]) {
+    const BASE: &str = "localhost:5000/base:1";
+    laptop.0.sh(REGISTRY);
+    let app = compose("build: {context: ., network: host}");
+
+    for word in ["first base", "second base"] {
+        laptop.build(BASE, word);
+        laptop.sh(&format!("docker push --quiet {BASE}; docker image rm {BASE}; rm word"));
+        laptop.write(
+            "Dockerfile",
+            &format!("FROM {BASE}\nRUN cat /proc/sys/kernel/random/uuid >/id\n"),
+        );
+        assert_eq!(laptop.deploy(&app).0, "deployed");
+        assert_word(members, word);
+    }
+    laptop.sh("docker builder prune --all --force");
+    assert_eq!(laptop.deploy(&app).0, "already_deployed");
 }
 
 /// Pushes an image through one member, and then variants of it through the other.
