@@ -7,12 +7,14 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::DeployResult;
+use raptor_api::problems::SHARE_WEB_PORTS;
 use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, LocalProjectFiles};
 use raptor_client::apps::rollout::{self, PendingDeploy, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ParsedProject, ProjectFiles, ReadRequest, read};
+use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde_json::{Map, Value, json};
 
@@ -99,7 +101,7 @@ pub(super) async fn deploy_parsed_project<'a>(
     if !reading.errors.is_empty() {
         return Ok(InvalidComposeReport::of(&reading).into());
     }
-    let pending = match rollout::prepare(globals, reading, only, is_named).await? {
+    let pending = match Box::pin(rollout::prepare(globals, reading, only, is_named)).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
         Rollout::Needed(pending) => Rc::<PendingDeploy>::from(pending),
     };
@@ -264,6 +266,13 @@ impl Report for Deployed {
     }
 }
 
+/// Returns whether another server has port 80 or 443, which a service of the app needs.
+fn is_web_port_taken(deployed: &Deployed) -> bool {
+    let mut ports = deployed.services.iter().flat_map(|service| &service.unpublished);
+    ports
+        .any(|port| matches!(port.cause, ListenerError::Taken { port: HTTP_PORT | HTTPS_PORT, .. }))
+}
+
 /// Returns a hint that says what is running after a failed deploy, and what the user can do next.
 fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
     let Deployed { app, result, running, downtime_seconds, is_compose_back, .. } = deployed;
@@ -292,6 +301,7 @@ fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
         DeployResult::ServiceDown => Some(format!(
             "{running} is deployed, but the service was down before; run `raptor status` for the cause and the remedy"
         )),
+        DeployResult::PortTaken if is_web_port_taken(deployed) => Some(SHARE_WEB_PORTS.to_owned()),
         DeployResult::PortTaken => Some(
             "the tasks are ready, but cannot be reached on that port: free the port, change `ports`, or \
              add `x-machines` to the port to publish it only on some members"

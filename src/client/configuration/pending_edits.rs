@@ -19,6 +19,10 @@ use crate::session::Session;
 /// shared.
 const AGENT_SECTIONS: [&str; 2] = ["mesh", "dns"];
 
+/// The keys in the section `certificates` that are not shared from a member's home directory either.
+/// They make room for another web server on that member.
+const WEB_PORT_KEYS: [&str; 2] = ["http_port", "https_port"];
+
 /// Returns the settings in the user's file that can be shared with a cluster.
 ///
 /// Returns `None` if there is no file. A missing file must not count as deleting all settings.
@@ -32,12 +36,20 @@ fn shared_keys(session: &Session) -> Result<Option<Value>, CommandError> {
     Ok(Some(shared))
 }
 
-/// Removes [`AGENT_SECTIONS`] from `layer` if this home directory belongs to a member.
+/// Removes [`AGENT_SECTIONS`] and [`WEB_PORT_KEYS`] from `layer` if this home directory belongs to a
+/// member.
 fn remove_agent_sections(session: &Session, layer: &mut Value) {
-    if Home::new(&session.home).machine_file().exists()
-        && let Some(sections) = layer.as_object_mut()
-    {
-        sections.retain(|section, _| !AGENT_SECTIONS.contains(&section.as_str()));
+    if !Home::new(&session.home).machine_file().exists() {
+        return;
+    }
+    let Some(sections) = layer.as_object_mut() else { return };
+
+    sections.retain(|section, _| !AGENT_SECTIONS.contains(&section.as_str()));
+    if let Some(Value::Object(certificates)) = sections.get_mut("certificates") {
+        certificates.retain(|key, _| !WEB_PORT_KEYS.contains(&key.as_str()));
+        if certificates.is_empty() {
+            sections.remove("certificates");
+        }
     }
 }
 

@@ -97,6 +97,8 @@ impl Site {
         join.args(["join", "-"]).stdin(ticket).success();
 
         self.sandbox.wait_for_alive(2);
+        let members = self.sandbox.raptor(["members", "--home"]).arg(&self.home).success();
+        assert!(!members.stderr.contains("pending edits"), "{members:?}");
         self.sandbox.raptor(["config", "set", "certificates.issuer", "internal"]).success();
     }
 
