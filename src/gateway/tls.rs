@@ -107,15 +107,15 @@ impl WebPorts {
                 && !listener.routes.iter().any(|route| route.options.is_exact_port)
         };
         for listener in part.listeners.iter_mut().filter(is_web) {
-            let port = listener.port.map(|port| match port {
+            let local = listener.port.map(|port| match port {
                 HTTP_PORT => self.http,
                 HTTPS_PORT => self.https,
                 other => other,
             });
             for route in &mut listener.routes {
-                route.access.is_moved = port != listener.port;
+                route.access.is_moved = local != listener.port;
             }
-            listener.port = port;
+            listener.port = local;
         }
         part
     }
@@ -364,7 +364,8 @@ mod tests {
 
     #[test]
     fn port_80_in_a_network_of_containers_is_not_that_of_the_machine() {
-        let parts = vec![("a".to_owned(), GatewayTls::default())];
+        let hosts = [("shop.test".to_owned(), HTTPS_PORT)].into();
+        let parts = vec![("a".to_owned(), GatewayTls { hosts, ..GatewayTls::default() })];
         let web = WebPorts::of(&parts);
         let mut merged = MergedTable::default();
         let [(http, _), _] = web.sockets();

@@ -165,13 +165,13 @@ pub(super) async fn order_certificate(
 async fn new_order(account: &Account, host: &str, replaces: Option<&str>) -> Result<Order, Error> {
     let identifiers = [Identifier::Dns(host.to_owned())];
     if let Some((authority, serial)) = replaces.and_then(|id| id.split_once('.')) {
-        let replaced = CertificateIdentifier {
+        let previous = CertificateIdentifier {
             authority_key_identifier: authority.into(),
             serial: serial.into(),
         };
         // The server may not know this field, or may reject it because another account has ordered
         // the certificate, or because an earlier order already replaces it.
-        match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
+        match account.new_order(&NewOrder::new(&identifiers).replaces(previous)).await {
             Ok(order) => return Ok(order),
             Err(error) => tracing::debug!(%host, %error, "cannot order a replacement"),
         }

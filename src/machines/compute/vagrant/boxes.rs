@@ -1,6 +1,6 @@
 //! Downloads the boxes `cloud-image/*`, which include the default box, from their publisher.
 //!
-//! Vagrant looks names up in HashiCorp's public registry, which is being shut down. The publisher
+//! Vagrant looks names up in its public registry, which is being shut down. The publisher
 //! serves a catalog for each box instead, with the URL and the checksum of every file. raptor does
 //! not simply pass that catalog as `box_url`, because Vagrant before 2.4 ignores architectures and
 //! would download the ARM box on a PC. It gives Vagrant a copy with only the suitable entries.
@@ -187,8 +187,8 @@ impl VagrantDriver {
 
         let listed = self.query(&self.root, &["box", "list", MACHINE_READABLE]).await?;
         let listed = Output::parse(&listed);
-        let names = listed.values("box-name");
-        let installed: Vec<_> = names
+        let installed: Vec<_> = listed
+            .values("box-name")
             .zip(listed.values("box-provider"))
             .zip(listed.values("box-version"))
             .map(|((name, provider), version)| InstalledBox { name, provider, version })

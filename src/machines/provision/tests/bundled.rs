@@ -92,7 +92,7 @@ const CURL: &str = r#"curl() {
     else cp "$RAPTOR_ROOT/web/${1#https://}" "$output"; fi
 }"#;
 
-/// Publishes a release of Consul as HashiCorp does. Each archive contains only its own name.
+/// Publishes a release of Consul as its vendor does. Each archive contains only its own name.
 fn publish_consul(root: &Root, release: &str) {
     let directory = format!("web/releases.hashicorp.com/consul/{release}");
     let mut sums = Vec::new();

@@ -7,7 +7,6 @@ use data_encoding::HEXLOWER;
 use raptor_model::service::{HealthTest, Healthcheck};
 use raptor_model::{ImageReference, Timestamp};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -81,8 +80,8 @@ struct ImageConfig {
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
     working_dir: Option<String>,
-    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
-    volumes: Option<BTreeMap<String, IgnoredAny>>,
+    exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
+    volumes: Option<BTreeMap<String, serde_json::Value>>,
     labels: Option<BTreeMap<String, String>>,
     stop_signal: Option<String>,
     healthcheck: Option<ImageHealthcheck>,

@@ -24,7 +24,7 @@ fn binary() -> PathBuf {
 }
 
 /// Builds the test image with `steps` and with Consul, as if the operator had installed it. The
-/// tests cannot download Consul from HashiCorp.
+/// tests cannot download Consul from its vendor.
 pub(super) fn image_with_consul(steps: &str) -> String {
     image_with_files(&format!("{steps}COPY consul /usr/local/bin/\n"), &[&binary()])
 }

@@ -163,7 +163,7 @@ impl Ec2 {
             let may_appear = requested_at.is_some_and(|at| at.elapsed() < policy.settle);
             match self.groups(request_id).await {
                 Ok(groups) if groups.is_empty() && may_appear => {
-                    tokio::time::sleep(policy.poll).await
+                    tokio::time::sleep(policy.poll).await;
                 }
                 // A key that may not list groups has not created one either.
                 Err(CloudCause::Forbidden { .. }) if requested_at.is_none() => return Ok(()),
