@@ -26,7 +26,7 @@ fn spawn_creates_a_cluster_of_three_members() {
     assert_eq!(table[0], head);
     for row in &table[1..] {
         assert!(row[1].starts_with("fc"), "{row:?}");
-        assert_eq!(row[2..], ["alive", "headless", env!("CARGO_PKG_VERSION"), "2", "default"]);
+        assert_eq!(row[2..], ["alive", "headless", env!("CARGO_PKG_VERSION"), "3", "default"]);
     }
     for name in ["local-1", "local-2", "local-3"] {
         assert!(run.stderr.contains(&format!("{name}: done: joined\n")), "{run:?}");

@@ -127,13 +127,18 @@ fn last_running_container_recreates_the_others() {
         let dead: Vec<&String> = before.iter().filter(|name| *name != survivor).collect();
         kill(&cluster, &dead);
         let started = Instant::now();
-        // A container that could not become a member is destroyed, and another one is created.
-        let after = wait_until(REPAIR_LIMIT, "as many members as containers, and the same", || {
+        // The replacements install Docker, because the dead members had an engine. A container that
+        // could not become a member is destroyed, and another one is created.
+        let after = wait_until(WORK_LIMIT, "as many members as containers, and the same", || {
             let running = wait_for_exactly(&cluster, COUNT);
-            let seen = sandbox.wait_for_alive(COUNT);
-            let seen: BTreeSet<String> = seen.iter().map(|member| text(&member["name"])).collect();
+            let listed = sandbox.raptor(["members", "-o", "json"]).run();
+            let members: Vec<serde_json::Value> =
+                serde_json::from_str(&listed.stdout).map_err(|_| format!("{listed:?}"))?;
+            let alive = members.iter().filter(|member| member["status"] == "alive");
+            let seen: BTreeSet<String> = alive.map(|member| text(&member["name"])).collect();
             if seen == running { Ok(seen) } else { Err(format!("{seen:?}, {running:?} run")) }
         });
+        sandbox.wait_for_alive(COUNT);
         eprintln!("{survivor} made {COUNT} after {:?}", started.elapsed());
         assert_eq!(before.intersection(&after).collect::<Vec<_>>(), [survivor]);
         sandbox.raptor(["config", "get", "user.motto"]).success().stdout_is("\"kept\"\n");
