@@ -240,8 +240,6 @@ fn unchanged_project_changes_nothing_from_any_computer() {
     laptop.write("word", "one");
     assert_eq!(laptop.deploy(&app).0, "deployed");
     assert_eq!(laptop.deploy(&app).0, "already_deployed");
-    laptop.sh("docker builder prune --all --force");
-    assert_eq!(laptop.deploy(&app).0, "already_deployed");
 
     // BuildKit may overlook this edit, until the file's time changes.
     laptop.sh("cp -p word before; printf owe >word; touch -r before word; rm before");
@@ -251,6 +249,9 @@ fn unchanged_project_changes_nothing_from_any_computer() {
     assert_word(&members, "owe");
     laptop.write("word", "one");
     assert_eq!(laptop.deploy(&app).0, "deployed");
+
+    laptop.sh("docker builder prune --all --force");
+    assert_eq!(laptop.deploy(&app).0, "already_deployed");
 
     // The test's own host has another engine, and its own checkout.
     let checkout = site.sandbox.path().join("words");
