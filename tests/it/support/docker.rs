@@ -64,7 +64,8 @@ pub fn image_with_files(steps: &str, files: &[&Path]) -> String {
 /// Builds an image with shells, Perl and a few tools, and returns its name. It has a tenth of the
 /// size of [`image`], which helps tests that copy an app's image between Docker engines.
 pub fn small_image() -> String {
-    const STEPS: &str = r"RUN mkdir -p /small/tmp /small/usr/bin /small/usr/lib /small/usr/lib64 \
+    // The `cp` of rust-coreutils, which is first in forky's `PATH`, fails with these `--parents`.
+    const STEPS: &str = r"RUN PATH=/usr/bin && mkdir -p /small/tmp /small/usr/bin /small/usr/lib /small/usr/lib64 \
  && cd /usr/bin && ln -s usr/bin usr/lib usr/lib64 /small \
  && tools='sh bash perl cat chmod chown ln mkdir mkfifo sleep' && cp -L $tools /small/usr/bin \
  && libraries=$(ldd $tools | grep -o '/[^ ]*' | sed 's,^/lib,/usr/lib,' | sort -u) \
