@@ -2,6 +2,7 @@
 
 mod base_images;
 mod build;
+mod build_context;
 mod build_inputs;
 mod dockerfile;
 mod dockerignore;

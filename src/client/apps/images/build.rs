@@ -1,6 +1,7 @@
 //! Builds the images of services that have `build`, for each architecture that may run them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::error::format_error_chain;
@@ -15,6 +16,7 @@ use raptor_runtime::Image;
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::task::spawn_blocking;
 
+use crate::apps::images::build_context::ContextLink;
 use crate::apps::images::build_inputs::{self, BuildInputs};
 use crate::apps::images::{DOCKER, LocalImage, base_images, find_here, locate, named_platform};
 use crate::error::CommandError;
@@ -195,8 +197,7 @@ impl Builder<'_> {
         }
 
         let images = self.build_all(job, &kept).await?;
-        // BuildKit overlooks an edit that keeps a file's size and time. If the new inputs were
-        // recorded with the old image, that image would stay even after BuildKit has noticed.
+        // An edit that does not reach the image needs no new revision.
         if let Some(last) = last.filter(|last| last.images == images) {
             return Ok(Some(last));
         }
@@ -298,7 +299,7 @@ impl Builder<'_> {
         for target in self.targets(job, &eligible) {
             let is_native = target.architecture == self.own_architecture;
             let kept = kept.get(&target.architecture);
-            if let Some(kept) = kept.filter(|_| !is_native) {
+            if !is_native && let Some(kept) = kept {
                 images.insert(target.architecture, kept.clone());
                 continue;
             }
@@ -325,7 +326,9 @@ impl Builder<'_> {
             images.insert(target.architecture, kept.cloned().unwrap_or(built.reference));
         }
 
-        if let Some(error) = failure.take_if(|_| images.is_empty()) {
+        if images.is_empty()
+            && let Some(error) = failure
+        {
             return Err(error);
         }
         if let Some(members) = eligible.left_out(&images.keys().cloned().collect()) {
@@ -480,7 +483,9 @@ async fn run_build(
     flags.extend(file.map(|file| format!("--file={file}")));
     let mut arguments = vec!["build"];
     arguments.extend(flags.iter().chain(&build.options).map(String::as_str));
-    arguments.extend(["--", &build.context]);
+    let link = link_context(session, service, build).await?;
+    let context = link.as_ref().and_then(|link| link.path.to_str()).unwrap_or(&build.context);
+    arguments.extend(["--", context]);
     let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
     let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
 
@@ -510,6 +515,20 @@ async fn run_build(
             format!("its output is above; the build context is {}{emulator}", build.context),
         );
     Err(if status.code().is_some() { BuildError::Failed(error) } else { BuildError::Fatal(error) })
+}
+
+async fn link_context(
+    session: &Session,
+    service: &str,
+    build: &Build,
+) -> Result<Option<ContextLink>, CommandError> {
+    let build = build.clone();
+    let home = session.home.clone();
+    let link = spawn_blocking(move || ContextLink::create(&build, &home)).await;
+    link.map_err(io::Error::other).flatten().map_err(|error| {
+        CommandError::user(format!("{service}: cannot create a link to the build context: {error}"))
+            .with_hint("set TMPDIR to a writable directory")
+    })
 }
 
 async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CommandError> {

@@ -8,17 +8,16 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use data_encoding::HEXLOWER;
 use raptor_compose::Build;
 use raptor_sys::files::sha256;
 use sha2::{Digest as _, Sha256};
-use walkdir::WalkDir;
+use walkdir::DirEntry;
 
-use crate::apps::images::dockerfile;
-use crate::apps::images::dockerignore::{self, IgnoreRules};
+use crate::apps::images::build_context::{Context, Descent, scan_dockerfile};
 
 /// The starts of the options with which a user asks for a fresh result, or that pass values which
 /// must not be hashed into the document.
@@ -88,8 +87,7 @@ impl Hasher {
     fn add_build(&mut self, build: &Build) -> Option<BTreeSet<String>> {
         let starts_with =
             |option: &str, starts: &[&str]| starts.iter().any(|start| option.starts_with(start));
-        let context = Path::new(&build.context);
-        if !context.is_absolute()
+        if !Path::new(&build.context).is_absolute()
             || build.options.iter().any(|option| starts_with(option, &UNTRACKED_OPTIONS))
         {
             return None;
@@ -97,21 +95,15 @@ impl Hasher {
         let options = build.options.iter().filter(|option| !starts_with(option, &LOCAL_OPTIONS));
         options.chain(&build.platforms).for_each(|option| self.add(option));
 
-        let file = build.file.as_ref().map_or_else(|| context.join("Dockerfile"), PathBuf::from);
-        let text = build.dockerfile.clone().or_else(|| fs::read_to_string(&file).ok())?;
+        let (text, mut reads) = scan_dockerfile(build)?;
         self.add(&text);
-        let arguments = build
-            .options
-            .iter()
-            .filter_map(|option| option.strip_prefix("--build-arg=")?.split_once('='));
-        let mut reads = dockerfile::scan(&text, &arguments.collect())?;
-        self.add_context(context, &reads.sources, Some(&file)).ok()?;
+        self.add_context(&Context::main(build, reads.sources).ok()?).ok()?;
 
         for (name, source) in &build.contexts {
             reads.images.remove(name);
             self.add(name);
             if Path::new(source).is_absolute() {
-                self.add_context(Path::new(source), &[".".to_owned()].into(), None).ok()?;
+                self.add_context(&Context::additional(source).ok()?).ok()?;
                 continue;
             }
             self.add(source);
@@ -122,68 +114,32 @@ impl Hasher {
         Some(reads.images)
     }
 
-    /// Adds the files that `sources` name in the directory `context`.
-    fn add_context(
-        &mut self,
-        context: &Path,
-        sources: &BTreeSet<String>,
-        dockerfile: Option<&Path>,
-    ) -> io::Result<()> {
-        let context = fs::canonicalize(context)?;
-        // Which file counts depends on the builder, so only what all of them ignore is left out.
-        let others = dockerfile.map(|file| file.with_added_extension("dockerignore"));
-        let others = others.into_iter().chain([context.join(".containerignore")]);
-        let mut texts: Vec<String> =
-            others.filter_map(|path| fs::read_to_string(path).ok()).collect();
-        texts.push(fs::read_to_string(context.join(".dockerignore")).unwrap_or_default());
-        for text in &texts {
+    fn add_context(&mut self, context: &Context) -> io::Result<()> {
+        for text in &context.ignore_texts {
             self.add(text);
         }
-        let ignores: Vec<IgnoreRules> = texts.iter().map(|text| IgnoreRules::parse(text)).collect();
-
-        let mut roots = BTreeSet::new();
-        for source in sources {
-            roots.extend(resolve(&context, source)?);
-        }
-        let is_outermost =
-            |root: &&PathBuf| !root.ancestors().skip(1).any(|above| roots.contains(above));
-        for root in roots.iter().filter(is_outermost) {
-            self.add_tree(&context, root, &ignores)?;
-        }
-        Ok(())
+        context.walk(|path, entry| self.add_entry(path, entry))
     }
 
-    fn add_tree(&mut self, context: &Path, root: &Path, ignores: &[IgnoreRules]) -> io::Result<()> {
-        let mut entries = WalkDir::new(root).sort_by_file_name().into_iter();
-        while let Some(entry) = entries.next() {
-            let entry = entry?;
-            let path = entry.path().strip_prefix(context).map_err(io::Error::other)?;
-            let kind = entry.file_type();
-            if kind.is_dir() && ignores.iter().all(|rules| rules.ignores_tree(path)) {
-                entries.skip_current_dir();
-                continue;
-            }
-            if path.as_os_str().is_empty() || ignores.iter().all(|rules| rules.ignores(path)) {
-                continue;
-            }
-
-            self.add(path.as_os_str().as_bytes());
-            if kind.is_symlink() {
-                self.add(fs::read_link(entry.path())?.as_os_str().as_bytes());
-                continue;
-            }
-            self.add((entry.metadata()?.mode() ^ self.mode_mask).to_le_bytes());
-            if kind.is_file() {
-                self.add(sha256(File::open(entry.path())?)?);
-            } else if kind.is_dir()
-                && entry.file_name() == ".git"
-                && let Some(checkout) = describe_checkout(entry.path())
-            {
-                self.add(checkout);
-                entries.skip_current_dir();
-            }
+    fn add_entry(&mut self, path: &Path, entry: &DirEntry) -> io::Result<Descent> {
+        let kind = entry.file_type();
+        self.add(path.as_os_str().as_bytes());
+        if kind.is_symlink() {
+            self.add(fs::read_link(entry.path())?.as_os_str().as_bytes());
+            return Ok(Descent::Enter);
         }
-        Ok(())
+
+        self.add((entry.metadata()?.mode() ^ self.mode_mask).to_le_bytes());
+        if kind.is_file() {
+            self.add(sha256(File::open(entry.path())?)?);
+        } else if kind.is_dir()
+            && entry.file_name() == ".git"
+            && let Some(checkout) = describe_checkout(entry.path())
+        {
+            self.add(checkout);
+            return Ok(Descent::Skip);
+        }
+        Ok(Descent::Enter)
     }
 }
 
@@ -199,29 +155,6 @@ fn describe_checkout(repository: &Path) -> Option<Vec<u8>> {
         description.extend(output.stdout);
     }
     Some(description)
-}
-
-/// Returns existing paths in `context` that together contain all that `source` names.
-fn resolve(context: &Path, source: &str) -> io::Result<Vec<PathBuf>> {
-    let parts: Vec<&str> = source.split('/').filter(|part| !["", "."].contains(part)).collect();
-    let plain_count = parts.iter().take_while(|part| !part.contains(['*', '?', '['])).count();
-    let (plain, patterns) = parts.split_at(plain_count);
-    let mut start = context.to_owned();
-    start.extend(plain);
-
-    let mut paths = vec![start.clone()];
-    if let [pattern] = patterns
-        && let Some(pattern) = dockerignore::compile(pattern)
-        && start.is_dir()
-    {
-        let names = fs::read_dir(&start)?.map(|entry| Ok(entry?.file_name()));
-        let names = names.collect::<io::Result<Vec<_>>>()?.into_iter();
-        paths = names.filter(|name| pattern.is_match(name)).map(|name| start.join(name)).collect();
-    }
-
-    // Docker follows the symbolic links in a source, to any place in the context.
-    let is_direct = |path: &PathBuf| fs::canonicalize(path).is_ok_and(|real| real == *path);
-    Ok(if paths.iter().all(is_direct) { paths } else { vec![context.to_owned()] })
 }
 
 #[cfg(test)]

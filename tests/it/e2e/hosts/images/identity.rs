@@ -241,17 +241,17 @@ fn unchanged_project_changes_nothing_from_any_computer() {
     assert_eq!(laptop.deploy(&app).0, "deployed");
     assert_eq!(laptop.deploy(&app).0, "already_deployed");
 
-    // BuildKit may overlook this edit, until the file's time changes.
-    laptop.sh("cp -p word before; printf owe >word; touch -r before word; rm before");
-    laptop.deploy(&app);
-    laptop.sh("touch word");
-    laptop.deploy(&app);
-    assert_word(&members, "owe");
-    laptop.write("word", "one");
-    assert_eq!(laptop.deploy(&app).0, "deployed");
-
     laptop.sh("docker builder prune --all --force");
     assert_eq!(laptop.deploy(&app).0, "already_deployed");
+
+    // A plain `docker build` overlooks edits that keep a file's size and time.
+    for word in ["owe", "one"] {
+        laptop.sh(&format!(
+            "cp -p word before; printf {word} >word; touch -r before word; rm before"
+        ));
+        assert_eq!(laptop.deploy(&app).0, "deployed");
+        assert_word(&members, word);
+    }
 
     // The test's own host has another engine, and its own checkout.
     let checkout = site.sandbox.path().join("words");
