@@ -290,7 +290,12 @@ impl Inner {
                 Dialect::Vultr => vultr::handle_request(&mut world, &request),
             },
         };
+        let is_dropped = world.dropping.contains(self.location(&request));
         for server in world.servers.iter_mut().skip(before.len()) {
+            if is_dropped {
+                server.runs_at = None;
+                server.gone_at = Some(server.found_at);
+            }
             self.location(&request).clone_into(&mut server.location);
             server.order = match self.dialect {
                 Dialect::Ec2 => serde_json::json!(request.query),

@@ -106,6 +106,8 @@ pub struct World {
     pub is_blocked: bool,
     /// The locations that have no capacity.
     pub sold_out: BTreeSet<String>,
+    /// The locations that accept an order, and then find no capacity for the server.
+    pub dropping: BTreeSet<String>,
     /// The locations that do not offer the size, or that are closed to this account.
     pub not_offering: BTreeSet<String>,
     /// The number of further requests to delete a server that fail because the server is locked.
@@ -139,6 +141,7 @@ impl World {
             is_revoked: false,
             is_blocked: false,
             sold_out: BTreeSet::new(),
+            dropping: BTreeSet::new(),
             not_offering: BTreeSet::new(),
             locked_deletions: 0,
             limited_requests: 0,

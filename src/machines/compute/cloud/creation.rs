@@ -33,40 +33,54 @@ impl CloudDriver {
             return finished.map_err(|cause| FailedStep::new("create it", cause));
         }
 
-        let id = match self.request_machine(spec).await {
-            Ok(id) => id,
-            Err(cause) => {
-                return Err(FailedStep::new("request it", self.abandon(spec, None, cause).await));
-            }
+        let mut ordered = None;
+        let cause = match self.create_in_any_location(spec, &mut ordered).await {
+            Ok(machine) => return Ok(machine),
+            Err(cause) => cause,
         };
-        match self.finish(spec, &id).await {
-            Ok(machine) => Ok(machine),
-            Err(cause) => {
-                Err(FailedStep::new("create it", self.abandon(spec, Some(&id), cause).await))
-            }
-        }
+        let step = if ordered.is_some() { "create it" } else { "request it" };
+        Err(FailedStep::new(step, self.abandon(spec, ordered.as_deref(), cause).await))
     }
 
-    /// Asks one location after another to create a machine, and returns the machine's id.
-    async fn request_machine(&self, spec: &MachineSpec) -> Result<String, ComputeCause> {
+    /// Asks one location after another to create a machine. After a failure, `ordered` has the id of
+    /// a server that may still exist.
+    async fn create_in_any_location(
+        &self,
+        spec: &MachineSpec,
+        ordered: &mut Option<String>,
+    ) -> Result<Machine, ComputeCause> {
         let request = create_request(spec, self.provider.has_stock_image())?;
         let orders = self.provider.prepare(&request).await?;
         let mut refusals = Vec::new();
         for order in &orders {
             let location = order.location.clone();
-            match self.place_order(&request, order).await {
-                Err(cause) if cause.may_depend_on_location() && orders.len() > 1 => {
-                    refusals.push(Refusal { location, cause });
-                }
-                Err(cause) => return Err(cause.into()),
-                Ok(id) => {
+            let created = match self.place_order(&request, order).await {
+                Ok(id) => self.finish(spec, ordered.insert(id)).await,
+                Err(cause) => Err(cause.into()),
+            };
+            let cause = match created {
+                Ok(machine) => {
                     if !refusals.is_empty() {
                         let reasons = CloudCause::Refused(refusals);
-                        tracing::warn!("creating {} in {location} instead of {reasons}", spec.name);
+                        tracing::warn!("created {} in {location} instead of {reasons}", spec.name);
                     }
-                    return Ok(id);
+                    return Ok(machine);
                 }
+                Err(ComputeCause::Cloud(cause)) if orders.len() > 1 => cause,
+                Err(cause) => return Err(cause),
+            };
+
+            match ordered {
+                // A location without capacity may accept an order, and then drop the server.
+                Some(id) if matches!(cause, CloudCause::Dropped) => {
+                    self.delete_until_certain(&spec.name, spec.request_id, id).await?;
+                    self.requested().remove(&spec.request_id);
+                    *ordered = None;
+                }
+                None if cause.may_depend_on_location() => {}
+                _ => return Err(cause.into()),
             }
+            refusals.push(Refusal { location, cause });
         }
         Err(CloudCause::Refused(refusals).into())
     }
@@ -152,14 +166,14 @@ impl CloudDriver {
                 Ok(Some(server)) => match server.state {
                     ServerState::Running if !server.addresses.is_empty() => return Ok(()),
                     ServerState::Gone => {
-                        return Err(CloudCause::Lost { what: "disappeared during creation" }.into());
+                        return Err(CloudCause::Dropped.into());
                     }
                     _ => was_seen = true,
                 },
                 // Directly after the creation, "not found" means "not yet".
                 Ok(None) if !was_seen && start.elapsed() < self.policy.settle => {}
                 Ok(None) => {
-                    return Err(CloudCause::Lost { what: "disappeared during creation" }.into());
+                    return Err(CloudCause::Dropped.into());
                 }
             }
             if start.elapsed() >= self.policy.ready {
@@ -204,7 +218,7 @@ impl CloudDriver {
         // The oldest server is not the one that has become ready, so wait for it too.
         self.wait_until_running(spec, &oldest.id).await?;
         let server = self.provider.server(&oldest.id).await?;
-        server.ok_or_else(|| CloudCause::Lost { what: "disappeared during creation" }.into())
+        server.ok_or_else(|| CloudCause::Dropped.into())
     }
 
     /// Removes what the creation of `spec` has made before its `failure`, including the server `id`.

@@ -134,10 +134,13 @@ pub enum CloudCause {
     /// The response does not match the provider's documentation.
     #[error("cannot read the response to {request}: {why}")]
     InvalidResponse { request: String, why: String },
-    /// The machine has disappeared or cannot be completed, although the provider reported no error.
+    /// The provider has accepted an order, and has removed the server before it was running.
+    #[error("the machine disappeared during creation")]
+    Dropped,
+    /// The machine cannot be found or completed, although the provider reported no error.
     #[error("the machine {what}")]
     Lost {
-        /// A phrase that says what happened to the machine, such as `disappeared during creation`.
+        /// A phrase that says what happened to the machine, such as `was created and destroyed too often`.
         what: &'static str,
     },
     /// A server was requested, and the provider has neither confirmed nor refused it.
@@ -263,7 +266,7 @@ impl CloudCause {
             Self::Unreachable { .. } => {
                 "check this computer's Internet connection and HTTPS_PROXY".to_owned()
             }
-            Self::NoResponse { .. } | Self::ServerError { .. } | Self::Lost { .. } => {
+            Self::NoResponse { .. } | Self::ServerError { .. } | Self::Dropped | Self::Lost { .. } => {
                 "check the provider's status page, then try again".to_owned()
             }
             Self::Rejected { .. } => {

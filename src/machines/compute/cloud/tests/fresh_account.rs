@@ -119,6 +119,19 @@ async fn sold_out_or_closed_default_location_gets_an_alternative() {
 }
 
 #[tokio::test]
+async fn default_location_that_drops_the_server_gets_an_alternative() {
+    for (driver, first, second) in LOCATIONS {
+        let account = Account::new(driver, &json!({})).await;
+        account.stub.world().dropping.insert(first.to_owned());
+        account.create().await;
+        assert_eq!(account.location(), second);
+        assert_eq!(account.stub.rented("raptor-"), 1, "{driver}");
+        account.destroy().await.unwrap();
+        account.assert_nothing_left();
+    }
+}
+
+#[tokio::test]
 async fn named_region_or_network_is_never_overridden() {
     for (driver, first, _) in LOCATIONS {
         let named = match driver {
