@@ -269,10 +269,11 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
         installed.extend(install::installed_paths(layout).into_iter().map(PathBuf::from));
-        let command = PathBuf::from(layout.command_symlink());
         let is_ours = |target: PathBuf| target.starts_with(layout.install_directory());
-        if fs::read_link(&command).is_ok_and(is_ours) {
-            installed.push(command);
+        for command in [layout.command_symlink(), layout.sudo_command_symlink()] {
+            if fs::read_link(&command).is_ok_and(is_ours) {
+                installed.push(command.into());
+            }
         }
         installed.retain(is_there);
     }

@@ -54,8 +54,14 @@ pub(crate) fn activate_release_script(release: &str) -> String {
 
 /// Shell code that links the `raptor` command to the active release, unless the user has put a file
 /// there.
-pub(super) const LINK_COMMAND_SCRIPT: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
-                                       must link \"$binary\" \"$command\"\nfi";
+pub(super) const LINK_COMMAND_SCRIPT: &str = include_str!("link_command.sh");
+
+/// Returns shell code that removes the symlink `path`, if it leads to a release of raptor.
+fn unlink_command_script(layout: &InstallPaths, path: &str) -> String {
+    let library = quote(&layout.install_directory());
+    let path = quote(path);
+    format!("case $(readlink {path}) in {library}/*) rm -f {path} ;; esac\n")
+}
 
 /// Shell code that defines the function `flush`, which writes cached changes to disk.
 pub(super) const FLUSH_SHELL_FUNCTION: &str = include_str!("flush.sh");
@@ -351,7 +357,8 @@ pub(crate) fn rollback_actions(
         add("the agent's key", format!("rm -rf {}/agent", quote(&layout.home())));
     }
     if checkpoint.installing && !facts.has_command {
-        add("the command", format!("rm -f {}", quote(&layout.command_symlink())));
+        let unlink = unlink_command_script(layout, &layout.sudo_command_symlink());
+        add("the command", format!("{unlink}rm -f {}", quote(&layout.command_symlink())));
     }
 
     let library = quote(&layout.install_directory());
@@ -468,7 +475,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          remove_secrets\n\
          remove_task_accounts {home}\n\
          remove_pinned_mounts\n\
-         case $(readlink {command}) in {library}/*) rm -f {command} ;; esac\n\
+         {unlink_command}{unlink_sudo_command}\
          [ -e {home}/contexts.json ] || rm -rf {known}\n\
          rm -rf {all}\n\
          [ \"$(ls -A {vagrant})\" != .vagrant-home ] || rm -rf {vagrant}\n\
@@ -488,6 +495,8 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
         binary = quote(&layout.active_binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
         command = quote(&layout.command_symlink()),
+        unlink_command = unlink_command_script(layout, &layout.command_symlink()),
+        unlink_sudo_command = unlink_command_script(layout, &layout.sudo_command_symlink()),
         library = quote(&layout.install_directory()),
         known = known.join(" "),
         journal = quote(&layout.under_root("/etc/systemd/journald.conf.d")),
@@ -582,7 +591,9 @@ mod tests {
         write(format!("{}/boot", layout.install_directory()));
         write(format!("{}/known_hosts.lock", layout.home()));
         fs::create_dir_all(root.join("usr/local/bin")).unwrap();
+        fs::create_dir_all(root.join("usr/sbin")).unwrap();
         symlink(layout.active_binary(), layout.command_symlink()).unwrap();
+        symlink(layout.active_binary(), layout.sudo_command_symlink()).unwrap();
         layout
     }
 

@@ -44,11 +44,12 @@ pub(crate) struct ScriptBuilder {
 impl ScriptBuilder {
     pub fn new(layout: &InstallPaths) -> Self {
         let text = format!(
-            "root={}\nlibrary={}\nhome={}\ncommand={}\nbinary={}\nlog={}\n{}",
+            "root={}\nlibrary={}\nhome={}\ncommand={}\nsudo_command={}\nbinary={}\nlog={}\n{}",
             quote(layout.root()),
             quote(&layout.install_directory()),
             quote(&layout.home()),
             quote(&layout.command_symlink()),
+            quote(&layout.sudo_command_symlink()),
             quote(&layout.active_binary()),
             quote(&layout.provisioning_log()),
             include_str!("prelude.sh")

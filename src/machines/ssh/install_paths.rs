@@ -47,6 +47,12 @@ impl InstallPaths {
         self.under_root("/usr/local/bin/raptor")
     }
 
+    /// Returns the path of a second symlink to the active binary. It exists only on machines whose
+    /// sudo does not search the directory of [`Self::command_symlink`].
+    pub fn sudo_command_symlink(&self) -> String {
+        self.under_root("/usr/sbin/raptor")
+    }
+
     /// Returns the path of the binary of the active release.
     pub fn active_binary(&self) -> String {
         format!("{}/current/raptor", self.install_directory())

@@ -34,6 +34,7 @@ fn host_with_the_newest_programs_is_added_and_hardened_through_sudo() {
     // The rule for permanent access works, and sudo-rs has no complaint about it.
     site.sandbox.wait_for_alive(1);
     assert_eq!(host.sh("sudo true 2>&1"), "");
+    assert!(host.sh("sudo raptor members").contains("alive"));
 
     assert!(host.sh("sshd -T").contains("PasswordAuthentication no"));
     assert!(host.sh("nft list table inet raptor").contains("policy drop"));
