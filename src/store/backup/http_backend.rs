@@ -5,6 +5,7 @@
 use async_trait::async_trait;
 use raptor_model::display::printable_prefix;
 use raptor_sys::http::{self, Client, Options, Response};
+use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde_json::{Value, json};
 
@@ -20,11 +21,18 @@ pub(super) fn client() -> Result<Client, http::Error> {
     Client::new(Options { body_bytes_max: ARCHIVE_SIZE_MAX, ..Options::default() })
 }
 
-/// Describes a response with an error status, including the server's message.
+/// Describes a response with an error status. Includes the server's message, unless that is a web
+/// page.
 pub(super) fn describe_failure(response: &Response) -> String {
+    let failure = format!("the server responded with {}", response.status);
+    if response.status == StatusCode::PAYLOAD_TOO_LARGE {
+        return format!("{failure}; raise its limit for uploads (`client_max_body_size` in nginx)");
+    }
+
+    let kind = response.headers.get(CONTENT_TYPE);
+    let is_page = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
     let message = printable_prefix(&String::from_utf8_lossy(&response.body), MESSAGE_LENGTH_MAX);
-    let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
-    format!("the server responded with {}{detail}", response.status)
+    if is_page || message.trim().is_empty() { failure } else { format!("{failure}: {message}") }
 }
 
 /// The connection to one directory on an HTTP server.
@@ -298,5 +306,24 @@ impl BackupBackend for CouchDb {
         let response = self.0.send(&step, Method::DELETE, url).await?;
         let is_gone = response.status.is_success() || response.status == StatusCode::NOT_FOUND;
         if is_gone { Ok(()) } else { Err(self.0.status_error(&step, &response)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_shows_a_message_but_no_web_page() {
+        let describe = |status: StatusCode, kind: &str, body: &str| {
+            let headers = [(CONTENT_TYPE, kind.parse().unwrap())].into_iter().collect();
+            describe_failure(&Response { status, headers, body: body.into() })
+        };
+
+        let page = describe(StatusCode::UNAUTHORIZED, "text/html; charset=utf-8", "<html>");
+        assert_eq!(page, "the server responded with 401 Unauthorized");
+        assert!(describe(StatusCode::FORBIDDEN, "text/plain", "no quota").ends_with(": no quota"));
+        let too_large = describe(StatusCode::PAYLOAD_TOO_LARGE, "text/html", "<html>");
+        assert!(too_large.ends_with("(`client_max_body_size` in nginx)"), "{too_large}");
     }
 }

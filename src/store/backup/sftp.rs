@@ -2,6 +2,7 @@
 //! `ssh_config` apply.
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
@@ -10,12 +11,19 @@ use raptor_sys::files;
 use reqwest::Url;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::time::{Instant, timeout_at};
 
 use crate::backup::BackupTargetError;
 use crate::backup::backend::{BackupBackend, BackupTargetAccess};
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
 
+/// How long sftp may run, in addition to the time that its file needs at [`BYTES_PER_SECOND_MIN`].
+/// sftp reports no progress, and ssh notices only a silent connection, not a hanging server.
 const TIMEOUT: Duration = Duration::from_secs(600);
+const BYTES_PER_SECOND_MIN: u64 = 2000;
+
+/// ssh gives up after three unanswered probes.
+const PROBE_INTERVAL_S: u32 = 20;
 
 const CONNECT_TIMEOUT_S: u32 = 15;
 
@@ -65,6 +73,7 @@ impl Sftp {
             "RequestTTY=no".to_owned(),
             "StrictHostKeyChecking=accept-new".to_owned(),
             format!("ConnectTimeout={CONNECT_TIMEOUT_S}"),
+            format!("ServerAliveInterval={PROBE_INTERVAL_S}"),
             format!("UserKnownHostsFile=\"{known_hosts}\" ~/.ssh/known_hosts"),
         ];
         if let Some(port) = url.port() {
@@ -92,8 +101,13 @@ impl Sftp {
 
     /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless
     /// that command starts with `-`.
-    async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupTargetError> {
-        let output = self.run(step, commands).await?;
+    async fn batch(
+        &self,
+        step: &str,
+        commands: &str,
+        file: Option<&Path>,
+    ) -> Result<Vec<u8>, BackupTargetError> {
+        let output = self.run(step, commands, file).await?;
         if output.status.success() {
             Ok(output.stdout)
         } else {
@@ -101,8 +115,14 @@ impl Sftp {
         }
     }
 
-    /// Runs `sftp`, and returns its output whatever its exit status is.
-    async fn run(&self, step: &str, commands: &str) -> Result<Output, BackupTargetError> {
+    /// Runs `sftp`, and returns its output whatever its exit status is. `file` is the local file that
+    /// the commands send or receive.
+    async fn run(
+        &self,
+        step: &str,
+        commands: &str,
+        file: Option<&Path>,
+    ) -> Result<Output, BackupTargetError> {
         let failed = |error: std::io::Error| self.fail(step, format!("sftp: {error}"));
         let mut command = Command::new("sftp");
         command.args(["-b", "-"]);
@@ -119,8 +139,8 @@ impl Sftp {
             // If sftp exits before it has read its commands, its output says why.
             let _ = stdin.write_all(commands.as_bytes()).await;
         }
-        let finished = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
-        finished.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)
+        let finished = unless_stalled(child.wait_with_output(), file).await;
+        finished.ok_or_else(|| self.fail(step, "the server makes no progress"))?.map_err(failed)
     }
 
     fn failed_run(&self, step: &str, output: &Output) -> BackupTargetError {
@@ -136,6 +156,23 @@ impl Sftp {
         let path = std::env::temp_dir().join(name);
         files::create_directory(&path).map_err(|error| self.fail(step, error.to_string()))?;
         Ok(TemporaryDirectory(path))
+    }
+}
+
+/// Waits for the `transfer` of `file`. Returns `None` if it takes longer than the file's size justifies.
+async fn unless_stalled<T>(transfer: impl Future<Output = T>, file: Option<&Path>) -> Option<T> {
+    let start = Instant::now();
+    let mut transfer = pin!(transfer);
+    loop {
+        // A download moves its deadline as it grows.
+        let size = file.and_then(|file| file.metadata().ok()).map_or(0, |found| found.len());
+        let deadline = start + TIMEOUT + Duration::from_secs(size / BYTES_PER_SECOND_MIN);
+        if Instant::now() >= deadline {
+            return None;
+        }
+        if let Ok(result) = timeout_at(deadline, &mut transfer).await {
+            return Some(result);
+        }
     }
 }
 
@@ -172,7 +209,7 @@ impl BackupBackend for Sftp {
         let scratch = self.scratch(&step)?;
         let file = scratch.file();
         let batch = format!("get {} {}\n", self.path(name), quoted(&file));
-        let output = self.run(&step, &batch).await?;
+        let output = self.run(&step, &batch, Some(&file)).await?;
         if output.status.success() {
             let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
             return read.map(Some).map_err(|error| self.fail(&step, error.to_string()));
@@ -205,26 +242,44 @@ impl BackupBackend for Sftp {
         }
         // Upload under a temporary name and then rename, so that the file is never incomplete.
         // Remove the old file first, because a plain rename does not replace it.
-        let file = quoted(&file);
-        let put = ["put ", &file, " ", &path, ".new\n-rm ", &path, "\n"];
+        let local = quoted(&file);
+        let put = ["put ", &local, " ", &path, ".new\n-rm ", &path, "\n"];
         batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));
-        self.batch(&step, &batch).await.map(drop)
+        self.batch(&step, &batch, Some(&file)).await.map(drop)
     }
 
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let directory = if self.directory.is_empty() { "." } else { &self.directory };
-        self.batch("list the backups", &format!("ls -1 {directory}\n")).await
+        self.batch("list the backups", &format!("ls -1 {directory}\n"), None).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
-        self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
+        self.batch(&step, &format!("-rm {}\n", self.path(name)), None).await.map(drop)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_transfer_finishes_and_a_stalled_one_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("file");
+        let download = async {
+            let growing = std::fs::File::create(&file).unwrap();
+            for minute in 1..=120 {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                growing.set_len(minute * 600_000).unwrap();
+            }
+        };
+        assert_eq!(unless_stalled(download, Some(&file)).await, Some(()));
+
+        let start = Instant::now();
+        assert_eq!(unless_stalled(std::future::pending::<()>(), None).await, None);
+        assert_eq!(start.elapsed(), TIMEOUT);
+    }
 
     /// `ProxyCommand` shows the host that ssh was given, and connects nowhere.
     #[tokio::test]
