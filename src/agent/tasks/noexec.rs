@@ -14,9 +14,9 @@ pub(crate) struct NoexecMount {
 }
 
 impl NoexecMount {
-    /// Returns `None` if the files in `home` can be executed.
-    pub(crate) fn find(home: &Path) -> Option<Self> {
-        is_noexec(home).then(|| Self { home: home.to_owned() })
+    /// Returns `None` if the files in `home` can be executed, or if `manifest` has no executable file.
+    pub(crate) fn find(home: &Path, manifest: &Manifest) -> Option<Self> {
+        (is_noexec(home) && has_executable_file(manifest)).then(|| Self { home: home.to_owned() })
     }
 }
 
@@ -32,7 +32,7 @@ impl fmt::Display for NoexecMount {
 }
 
 /// Returns whether any file in `manifest` has an execute permission.
-pub(crate) fn has_executable_file(manifest: &Manifest) -> bool {
+fn has_executable_file(manifest: &Manifest) -> bool {
     let trees = manifest.copies.values().chain([&manifest.written]);
     trees
         .flat_map(|tree| tree.values())

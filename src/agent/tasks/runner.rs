@@ -41,7 +41,7 @@ use crate::tasks::gate::{StartGates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::marker::TaskMarker;
-use crate::tasks::noexec::{NoexecMount, has_executable_file};
+use crate::tasks::noexec::NoexecMount;
 use crate::tasks::project_directory::TaskFiles;
 use crate::tasks::runner::error::{StartError, StepAbort};
 use crate::tasks::runtime_watch::{RuntimeWatch, format_runtime_error};
@@ -111,12 +111,19 @@ struct FetchedTask {
     manifest: Manifest,
 }
 
+/// A task that can be created in its runtime.
+struct PreparedTask {
+    spec: TaskSpec,
+    /// The mount that keeps the task from executing its executable project files.
+    noexec: Option<NoexecMount>,
+}
+
 impl TaskRunner {
     /// Runs a task that the coordinator has ordered.
     pub(crate) async fn run_new(self, app: Arc<AppSpec>) {
         TaskMarker::Stopping.clear(&self.context.preparer.home, &self.id);
         match self.prepare(app).await {
-            Ok(spec) => self.run_prepared(&spec).await,
+            Ok(prepared) => self.run_prepared(prepared).await,
             Err(StepAbort::Stopped) => {}
             // The task was never created, and the runtime may not be installed, so a stop must not
             // call the runtime.
@@ -216,7 +223,7 @@ impl TaskRunner {
 
     /// Performs all steps that come before the task is created in its runtime. An order to stop
     /// aborts them immediately, even in the middle of an image pull.
-    async fn prepare(&self, revision: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
+    async fn prepare(&self, revision: Arc<AppSpec>) -> Result<PreparedTask, StepAbort> {
         let FetchedTask { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
         self.pass_gate(&spec).await?;
         let runtime = self.watch.runtime.as_ref();
@@ -237,11 +244,11 @@ impl TaskRunner {
 
         let takeovers = &self.context.takeovers;
         takeovers.stop_compose_writers(&revision, self.id.service()).await?;
-        self.apply_files(&mut spec, manifest).await?;
+        let noexec = self.apply_files(&mut spec, manifest).await?;
 
         let pinned = nested_mounts::pin_mounts(&self.context.preparer.home, &self.id).await;
         spec.carried.extend(pinned?);
-        Ok(spec)
+        Ok(PreparedTask { spec, noexec })
     }
 
     /// Waits until no pause, restore or move of the app's volumes is in progress, and this member
@@ -333,34 +340,39 @@ impl TaskRunner {
 
     /// Copies or merges the project files that the task mounts. This changes data, so it comes as
     /// late as possible before the task is created, and an order to stop waits for it to finish.
-    async fn apply_files(&self, spec: &mut TaskSpec, manifest: Manifest) -> Result<(), StepAbort> {
+    async fn apply_files(
+        &self,
+        spec: &mut TaskSpec,
+        manifest: Manifest,
+    ) -> Result<Option<NoexecMount>, StepAbort> {
         if spec.service.mounts.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let projects = &self.context.preparer.projects;
         self.update(|task| "preparing its files".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
-        let has_executables = has_executable_file(&manifest);
+        let mut noexec = NoexecMount::find(self.context.preparer.home.root(), &manifest);
         let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
         let TaskFiles { sources, mut notices } = files?;
         spec.carried = sources;
-        if has_executables && let Some(mount) = self.noexec_mount(spec) {
-            notices.push(mount.to_string());
+        if spec.carried.is_empty() {
+            noexec = None;
         }
+        notices.extend(noexec.as_ref().map(NoexecMount::to_string));
         self.update(|task| {
             task.stage = String::new();
             task.notices = notices;
         });
-        Ok(())
+        Ok(noexec)
     }
 
-    async fn run_prepared(&self, spec: &TaskSpec) {
+    async fn run_prepared(&self, PreparedTask { spec, noexec }: PreparedTask) {
         if !spec.service.post_start.is_empty() {
             TaskMarker::PostStart.set(&self.context.preparer.home, &self.id);
             self.update(|task| task.post_start = PostStart::Running);
         }
 
-        let ended = match self.start(spec).await {
+        let ended = match self.start(&spec, noexec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
             Err(StepAbort::Failed(error)) => self.report_failure(format_error_chain(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
@@ -372,7 +384,7 @@ impl TaskRunner {
 
     /// Creates and starts the task in its runtime. An order to stop waits for each of these two
     /// calls, because Docker would complete a dropped call after the task has been removed.
-    async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
+    async fn start(&self, spec: &TaskSpec, noexec: Option<NoexecMount>) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
         self.pass_gate(spec).await?;
 
@@ -383,18 +395,10 @@ impl TaskRunner {
         }
 
         let Err(error) = self.watch.runtime.start(spec).await else { return Ok(()) };
-        match self.noexec_mount(spec) {
+        match noexec {
             Some(mount) => Err(StartError::Noexec { error, mount }.into()),
             None => Err(error.into()),
         }
-    }
-
-    /// Returns the mount that keeps the task from executing its project files, if it has any.
-    fn noexec_mount(&self, spec: &TaskSpec) -> Option<NoexecMount> {
-        if spec.carried.is_empty() {
-            return None;
-        }
-        NoexecMount::find(self.context.preparer.home.root())
     }
 
     /// Creates the task in its runtime, and records its volumes with the data guard.

@@ -30,8 +30,8 @@ impl TaskRunner {
         };
         let work = async {
             match self.prepare(Arc::clone(&app)).await {
-                Ok(spec) => {
-                    let result = self.create_for_client(&spec, &updates).await;
+                Ok(prepared) => {
+                    let result = self.create_for_client(&prepared.spec, &updates).await;
                     fail(result.err().unwrap_or(StepAbort::Stopped));
                     self.remove().await;
                 }
