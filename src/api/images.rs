@@ -15,6 +15,9 @@ pub struct AppImage {
     pub apps: Vec<String>,
     /// The members that have the image.
     pub nodes: Vec<Name>,
+    /// The members that have not responded in time, and may have the image too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_nodes: Vec<Name>,
     /// Whether no registry and only one full member has the image, although another member is able
     /// to keep a copy.
     #[serde(default)]

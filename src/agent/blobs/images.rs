@@ -626,7 +626,7 @@ impl Images {
         let me = members.into_iter().find(|member| member.id == self.shared.me);
         let mut all = Vec::new();
         if let Some(me) = me {
-            all.push((me, own));
+            all.push((me, Some(own)));
         }
         all.extend(others);
 
@@ -640,9 +640,14 @@ impl Images {
         let mut list = Vec::new();
         for (image, apps) in needed {
             let mut nodes = Vec::new();
+            let mut unknown_nodes = Vec::new();
             let mut copies = 0;
             let mut size_bytes = None;
             for (member, reports) in &all {
+                let Some(reports) = reports else {
+                    unknown_nodes.push(member.name.clone());
+                    continue;
+                };
                 if let Some(report) = reports.iter().find(|report| report.image == image) {
                     nodes.push(member.name.clone());
                     copies += usize::from(keeps_images(member));
@@ -650,7 +655,14 @@ impl Images {
                 }
             }
             let lacks_second_copy = copies == 1 && keepers > 1 && local.contains(&image);
-            list.push(AppImage { image, apps, nodes, lacks_second_copy, size_bytes });
+            list.push(AppImage {
+                image,
+                apps,
+                nodes,
+                unknown_nodes,
+                lacks_second_copy,
+                size_bytes,
+            });
         }
         Ok(list)
     }
@@ -959,20 +971,22 @@ impl Images {
 
     /// Asks the other full members which of `images` they have. An unreachable member reports none.
     async fn reports(&self, images: &[String]) -> Vec<(Member, Vec<ImageReport>)> {
-        self.reports_of(self.source_members().await, images).await
+        let responses = self.reports_of(self.source_members().await, images).await;
+        responses.into_iter().filter_map(|(member, reports)| Some((member, reports?))).collect()
     }
 
+    /// Asks `members` for `images`. A member that does not respond has `None`.
     async fn reports_of(
         &self,
         members: Vec<Member>,
         images: &[String],
-    ) -> Vec<(Member, Vec<ImageReport>)> {
+    ) -> Vec<(Member, Option<Vec<ImageReport>>)> {
         let request = &FindImages { images: images.to_vec() };
         let asked = members.into_iter().map(|member| async move {
             let client = self.shared.client.api(member.id);
             let response = client.call(request);
             let reports = timeout(FIND_TIMEOUT, response).await.ok().and_then(Result::ok);
-            (member, reports.unwrap_or_default())
+            (member, reports)
         });
         join_all(asked).await
     }

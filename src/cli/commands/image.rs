@@ -78,6 +78,9 @@ impl Report for Vec<AppImage> {
             ]);
         }
         text.push(table.render());
+        for member in self.iter().take(1).flat_map(|image| &image.unknown_nodes) {
+            text.line(format!("{member} has not responded, and may have these images too"));
+        }
     }
 }
 

@@ -186,8 +186,8 @@ async fn missing_images(client: &ApiClient) -> Result<Vec<String>, CommandError>
     }
 
     let mut messages = Vec::new();
-    for AppImage { image, apps, nodes, .. } in client.call(&ListImages).await? {
-        if nodes.is_empty() && own_images.contains(&image) {
+    for AppImage { image, apps, nodes, unknown_nodes, .. } in client.call(&ListImages).await? {
+        if nodes.is_empty() && unknown_nodes.is_empty() && own_images.contains(&image) {
             let name = image.split('@').next().unwrap_or_default();
             let apps = apps.join(", ");
             messages.push(format!("the backup lacks the image {name}; deploy {apps} again"));

@@ -351,6 +351,7 @@ mod tests {
             image: format!("{image}@sha256:0a"),
             apps: vec![app.to_owned()],
             nodes,
+            unknown_nodes: Vec::new(),
             size_bytes: None,
         };
         let images = [
