@@ -5,7 +5,8 @@
 
 PATH=$PATH:/usr/sbin:/sbin
 
-DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests:: docker::diagnosis::"
+DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests:: compute::docker::wording_tests::
+    docker::diagnosis::"
 # These tests enter the network namespaces of their containers, for example to add firewall rules.
 NSENTER_TESTS="e2e::hosts::slave_failures::host_that_has_not
     e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failover:: e2e::hosts::orchestrators::
@@ -29,7 +30,7 @@ declare -A NEEDED_BY=(
     [forky-image]="e2e::hosts::forky::"
     [hypervisor-image]="e2e::hosts::hypervisors::"
     [consul]="e2e::hosts::consul:: e2e::hosts::vagrant::documented_session"
-    [docker29]="docker::diagnosis::"
+    [docker29]="docker::diagnosis:: compute::docker::wording_tests::"
     [mdbook]="docs::book"
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"

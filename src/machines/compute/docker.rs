@@ -893,3 +893,5 @@ fn built_image_name(dockerfile: &str, base_image: &str) -> String {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod wording_tests;

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::*;
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 
-fn test_image() -> String {
+pub(super) fn test_image() -> String {
     std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {
         panic!(
             "RAPTOR_TEST_IMAGE is not set: run ./runtests.sh, or set it to what \
@@ -21,11 +21,11 @@ fn test_image() -> String {
     })
 }
 
-fn docker(settings: serde_json::Value) -> DockerDriver {
+pub(super) fn docker(settings: serde_json::Value) -> DockerDriver {
     DockerDriver::new("docker", serde_json::from_value(settings).unwrap())
 }
 
-fn run_docker(arguments: &[&str]) -> Output {
+pub(super) fn run_docker(arguments: &[&str]) -> Output {
     let output = Command::new("docker").args(arguments).output().unwrap();
     assert!(output.status.success(), "docker {arguments:?}: {output:?}");
     output
