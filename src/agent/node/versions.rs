@@ -138,11 +138,9 @@ impl Core {
 
         // A member that has been dead since this agent started must not prevent deploys. If it
         // returns with an old version, it reports what it cannot read until it has upgraded.
-        let mut members = self.document_members().members.iter();
-        let lagging = members.find(|(node, member)| {
-            is_known_to_lag(member.role, self.parts.gossip.facts(**node), newest.protocol)
-        });
-        let Some(name) = lagging.map(|(_, member)| &member.name) else { return Ok(()) };
+        let lagging =
+            self.first_member(|role, facts| is_known_to_lag(role, facts, newest.protocol));
+        let Some(name) = lagging else { return Ok(()) };
         Err(AgentError::Conflict(format!(
             "`{}` needs a newer raptor than {name} is known to run; run `raptor upgrade` to upgrade all members",
             newest.word
@@ -151,11 +149,14 @@ impl Core {
 
     /// Returns a full member that is not known to support `protocol` permanently.
     pub(super) fn member_without(&self, protocol: u32) -> Option<&Name> {
+        self.first_member(|role, facts| blocks_protocol(role, facts, protocol))
+    }
+
+    fn first_member(&self, matches: impl Fn(Role, Option<&Facts>) -> bool) -> Option<&Name> {
         let mut members = self.document_members().members.iter();
-        let lagging = members.find(|(node, member)| {
-            blocks_protocol(member.role, self.parts.gossip.facts(**node), protocol)
-        });
-        lagging.map(|(_, member)| &member.name)
+        let found =
+            members.find(|(node, member)| matches(member.role, self.parts.gossip.facts(**node)));
+        found.map(|(_, member)| &member.name)
     }
 }
 
