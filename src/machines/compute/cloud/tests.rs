@@ -7,6 +7,7 @@ mod shared {
 
 mod fresh_account;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -19,8 +20,9 @@ use crate::compute::cloud::tests::shared::cloud::{ACCESS_KEY_ID, Dialect, Stub, 
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 use crate::compute::no_secrets;
 
-/// The number of random fault sequences to test for each provider.
-const SCHEDULES: u64 = 200;
+/// The seeds of the random fault sequences for each provider, in the first and in the third tier.
+const SEEDS: Range<u64> = 0..48;
+const MORE_SEEDS: Range<u64> = 48..200;
 
 /// The number of fault sequences to run concurrently. They spend most of their time waiting.
 const CONCURRENT_SCHEDULES: usize = 16;
@@ -155,38 +157,46 @@ async fn run_fault_schedule(driver: &str, dialect: Dialect, seed: u64) {
 
 /// Runs many random fault sequences against `driver`, and checks that none leaves an orphan or a
 /// duplicate machine.
-async fn run_fault_schedules(driver: &'static str) {
+async fn run_fault_schedules(driver: &'static str, seeds: Range<u64>) {
     let (_, dialect) = PROVIDERS.into_iter().find(|(name, _)| *name == driver).unwrap();
-    let runs = futures_util::stream::iter(0..SCHEDULES)
+    let runs = futures_util::stream::iter(seeds.clone())
         .map(|seed| tokio::spawn(run_fault_schedule(driver, dialect, seed)));
     let ended: Vec<_> = runs.buffer_unordered(CONCURRENT_SCHEDULES).collect().await;
     let failed = ended.iter().filter(|ended| ended.is_err()).count();
-    assert_eq!(failed, 0, "{driver}: of {SCHEDULES} courses");
+    assert_eq!(failed, 0, "{driver}: among the seeds {seeds:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_digitalocean() {
-    run_fault_schedules("digitalocean").await;
+    run_fault_schedules("digitalocean", SEEDS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_ec2() {
-    run_fault_schedules("ec2").await;
+    run_fault_schedules("ec2", SEEDS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_hetzner() {
-    run_fault_schedules("hetzner").await;
+    run_fault_schedules("hetzner", SEEDS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_linode() {
-    run_fault_schedules("linode").await;
+    run_fault_schedules("linode", SEEDS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_vultr() {
-    run_fault_schedules("vultr").await;
+    run_fault_schedules("vultr", SEEDS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: run by ./runtests.sh --all"]
+async fn more_faults_leave_no_orphan_or_duplicate_machine() {
+    for (driver, _) in PROVIDERS {
+        run_fault_schedules(driver, MORE_SEEDS).await;
+    }
 }
 
 #[tokio::test]
