@@ -243,6 +243,9 @@ pub struct ServiceReport {
     /// The ports that some or all members could not open.
     #[serde(default)]
     pub unpublished: Vec<UnpublishedPort>,
+    /// The members that should open a port of the service, and have not yet reported the result.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub opening_on: BTreeSet<Name>,
     /// One problem for each member that runs or should run the service's containers, and whose
     /// Docker engine does not respond.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -14,7 +14,6 @@ use raptor_model::gateway::{
     Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
     GatewayStatus, GatewayTls, HandedSocket, HashBalancing, HashReplica, Listener, ListenerError,
     ListenerReport, MemberPort, Protocol, RouteTotals, RoutingTablePart, SAME_PORT_AS_CLIENT,
-    UrlCheck,
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::process::boot_id;
@@ -314,7 +313,7 @@ impl State {
                 name: listener.name.clone(),
                 address: self.address(&key),
                 error: self.errors.get(&key).or(conflict).cloned(),
-                url_check: UrlCheck::default(),
+                ..ListenerReport::default()
             }
         };
         part.listeners.iter().map(report).collect()
@@ -350,7 +349,7 @@ impl State {
             name: format!("{protocol:?}").to_ascii_lowercase(),
             address: self.listening.get(&key).map(|listening| listening.address),
             error: self.errors.get(&key).cloned(),
-            url_check: UrlCheck::default(),
+            ..ListenerReport::default()
         };
         WebPorts::of(&self.tls).sockets().map(report).into()
     }
@@ -690,6 +689,7 @@ impl State {
                 .values()
                 .flat_map(|server| server.addresses())
                 .collect(),
+            web_ports: WebPorts::of(&self.tls).numbers(),
             backends: backends.collect(),
             routes,
         }

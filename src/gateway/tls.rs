@@ -84,6 +84,10 @@ impl WebPorts {
         }
     }
 
+    pub(crate) fn numbers(self) -> [u16; 2] {
+        [self.http, self.https]
+    }
+
     /// Applies [`Self::remap_part`] to each member's part of the routing table. Returns them
     /// unchanged and borrowed if this host uses the standard ports.
     pub(crate) fn remap_parts(

@@ -464,6 +464,9 @@ pub struct ListenerReport {
     /// Whether the URL of the listener's route leads to a gateway. The agent fills this in.
     #[serde(default, skip_serializing_if = "is_default")]
     pub url_check: UrlCheck,
+    /// True until the first check of the URL has finished.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_check_pending: bool,
 }
 
 /// The header of an `OPTIONS` request that asks whether a URL leads to a gateway. A gateway responds
@@ -540,6 +543,9 @@ pub struct GatewayStatus {
     /// The addresses on the mesh at which the gateway serves the gateways of other members.
     #[serde(default)]
     pub peer_addresses: Vec<SocketAddr>,
+    /// The local ports that stand for ports 80 and 443.
+    #[serde(default)]
+    pub web_ports: [u16; 2],
     /// The counters of every backend that is in the table or still has open traffic.
     pub backends: Vec<BackendCounts>,
     /// The counters of every route in the table.

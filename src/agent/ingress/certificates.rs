@@ -25,7 +25,7 @@ use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
 use raptor_model::service::UserCertificate;
 use raptor_model::{
-    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Problem, Reason,
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, Reason,
     SecretRecords, ServiceSpec, Subject, SubjectKind,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
@@ -107,6 +107,18 @@ impl CertificateSources {
         let specs = apps.values().flat_map(|app| app.current_specs());
         let mut services = specs.flat_map(|spec| spec.services.values());
         services.any(|service| service.http_routes().next().is_some())
+    }
+
+    /// Returns whether the `x-machines` of any HTTPS route admit `member`.
+    fn has_https_route_on(&self, member: &Name) -> bool {
+        let apps = self.view.apps();
+        let specs = apps.values().flat_map(|app| app.current_specs());
+        let mut ports = specs.flat_map(|spec| spec.services.values()).flat_map(|spec| &spec.ports);
+        ports.any(|port| {
+            let members = &port.limits.members;
+            port.http.as_ref().is_some_and(|route| route.https)
+                && (members.is_empty() || members.contains(member.as_str()))
+        })
     }
 
     fn own_certificates(&self) -> BTreeMap<String, UserCertificate> {

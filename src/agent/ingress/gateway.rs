@@ -199,11 +199,20 @@ impl GatewayLink {
     /// open.
     pub(crate) async fn ping_periodically(self, wake: Arc<Notify>) {
         let mut failing_since: Option<Instant> = None;
+        let mut web_ports = GatewayStatus::default().web_ports;
         loop {
             sleep(PING_INTERVAL).await;
             let is_needed = !self.wanted.borrow().1.listeners.is_empty();
             let status = if is_needed { Some(self.gateway.status().await) } else { None };
             let is_root = matches!(status, Some(Ok(GatewayStatus { is_root: true, .. })));
+            if let Some(Ok(status)) = &status
+                && status.web_ports != web_ports
+            {
+                // The listeners may have moved. Sending the table again yields their new addresses.
+                web_ports = status.web_ports;
+                self.wanted.send_modify(|_| {});
+            }
+
             let error = status.and_then(|status| match status {
                 Ok(_) => self.last_publish_outcome().error.clone(),
                 Err(error) => Some(format_error_chain(&error)),

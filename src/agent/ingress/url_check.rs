@@ -65,10 +65,10 @@ fn plan_check(listener: &Listener, report: &ListenerReport) -> CheckPlan {
     let is_on_host = listener.network.is_none() && !listener.is_internal;
     let is_moved = report.address.is_some_and(|address| address.port() != port);
     let is_taken = matches!(report.error, Some(ListenerError::Taken { .. }));
-    let Some(route) = listener.routes.first().filter(|_| is_on_host && (is_moved || is_taken))
-    else {
+    if !is_on_host || !(is_moved || is_taken) {
         return CheckPlan::Known(UrlCheck::Passed);
-    };
+    }
+    let Some(route) = listener.routes.first() else { return CheckPlan::Known(UrlCheck::Passed) };
 
     match &route.host {
         Some(host) if route.access.scope != Scope::Loopback => CheckPlan::Visit(RouteUrl {
@@ -121,6 +121,10 @@ fn judge(visits: &[Visit], loopback: Reached) -> UrlCheck {
         || (is_held_here && (visits.is_empty() || any(Reached::OtherServer)))
     {
         return UrlCheck::Failed;
+    }
+    if visits.is_empty() && loopback == Reached::ClosedPort {
+        // Only a router could forward the port, and no address says whether one does.
+        return UrlCheck::Unchecked;
     }
     UrlCheck::Passed
 }
@@ -210,11 +214,15 @@ impl UrlChecks {
     pub(crate) fn reports(&self, published: &PublishOutcome) -> Vec<ListenerReport> {
         let results = self.results.borrow();
         let complete = |(listener, report): (&Listener, &ListenerReport)| {
-            let url_check = match plan_check(listener, report) {
-                CheckPlan::Known(result) => result,
-                CheckPlan::Visit(url) => results.get(&url).copied().unwrap_or(UrlCheck::Unchecked),
+            let result = match plan_check(listener, report) {
+                CheckPlan::Known(result) => Some(result),
+                CheckPlan::Visit(url) => results.get(&url).copied(),
             };
-            ListenerReport { url_check, ..report.clone() }
+            ListenerReport {
+                url_check: result.unwrap_or(UrlCheck::Unchecked),
+                is_check_pending: result.is_none(),
+                ..report.clone()
+            }
         };
         published.outcomes().map(complete).collect()
     }
@@ -290,6 +298,7 @@ mod tests {
             ("no DNS record yet", vec![], OtherServer, UrlCheck::Failed),
             ("behind a cloud's NAT", vec![foreign(OtherServer)], OtherServer, UrlCheck::Failed),
             ("nothing listens", vec![own(ClosedPort)], ClosedPort, UrlCheck::Failed),
+            ("no record and no server", vec![], ClosedPort, UrlCheck::Unchecked),
             ("one of two", vec![own(OtherServer), foreign(Gateway)], Unknown, UrlCheck::Failed),
             ("only IPv4", vec![own(Gateway), own(ClosedPort)], Gateway, UrlCheck::Passed),
             ("another member", vec![foreign(Gateway)], OtherServer, UrlCheck::Passed),

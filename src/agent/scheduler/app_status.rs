@@ -230,7 +230,7 @@ impl KnownApp {
             }
             kind => kind,
         };
-        let PortStatus { published, open, mut unpublished } =
+        let PortStatus { published, open, mut unpublished, opening_on } =
             port_status(&self.record, app, service, spec, members);
         for port in &mut unpublished {
             port.awaits_old_task = matches!(port.cause, ListenerError::Taken { .. })
@@ -252,6 +252,7 @@ impl KnownApp {
             open,
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
+            opening_on,
             engine_problems: engine_problems(app_tasks, service, Some(spec)),
             unreachable_nodes: BTreeSet::new(),
             depends_on: target.map_or_default(|target| dependencies(app, target)),
@@ -371,6 +372,7 @@ pub(super) fn removed_app_report(app: &str, members: &KnownReports) -> AppReport
         open: Vec::new(),
         hash_key: None,
         unpublished: Vec::new(),
+        opening_on: BTreeSet::new(),
         engine_problems: engine_problems(&tasks, service, None),
         unreachable_nodes: BTreeSet::new(),
         depends_on: BTreeSet::new(),
@@ -438,6 +440,8 @@ struct PortStatus {
     open: Vec<OpenPorts>,
     /// The reasons why some members do not publish a port.
     unpublished: Vec<UnpublishedPort>,
+    /// See [`ServiceReport::opening_on`].
+    opening_on: BTreeSet<Name>,
 }
 
 /// Collects the state of a service's published ports from the members' reports.
@@ -452,26 +456,31 @@ fn port_status(
     let mut open = Vec::new();
     let mut problems = BTreeMap::<&ListenerError, BTreeSet<Name>>::new();
     let mut unforwarded = BTreeMap::<ForwardedPort, BTreeSet<Name>>::new();
+    let mut opening_on = BTreeSet::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
-        let reports = members.iter().filter_map(|(node, member)| {
-            Some((
-                *node,
-                member,
-                member.report.listeners.iter().find(|report| report.name == listener)?,
-            ))
-        });
-        // A member reports a port of the last revision until it has heard of this one.
-        let reports = reports.filter_map(|(node, member, report)| {
-            let mut site = ExposureContext::of(record, service, node, &member.report.network);
+        let mut reports = Vec::new();
+        for (node, member) in members {
+            let MemberReport { network, tasks, listeners, gateway_problem, .. } = &member.report;
+            let mut site = ExposureContext::of(record, service, *node, network);
             let is_own = |id: &TaskId| id.app() == app && id.service() == service;
-            site.runs_service |= member.report.tasks.iter().any(|task| is_own(&task.report.id));
-            site.port_reach(port).map(|_| (site, member, report))
-        });
+            site.runs_service |= tasks.iter().any(|task| is_own(&task.report.id));
+            // A member reports a port of the last revision until it has heard of this one.
+            if site.port_reach(port).is_none() {
+                continue;
+            }
 
-        let is_open = reports.clone().any(|(.., report)| report.address.is_some());
-        let has_failed = reports.clone().any(|(.., report)| report.error.is_some());
-        let is_url_wrong = reports.clone().any(|(.., report)| report.url_check == UrlCheck::Failed);
+            let report = listeners.iter().find(|report| report.name == listener);
+            let is_expected = network.may_publish(spec, port) && gateway_problem.is_none();
+            if report.map_or(is_expected, |report| report.is_check_pending) {
+                opening_on.insert(member.name.clone());
+            }
+            reports.extend(report.map(|report| (site, member, report)));
+        }
+
+        let is_open = reports.iter().any(|(.., report)| report.address.is_some());
+        let has_failed = reports.iter().any(|(.., report)| report.error.is_some());
+        let is_url_wrong = reports.iter().any(|(.., report)| report.url_check == UrlCheck::Failed);
         for (site, member, report) in reports {
             let network = &member.report.network;
             // All members try an address, because it may move between them.
@@ -522,7 +531,8 @@ fn port_status(
     };
     let mut unpublished: Vec<UnpublishedPort> = problems.into_iter().map(unpublished).collect();
     unpublished.extend(unforwarded.into_iter().map(|(port, names)| port.missing_on(names)));
-    PortStatus { published: places, open: exposure::summarise_open_ports(open), unpublished }
+    let open = exposure::summarise_open_ports(open);
+    PortStatus { published: places, open, unpublished, opening_on }
 }
 
 /// A port that visitors use, and the port to which it must be forwarded to reach the gateway.

@@ -518,6 +518,7 @@ fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
         open: Vec::new(),
         hash_key: spec.hash_key.as_ref().map(ToString::to_string),
         unpublished: Vec::new(),
+        opening_on: BTreeSet::new(),
         engine_problems: BTreeSet::new(),
         unreachable_nodes: BTreeSet::new(),
         depends_on: BTreeSet::new(),

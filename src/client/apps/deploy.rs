@@ -1,13 +1,13 @@
 //! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for
 //! its effect. The rules are in [`raptor_api::deploy`].
 
+mod ports;
 mod write_size;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::Duration;
 
 use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
@@ -35,6 +35,7 @@ use tokio::time::Instant;
 
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::copies::{self, PreDeploySnapshot};
+use crate::apps::deploy::ports::confirm_ports;
 use crate::apps::deploy::write_size::check_write_size;
 use crate::apps::effects::ObservedEffects;
 use crate::apps::exposure::{self, MemberNetworks};
@@ -47,7 +48,7 @@ use crate::apps::second_copies::wait_for_second_copies;
 use crate::apps::secret_forecast::SecretForecast;
 use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
 use crate::apps::unreachable::UnconfirmedMembers;
-use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_for_app, wait_while_advancing};
+use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_while_advancing};
 use crate::confirm::Risk;
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, to_user_error};
@@ -723,7 +724,8 @@ pub(crate) async fn follow_attempt(
     });
     match waiting.await? {
         WaitOutcome::Done(outcome) => {
-            return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
+            let outcome = confirm_ports(client, attempt, outcome, progress, interrupt).await?;
+            return Ok((outcome, effects));
         }
         WaitOutcome::TimedOut => {
             let error = CommandError::user(format!("{app} makes no progress: {obstacles}"));
@@ -739,36 +741,6 @@ pub(crate) async fn follow_attempt(
         "the deploy continues in the background; run `raptor services` to follow it, or `raptor service \
          {undo} {app}` to undo it"
     )))
-}
-
-/// Returns `outcome`, or a later outcome if a port that is in use on only some members becomes free
-/// within a short wait. Members retry a port only every few seconds.
-async fn confirm_taken_ports(
-    client: &ApiClient,
-    attempt: &Attempt,
-    outcome: DeployOutcome,
-    interrupt: &Interrupt,
-) -> Result<DeployOutcome, CommandError> {
-    const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-    let is_taken = |outcome: &DeployOutcome| {
-        outcome.clone().fail_if_port_taken().result == DeployResult::PortTaken
-    };
-    let Some(status) = &outcome.status else { return Ok(outcome) };
-    if !is_taken(&outcome) {
-        return Ok(outcome);
-    }
-    if status
-        .services
-        .iter()
-        .any(|service| service.published.is_empty() && !service.unpublished.is_empty())
-    {
-        return Ok(outcome);
-    }
-
-    let waited = wait_for_app(client, &status.app, interrupt, RETRY_TIMEOUT, |status| {
-        DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
-    });
-    Ok(if let WaitOutcome::Done(later) = waited.await? { later } else { outcome })
 }
 
 /// Reports the state of each service to `progress` if it has changed. `shown` has the last text for

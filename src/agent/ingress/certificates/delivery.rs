@@ -45,13 +45,20 @@ const START_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct CertificateDelivery {
     home: Home,
     client: GatewayClient,
-    owner: String,
+    cluster: Cluster,
     sources: CertificateSources,
     last_valid: LastValid,
     problems: watch::Sender<Vec<Fault>>,
-    /// The process ID of the gateway that was last updated, and the TLS configuration that it
-    /// received.
-    delivered: Option<(u32, GatewayTls)>,
+    delivered: Option<Delivered>,
+}
+
+/// The last update of a gateway.
+struct Delivered {
+    /// The process ID of the gateway.
+    pid: u32,
+    tls: GatewayTls,
+    /// Whether this member had an HTTPS route.
+    is_served: bool,
 }
 
 impl Controller for CertificateDelivery {
@@ -90,7 +97,7 @@ impl CertificateDelivery {
         Self {
             home: home.clone(),
             client,
-            owner: cluster.me().to_string(),
+            cluster: cluster.clone(),
             sources: CertificateSources::new(home, cluster, vault),
             last_valid: LastValid::new(last_valid::file(home), cluster.me()),
             problems,
@@ -138,14 +145,18 @@ impl CertificateDelivery {
     }
 
     async fn deliver(&mut self, wanted: GatewayTls) -> Result<(), GatewayClientError> {
+        // Another web server may keep the ports of a member that no route uses.
+        let is_served =
+            !wanted.hosts.is_empty() && self.sources.has_https_route_on(&self.cluster.own_name());
         let running = self.client.status().await;
         if wanted.is_empty() && running.is_err() {
             self.delivered = None;
             return Ok(());
         }
-        if let (Ok(status), Some((pid, delivered))) = (&running, &self.delivered)
-            && status.pid == *pid
-            && *delivered == wanted
+        if let (Ok(status), Some(delivered)) = (&running, &self.delivered)
+            && status.pid == delivered.pid
+            && delivered.tls == wanted
+            && delivered.is_served == is_served
         {
             return Ok(());
         }
@@ -153,10 +164,9 @@ impl CertificateDelivery {
         if running.is_err() {
             self.start().await;
         }
-        let reports = self.client.put_tls(&self.owner, &wanted).await?;
+        let reports = self.client.put_tls(&self.cluster.me().to_string(), &wanted).await?;
         let pid = self.client.status().await?.pid;
-        let is_served = !wanted.hosts.is_empty();
-        self.delivered = Some((pid, wanted));
+        self.delivered = Some(Delivered { pid, tls: wanted, is_served });
         let problems = if is_served { problems(&reports) } else { Vec::new() };
         send_if_changed(&self.problems, &problems);
         Ok(())

@@ -230,6 +230,28 @@ async fn member_that_stops_reporting_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn member_that_a_port_is_widened_to_is_named_until_it_has_opened_the_port() {
+    let cluster = Cluster::start(2).await;
+    let mut service = web("one");
+    service.placement.members.insert("m0".to_owned());
+    let mut narrow = service.clone();
+    narrow.ports[0].limits.members.insert("m0".to_owned());
+    let opening_on = || json!(report(&cluster).services[0].opening_on);
+    cluster.deploy("shop", narrow);
+    pass(2).await;
+    assert_eq!(opening_on(), json!([]));
+
+    cluster.members[1].gateway.hangs.send_replace(true);
+    cluster.deploy("shop", service);
+    pass(2).await;
+    assert_eq!(opening_on(), json!(["m1"]));
+
+    cluster.members[1].gateway.hangs.send_replace(false);
+    pass(2).await;
+    assert_eq!(opening_on(), json!([]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
     let cluster = Cluster::start(2).await;
     cluster.deploy("shop", web("one"));

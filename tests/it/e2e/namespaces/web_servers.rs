@@ -152,15 +152,15 @@ services:
         self.wait_for_urls(&["http://plain.example.org:8080"]);
         self.visit(PRIVATE, "http://plain.example.org:8080", &self.path("old.pem"), "200");
 
-        self.deploy(ALL_ROUTES).success();
+        // The first deploy of a route already waits for the member's check.
+        let deployed = self.deploy(ALL_ROUTES).success().stderr_contains("not forwarded");
+        assert!(!deployed.stdout.contains("https://shop.example.org\n"), "{deployed:?}");
         self.wait_for_urls(&[
             "http://plain.example.org:8080",
             "https://shop.example.org:8443",
             "https://nas.test:8443",
             "http://lan.test:8080",
         ]);
-        let deployed = self.deploy(ALL_ROUTES).success().stderr_contains("not forwarded");
-        assert!(!deployed.stdout.contains("https://shop.example.org\n"), "{deployed:?}");
         self.sandbox.raptor(["status"]).run().status(1).stdout_contains("beside nginx or Caddy");
     }
 
@@ -245,7 +245,10 @@ fn nginx_forwards_all_apps_and_keeps_its_site() {
     site.run_commands(1);
     let [listen, stream, server] = guide("nginx").try_into().unwrap();
     let _nginx = site.start_nginx(&listen, &server, &stream);
-    let root = site.sandbox.raptor(["service", "certificates", "--root"]).success().stdout;
+    let root = wait_until(CONVERGENCE_LIMIT, "the cluster's authority", || {
+        let run = site.sandbox.raptor(["service", "certificates", "--root"]).run();
+        if run.stdout.is_empty() { Err(run.stderr) } else { Ok(run.stdout) }
+    });
     site.write("root.pem", &root);
     site.check_with_forwarding(&site.path("root.pem"));
 }
