@@ -4,6 +4,7 @@ mod base_images;
 mod build;
 mod build_context;
 mod build_inputs;
+mod context_link;
 mod dockerfile;
 mod dockerignore;
 mod pin;

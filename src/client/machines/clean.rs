@@ -29,9 +29,10 @@ use crate::ui::MessageKind;
 use crate::volumes::add_data_loss_to_prompt;
 
 /// The names of all entries that raptor keeps in its home directory, except the recovery keys.
-const HOME_ENTRY_NAMES: [&str; 21] = [
+const HOME_ENTRY_NAMES: [&str; 22] = [
     "agent",
     "artefacts",
+    "builds",
     "expiry",
     "gateway",
     "health",

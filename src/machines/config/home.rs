@@ -100,6 +100,11 @@ impl Home {
         self.root.join("binaries")
     }
 
+    /// Returns the directory that records which files Docker's builder has been offered.
+    pub fn builds_directory(&self) -> PathBuf {
+        self.root.join("builds")
+    }
+
     /// Returns the directory for image layers that are being transferred between members.
     pub fn images_directory(&self) -> PathBuf {
         self.root.join("images")

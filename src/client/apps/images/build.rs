@@ -7,6 +7,7 @@ use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, PinImage};
 use raptor_compose::{Build, ParsedProject};
+use raptor_machines::config::Home;
 use raptor_model::image::BuildRecord;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppSpec, ImageReference, ServiceSpec};
@@ -16,8 +17,8 @@ use raptor_runtime::Image;
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::task::spawn_blocking;
 
-use crate::apps::images::build_context::ContextLink;
 use crate::apps::images::build_inputs::{self, BuildInputs};
+use crate::apps::images::context_link::ContextLink;
 use crate::apps::images::{DOCKER, LocalImage, base_images, find_here, locate, named_platform};
 use crate::error::CommandError;
 use crate::session::Session;
@@ -523,7 +524,7 @@ async fn link_context(
     build: &Build,
 ) -> Result<Option<ContextLink>, CommandError> {
     let build = build.clone();
-    let home = session.home.clone();
+    let home = Home::new(&session.home);
     let link = spawn_blocking(move || ContextLink::create(&build, &home)).await;
     link.map_err(io::Error::other).flatten().map_err(|error| {
         CommandError::user(format!("{service}: cannot create a link to the build context: {error}"))

@@ -1,30 +1,15 @@
-//! Lists the files that a build reads, and makes sure that `BuildKit` gets their current content.
-//!
-//! `BuildKit` keeps a copy of each context, which it finds by the last part of the context's path. Like
-//! rsync, it updates only the files whose size or modification time differs, even with `--no-cache`
-//! (moby/buildkit issues 4817 and 4950). It therefore builds old code after a tool has set a file's
-//! time, or if two contexts have the same name. raptor passes the context as a symbolic link, whose
-//! name selects a copy for which that comparison is right.
+//! Lists the local files that a build reads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use raptor_compose::Build;
-use sha2::{Digest as _, Sha256};
-use tempfile::TempDir;
 use walkdir::{DirEntry, WalkDir};
 
 use crate::apps::images::dockerfile::{self, Reads};
 use crate::apps::images::dockerignore::{self, IgnoreRules};
-
-/// How long after a write a file may be renamed into place. No build is that fast.
-const RENAME_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Returns the text of the Dockerfile of `build`, and what it reads, if both can be determined.
 pub(super) fn scan_dockerfile(build: &Build) -> Option<(String, Reads)> {
@@ -121,7 +106,8 @@ impl Context {
     }
 }
 
-fn everything() -> BTreeSet<String> {
+/// Returns the sources that stand for a whole context.
+pub(super) fn everything() -> BTreeSet<String> {
     [".".to_owned()].into()
 }
 
@@ -146,138 +132,4 @@ fn resolve(context: &Path, source: &str) -> io::Result<Vec<PathBuf>> {
     // Docker follows the symbolic links in a source, to any place in the context.
     let is_direct = |path: &PathBuf| fs::canonicalize(path).is_ok_and(|real| real == *path);
     Ok(if paths.iter().all(is_direct) { paths } else { vec![context.to_owned()] })
-}
-
-/// A temporary symbolic link to the context of a build. Dropping it removes the link.
-pub(super) struct ContextLink {
-    pub(super) path: PathBuf,
-    _directory: TempDir,
-}
-
-impl ContextLink {
-    /// Creates the link. Returns `None` if the context is no local directory. This function blocks.
-    ///
-    /// The link is in raptor's `home` if possible, because Docker's snap package has its own `/tmp`.
-    pub(super) fn create(build: &Build, home: &Path) -> io::Result<Option<Self>> {
-        let context = Path::new(&build.context);
-        if !context.is_absolute() || !context.is_dir() {
-            return Ok(None);
-        }
-
-        // A link inside the context would become a part of the image.
-        let context = fs::canonicalize(context)?;
-        let outside = fs::canonicalize(home).ok().filter(|home| !home.starts_with(&context));
-        let directory = match outside.map(tempfile::tempdir_in) {
-            Some(Ok(directory)) => directory,
-            _ => tempfile::tempdir()?,
-        };
-
-        // If a file is unreadable, the directory's random name selects a new copy.
-        let name = match copy_name(build) {
-            Ok(name) => name.into(),
-            Err(_) => directory.path().file_name().unwrap_or_default().to_owned(),
-        };
-        let path = directory.path().join(name);
-        symlink(context, &path)?;
-        Ok(Some(Self { path, _directory: directory }))
-    }
-}
-
-/// Returns a name that depends on the paths of the contexts of `build`, and on the files whose
-/// modification time may hide a change. An ordinary edit keeps the name, so only that file is sent.
-fn copy_name(build: &Build) -> io::Result<String> {
-    let sources = scan_dockerfile(build).map_or_else(everything, |(_, reads)| reads.sources);
-    let mut contexts = vec![Context::main(build, sources)?];
-    for directory in build.contexts.values().filter(|source| Path::new(source).is_absolute()) {
-        contexts.push(Context::additional(directory)?);
-    }
-
-    let mut hasher = Sha256::new();
-    for context in contexts {
-        hasher.update(context.root.as_os_str().as_bytes());
-        context.walk(|path, entry| {
-            let metadata = entry.metadata()?;
-            if may_hide_change(&metadata) {
-                hasher.update(path.as_os_str().as_bytes());
-                hasher.update(metadata.ino().to_le_bytes());
-                hasher.update(metadata.ctime().to_le_bytes());
-                hasher.update(metadata.ctime_nsec().to_le_bytes());
-            }
-            Ok(Descent::Enter)
-        })?;
-    }
-    Ok(HEXLOWER.encode(&hasher.finalize()[..16]))
-}
-
-/// Returns whether a file has changed at another time than its modification time says. No program
-/// can set the time of the last status change.
-fn may_hide_change(metadata: &Metadata) -> bool {
-    let nanoseconds =
-        |seconds: i64, fraction: i64| i128::from(seconds) * 1_000_000_000 + i128::from(fraction);
-    let changed = nanoseconds(metadata.ctime(), metadata.ctime_nsec());
-    let modified = nanoseconds(metadata.mtime(), metadata.mtime_nsec());
-    changed.abs_diff(modified) > RENAME_DELAY_MAX.as_nanos()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs::File;
-    use std::time::UNIX_EPOCH;
-
-    use super::*;
-
-    fn project(directory: &Path) -> Build {
-        fs::create_dir_all(directory).unwrap();
-        fs::write(directory.join("Dockerfile"), "FROM base\nCOPY word /\n").unwrap();
-        fs::write(directory.join("word"), "one").unwrap();
-        Build { context: directory.to_str().unwrap().to_owned(), ..Build::default() }
-    }
-
-    /// Replaces a file with one that has a fixed modification time, as `rsync -t` and `tar` do.
-    fn unpack(path: &Path, text: &str) {
-        let new = path.with_added_extension("new");
-        fs::write(&new, text).unwrap();
-        File::open(&new).unwrap().set_modified(UNIX_EPOCH).unwrap();
-        fs::rename(new, path).unwrap();
-    }
-
-    #[test]
-    fn copy_is_reused_only_while_sizes_and_times_show_every_change() {
-        let root = tempfile::tempdir().unwrap();
-        let directory = root.path().join("a/app");
-        let mut build = project(&directory);
-        let first = copy_name(&build).unwrap();
-
-        fs::write(directory.join("word"), "two").unwrap();
-        unpack(&directory.join("never copied"), "one");
-        assert_eq!(copy_name(&build).unwrap(), first);
-
-        let mut names = BTreeSet::from([first]);
-        let mut expect_new = |build: &Build| assert!(names.insert(copy_name(build).unwrap()));
-        expect_new(&project(&root.path().join("b/app")));
-        build.contexts.insert("more".into(), root.path().join("b").to_str().unwrap().into());
-        for file in [directory.join("word"), root.path().join("b/more")] {
-            for text in ["one", "two"] {
-                unpack(&file, text);
-                expect_new(&build);
-            }
-        }
-    }
-
-    #[test]
-    fn link_is_outside_the_context_and_temporary() {
-        let root = tempfile::tempdir().unwrap();
-        let context = root.path().canonicalize().unwrap();
-        let build = project(&context);
-
-        let link = ContextLink::create(&build, &context).unwrap().unwrap();
-        let path = link.path.clone();
-        assert!(!path.starts_with(&context));
-        assert_eq!(fs::read_link(&path).unwrap(), context);
-        drop(link);
-        assert!(!path.exists() && context.join("word").exists());
-
-        let remote = Build { context: "https://git.test/app.git".into(), ..Build::default() };
-        assert!(ContextLink::create(&remote, &context).unwrap().is_none());
-    }
 }

@@ -253,6 +253,16 @@ fn unchanged_project_changes_nothing_from_any_computer() {
         assert_word(&members, word);
     }
 
+    // It also overlooks a directory that takes the place of the context.
+    for word in ["owe", "one"] {
+        laptop.sh(&format!(
+            "cd /; cp -a words new; printf {word} >new/word; touch -r words/word new/word
+             rm -rf old; mv words old; mv new words"
+        ));
+        assert_eq!(laptop.deploy(&app).0, "deployed");
+        assert_word(&members, word);
+    }
+
     // The test's own host has another engine, and its own checkout.
     let checkout = site.sandbox.path().join("words");
     fs::create_dir(&checkout).unwrap();
