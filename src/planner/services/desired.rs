@@ -38,6 +38,7 @@ const FINGERPRINT_DIGITS: usize = 16;
 
 /// Returns `spec` with each `pre_start` command turned into a job on which its service depends.
 pub fn with_pre_start_jobs(spec: &AppSpec) -> AppSpec {
+    let services = &spec.services;
     let mut spec = spec.clone();
     let mut jobs = BTreeMap::new();
     for (name, service) in &mut spec.services {
@@ -46,6 +47,7 @@ pub fn with_pre_start_jobs(spec: &AppSpec) -> AppSpec {
         for (index, command) in std::mem::take(&mut service.pre_start).iter().enumerate() {
             let job = format!("{name}.pre-start-{}", index + 1);
             let mut task = pre_start_job(service, command);
+            inherit_architectures(&mut task, services);
             task.depends_on.clone_from(&needs);
             if let Some(previous) = last.replace(job.clone()) {
                 task.depends_on.insert(previous, completion_dependency());
@@ -175,6 +177,21 @@ fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSp
     job.healthcheck = Healthcheck { test: HealthTest::Disabled, ..Healthcheck::default() };
     job.restart = RestartPolicy { condition: RestartCondition::Never, ..RestartPolicy::default() };
     job
+}
+
+/// Gives a `pre_start` `job` that runs the built image of one of `services` the other images of that
+/// build, and keeps the job on members that have one of their architectures.
+fn inherit_architectures(job: &mut ServiceSpec, services: &BTreeMap<String, ServiceSpec>) {
+    let image = job.images().next();
+    let mut built = services.values().filter(|service| service.build.is_some());
+    let Some(source) = built.find(|service| service.images().next() == image) else { return };
+
+    job.other_images.clone_from(&source.other_images);
+    let allowed = &job.placement.architectures;
+    let available = &source.placement.architectures;
+    let common: BTreeSet<String> = allowed.intersection(available).cloned().collect();
+    // An empty set would allow every architecture.
+    job.placement.architectures = if common.is_empty() { available.clone() } else { common };
 }
 
 /// Returns the desired state of each service of the revision `spec`, by service name.
@@ -533,6 +550,8 @@ fn ready_timeout(check: &Healthcheck) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::service::PullPolicy;
+
     use super::*;
 
     fn app(services: &Value) -> AppSpec {
@@ -541,6 +560,24 @@ mod tests {
 
     fn targets(record: &AppRecord, spec: &AppSpec) -> BTreeMap<String, ServiceTarget> {
         service_targets(record, spec, &|_| String::new())
+    }
+
+    #[test]
+    fn pre_start_command_gets_every_architecture_of_another_services_build() {
+        let docker = |image: &str| Runtime::Docker { image: image.into(), pull: PullPolicy::Never };
+        let mut tool = ServiceSpec { runtime: docker("for-amd64"), ..ServiceSpec::default() };
+        tool.build = Some(raptor_model::image::BuildRecord::default());
+        tool.other_images.insert("arm64".into(), "for-arm64".into());
+        tool.placement.architectures = ["amd64".into(), "arm64".into()].into();
+        let command = LifecycleCommand { image: Some("for-amd64".into()), ..Default::default() };
+        let db =
+            ServiceSpec { runtime: docker("db"), pre_start: vec![command], ..Default::default() };
+        let services = [("tool".into(), tool.clone()), ("db".into(), db)].into();
+
+        let spec = with_pre_start_jobs(&AppSpec { services, ..AppSpec::default() });
+        let job = &spec.services["db.pre-start-1"];
+        assert_eq!(job.image_for("arm64"), Some("for-arm64"));
+        assert_eq!(job.placement.architectures, tool.placement.architectures);
     }
 
     #[test]
