@@ -123,7 +123,7 @@ impl TaskRunner {
     pub(crate) async fn run_new(self, app: Arc<AppSpec>) {
         TaskMarker::Stopping.clear(&self.context.preparer.home, &self.id);
         match self.prepare(app).await {
-            Ok(prepared) => self.run_prepared(prepared).await,
+            Ok(PreparedTask { spec, noexec }) => self.run_prepared(&spec, noexec).await,
             Err(StepAbort::Stopped) => {}
             // The task was never created, and the runtime may not be installed, so a stop must not
             // call the runtime.
@@ -366,13 +366,13 @@ impl TaskRunner {
         Ok(noexec)
     }
 
-    async fn run_prepared(&self, PreparedTask { spec, noexec }: PreparedTask) {
+    async fn run_prepared(&self, spec: &TaskSpec, noexec: Option<NoexecMount>) {
         if !spec.service.post_start.is_empty() {
             TaskMarker::PostStart.set(&self.context.preparer.home, &self.id);
             self.update(|task| task.post_start = PostStart::Running);
         }
 
-        let ended = match self.start(&spec, noexec).await {
+        let ended = match self.start(spec, noexec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
             Err(StepAbort::Failed(error)) => self.report_failure(format_error_chain(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
