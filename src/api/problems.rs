@@ -266,7 +266,7 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
 /// The remedy if another web server has port 80 or 443.
 pub const SHARE_WEB_PORTS: &str = "stop the server that uses the port, or let it forward all other \
     host names to the ports in certificates.http_port and certificates.https_port; the guide \"Run \
-    beside nginx or Caddy\" has the configuration";
+    beside nginx or Caddy\" has the configuration, including gateway.proxy_protocol_ports";
 
 fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     let problem = |reason, place: &dyn Display, remedy: &str| {

@@ -527,19 +527,19 @@ fn task_backend(task: &RoutedTask, port: u16, includes_running: bool) -> Option<
 }
 
 /// Returns the URL or `HOST:PORT/PROTOCOL` at which a user reaches a port that `member` has opened
-/// at `address`. `has_failed` is `true` if another member could not open the port.
+/// at `address`. `is_uneven` is `true` if another member has a different port, or none.
 pub(crate) fn public_url(
     port: &PublishedPort,
     address: SocketAddr,
     member: &MemberNetwork,
-    has_failed: bool,
+    is_uneven: bool,
 ) -> String {
     // A router may forward ports 80 and 443 to different ports of this machine.
     let usual = port.http.as_ref().and_then(default_port);
     let number = port.published.or(usual).unwrap_or_else(|| address.port());
     let is_everywhere = port.limits.members.is_empty()
         && !port.limits.is_host_mode
-        && !has_failed
+        && !is_uneven
         && !port.is_ipv6_only();
 
     let mut own = None;
@@ -759,14 +759,14 @@ mod tests {
     fn link_names_a_member_unless_every_address_of_every_member_works() {
         let addresses = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse().unwrap()).into();
         let member = MemberNetwork { addresses, ..MemberNetwork::default() };
-        for (host_ip, has_failed, expected) in [
+        for (host_ip, is_uneven, expected) in [
             (None, false, "0.0.0.0:25/tcp"),
             (None, true, "10.0.0.2:25/tcp"),
             (Some(Ipv6Addr::UNSPECIFIED.into()), false, "[fd00::2]:25/tcp"),
         ] {
             let port = PublishedPort { host_ip, target: 25, ..PublishedPort::default() };
             let address = (Ipv6Addr::UNSPECIFIED, 25).into();
-            assert_eq!(public_url(&port, address, &member, has_failed), expected);
+            assert_eq!(public_url(&port, address, &member, is_uneven), expected);
         }
     }
 

@@ -89,7 +89,9 @@ enum Reached {
     Gateway,
     OtherServer,
     ClosedPort,
-    /// There was no response, or a proxy wants a login first.
+    /// A server has accepted the connection, and has not responded in time.
+    SilentServer,
+    /// The address is unreachable, or a proxy wants a login first.
     Unknown,
 }
 
@@ -122,8 +124,9 @@ fn judge(visits: &[Visit], loopback: Reached) -> UrlCheck {
     {
         return UrlCheck::Failed;
     }
-    if visits.is_empty() && loopback == Reached::ClosedPort {
-        // Only a router could forward the port, and no address says whether one does.
+    // A silent server may only be busy. A router may forward a port that is closed here.
+    let is_unclear_here = matches!(loopback, Reached::ClosedPort | Reached::SilentServer);
+    if any(Reached::SilentServer) || (visits.is_empty() && is_unclear_here) {
         return UrlCheck::Unchecked;
     }
     UrlCheck::Passed
@@ -177,7 +180,7 @@ impl RouteUrl {
         let request = client.request(Method::OPTIONS, format!("{}{}", self.origin(), self.path));
         match request.header(PROBE_HEADER, "1").send().await {
             Ok(response) => self.classify(response.status(), response.headers()),
-            Err(error) if error.is_timeout() => Reached::Unknown,
+            Err(error) if error.is_timeout() => Reached::SilentServer,
             // Caddy aborts the TLS handshake for a name that it does not know.
             Err(_) => Reached::OtherServer,
         }
@@ -227,19 +230,23 @@ impl UrlChecks {
         published.outcomes().map(complete).collect()
     }
 
-    /// Checks the URLs whenever they change, and periodically. Notifies `wake` of each new result.
+    /// Checks the URLs whenever they or the gateway's table change, and periodically. Notifies `wake`
+    /// of each new result.
     pub(crate) async fn run(
         self,
         mut published: watch::Receiver<Arc<PublishOutcome>>,
         wake: Arc<Notify>,
     ) {
         let mut urls = Vec::new();
+        let mut table = 0;
         let mut delay = RECHECK_DELAY_MIN;
         loop {
             let next_delay = if urls.is_empty() { Duration::MAX } else { delay };
-            let change = published.wait_for(|outcome| urls_to_check(outcome) != urls);
+            let change = published
+                .wait_for(|outcome| outcome.table != table || urls_to_check(outcome) != urls);
             match timeout(next_delay, change).await {
                 Ok(Ok(outcome)) => {
+                    table = outcome.table;
                     urls = urls_to_check(&outcome);
                     delay = RECHECK_DELAY_MIN;
                 }
@@ -285,7 +292,7 @@ fn urls_to_check(published: &PublishOutcome) -> Vec<RouteUrl> {
 
 #[cfg(test)]
 mod tests {
-    use super::Reached::{ClosedPort, Gateway, OtherServer, Unknown};
+    use super::Reached::{ClosedPort, Gateway, OtherServer, SilentServer, Unknown};
     use super::*;
 
     #[test]
@@ -299,6 +306,8 @@ mod tests {
             ("behind a cloud's NAT", vec![foreign(OtherServer)], OtherServer, UrlCheck::Failed),
             ("nothing listens", vec![own(ClosedPort)], ClosedPort, UrlCheck::Failed),
             ("no record and no server", vec![], ClosedPort, UrlCheck::Unchecked),
+            ("no response", vec![own(SilentServer)], SilentServer, UrlCheck::Unchecked),
+            ("no record and no response", vec![], SilentServer, UrlCheck::Unchecked),
             ("one of two", vec![own(OtherServer), foreign(Gateway)], Unknown, UrlCheck::Failed),
             ("only IPv4", vec![own(Gateway), own(ClosedPort)], Gateway, UrlCheck::Passed),
             ("another member", vec![foreign(Gateway)], OtherServer, UrlCheck::Passed),

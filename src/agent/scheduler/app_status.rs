@@ -479,7 +479,10 @@ fn port_status(
         }
 
         let is_open = reports.iter().any(|(.., report)| report.address.is_some());
-        let has_failed = reports.iter().any(|(.., report)| report.error.is_some());
+        let addresses = reports.iter().filter_map(|(.., report)| report.address);
+        let numbers: BTreeSet<u16> = addresses.map(|address| address.port()).collect();
+        let is_uneven =
+            numbers.len() > 1 || reports.iter().any(|(.., report)| report.error.is_some());
         let is_url_wrong = reports.iter().any(|(.., report)| report.url_check == UrlCheck::Failed);
         for (site, member, report) in reports {
             let network = &member.report.network;
@@ -509,11 +512,11 @@ fn port_status(
             let place = if report.url_check != UrlCheck::Passed {
                 // The port on which the gateway listens needs no forwarding.
                 let direct = PublishedPort { published: Some(address.port()), ..port.clone() };
-                public_url(&direct, address, network, has_failed)
+                public_url(&direct, address, network, is_uneven)
             } else if is_url_wrong {
                 continue;
             } else {
-                public_url(port, address, network, has_failed)
+                public_url(port, address, network, is_uneven)
             };
             if !places.contains(&place) {
                 places.push(place);

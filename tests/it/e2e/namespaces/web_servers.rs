@@ -148,6 +148,11 @@ services:
 
     /// Checks that raptor shows only URLs that work while the web server does not forward to it.
     fn check_before_forwarding(&self) {
+        // Without a host name, each member's own address goes with its port.
+        let own = format!("http://{}:8080", self.pair.right.address);
+        let deployed = self.deploy("8000/http").success().stdout_contains(&own);
+        assert_eq!(deployed.stdout.matches(":8080").count(), 1, "{deployed:?}");
+
         self.deploy(HTTP_ROUTE).success();
         self.wait_for_urls(&["http://plain.example.org:8080"]);
         self.visit(PRIVATE, "http://plain.example.org:8080", &self.path("old.pem"), "200");
@@ -251,6 +256,17 @@ fn nginx_forwards_all_apps_and_keeps_its_site() {
     });
     site.write("root.pem", &root);
     site.check_with_forwarding(&site.path("root.pem"));
+
+    // A changed setting is noticed before the next periodic check, which comes after a minute.
+    site.sandbox.raptor(["config", "set", "gateway.proxy_protocol_ports", "[]"]).success();
+    wait_until(CONVERGENCE_LIMIT / 2, "the missing setting in the status", || {
+        let status = site.sandbox.raptor(["status"]).run().stdout;
+        if status.contains("not forwarded") && status.contains("proxy_protocol_ports") {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    });
 }
 
 #[test]
