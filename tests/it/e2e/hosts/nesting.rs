@@ -96,7 +96,8 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
 
     let volumes =
         docker(&["inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", &one, &two]);
-    assert_eq!(volumes.split_whitespace().count(), 2, "{volumes}");
+    // Each machine has one volume for Docker and one for containerd.
+    assert_eq!(volumes.split_whitespace().count(), 4, "{volumes}");
     raptor(&["destroy", "--all", "--yes"]).success();
     for volume in volumes.split_whitespace() {
         assert!(try_docker(&["volume", "inspect", volume]).is_err(), "{volume} is left");
