@@ -11,16 +11,15 @@ use raptor_sys::files;
 use reqwest::Url;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use crate::backup::BackupTargetError;
 use crate::backup::backend::{BackupBackend, BackupTargetAccess};
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
 
-/// How long sftp may run, in addition to the time that its file needs at [`BYTES_PER_SECOND_MIN`].
-/// sftp reports no progress, and ssh notices only a silent connection, not a hanging server.
-const TIMEOUT: Duration = Duration::from_secs(600);
-const BYTES_PER_SECOND_MIN: u64 = 2000;
+/// How long the server may send no response. ssh notices only a dead connection, not a hanging server.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// ssh gives up after three unanswered probes.
 const PROBE_INTERVAL_S: u32 = 20;
@@ -101,13 +100,8 @@ impl Sftp {
 
     /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless
     /// that command starts with `-`.
-    async fn batch(
-        &self,
-        step: &str,
-        commands: &str,
-        file: Option<&Path>,
-    ) -> Result<Vec<u8>, BackupTargetError> {
-        let output = self.run(step, commands, file).await?;
+    async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupTargetError> {
+        let output = self.run(step, commands).await?;
         if output.status.success() {
             Ok(output.stdout)
         } else {
@@ -115,14 +109,8 @@ impl Sftp {
         }
     }
 
-    /// Runs `sftp`, and returns its output whatever its exit status is. `file` is the local file that
-    /// the commands send or receive.
-    async fn run(
-        &self,
-        step: &str,
-        commands: &str,
-        file: Option<&Path>,
-    ) -> Result<Output, BackupTargetError> {
+    /// Runs `sftp`, and returns its output whatever its exit status is.
+    async fn run(&self, step: &str, commands: &str) -> Result<Output, BackupTargetError> {
         let failed = |error: std::io::Error| self.fail(step, format!("sftp: {error}"));
         let mut command = Command::new("sftp");
         command.args(["-b", "-"]);
@@ -139,7 +127,8 @@ impl Sftp {
             // If sftp exits before it has read its commands, its output says why.
             let _ = stdin.write_all(commands.as_bytes()).await;
         }
-        let finished = unless_stalled(child.wait_with_output(), file).await;
+        let pid = child.id();
+        let finished = unless_stalled(child.wait_with_output(), || count_wakeups(pid?)).await;
         finished.ok_or_else(|| self.fail(step, "the server makes no progress"))?.map_err(failed)
     }
 
@@ -159,21 +148,34 @@ impl Sftp {
     }
 }
 
-/// Waits for the `transfer` of `file`. Returns `None` if it takes longer than the file's size justifies.
-async fn unless_stalled<T>(transfer: impl Future<Output = T>, file: Option<&Path>) -> Option<T> {
-    let start = Instant::now();
+/// Waits for `transfer`. Returns `None` once the counter that `progress` reads has not changed for
+/// [`STALL_TIMEOUT`]. While the counter is unknown, there is no limit.
+async fn unless_stalled<T>(
+    transfer: impl Future<Output = T>,
+    progress: impl Fn() -> Option<u64>,
+) -> Option<T> {
     let mut transfer = pin!(transfer);
-    loop {
-        // A download moves its deadline as it grows.
-        let size = file.and_then(|file| file.metadata().ok()).map_or(0, |found| found.len());
-        let deadline = start + TIMEOUT + Duration::from_secs(size / BYTES_PER_SECOND_MIN);
-        if Instant::now() >= deadline {
-            return None;
-        }
-        if let Ok(result) = timeout_at(deadline, &mut transfer).await {
+    let mut last_count = progress();
+    let mut changed_at = Instant::now();
+    while changed_at.elapsed() < STALL_TIMEOUT {
+        if let Ok(result) = timeout(PROGRESS_POLL_INTERVAL, &mut transfer).await {
             return Some(result);
         }
+        let count = progress();
+        if count.is_none() || count != last_count {
+            last_count = count;
+            changed_at = Instant::now();
+        }
     }
+    None
+}
+
+/// Returns how often the process `pid` has slept and woken up, which only Linux reports. sftp prints
+/// no progress without a terminal, but it sleeps until each response of the server.
+fn count_wakeups(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+    count.trim().parse().ok()
 }
 
 /// Returns a number that is unique within this process.
@@ -209,7 +211,7 @@ impl BackupBackend for Sftp {
         let scratch = self.scratch(&step)?;
         let file = scratch.file();
         let batch = format!("get {} {}\n", self.path(name), quoted(&file));
-        let output = self.run(&step, &batch, Some(&file)).await?;
+        let output = self.run(&step, &batch).await?;
         if output.status.success() {
             let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
             return read.map(Some).map_err(|error| self.fail(&step, error.to_string()));
@@ -245,40 +247,49 @@ impl BackupBackend for Sftp {
         let local = quoted(&file);
         let put = ["put ", &local, " ", &path, ".new\n-rm ", &path, "\n"];
         batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));
-        self.batch(&step, &batch, Some(&file)).await.map(drop)
+        self.batch(&step, &batch).await.map(drop)
     }
 
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let directory = if self.directory.is_empty() { "." } else { &self.directory };
-        self.batch("list the backups", &format!("ls -1 {directory}\n"), None).await
+        self.batch("list the backups", &format!("ls -1 {directory}\n")).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
-        self.batch(&step, &format!("-rm {}\n", self.path(name)), None).await.map(drop)
+        self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt as _;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn slow_transfer_finishes_and_a_stalled_one_fails() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("file");
-        let download = async {
-            let growing = std::fs::File::create(&file).unwrap();
-            for minute in 1..=120 {
-                tokio::time::sleep(Duration::from_secs(60)).await;
-                growing.set_len(minute * 600_000).unwrap();
-            }
-        };
-        assert_eq!(unless_stalled(download, Some(&file)).await, Some(()));
-
         let start = Instant::now();
-        assert_eq!(unless_stalled(std::future::pending::<()>(), None).await, None);
-        assert_eq!(start.elapsed(), TIMEOUT);
+        let minutes = || start.elapsed().as_secs() / 60;
+        let two_hours = || tokio::time::sleep(Duration::from_hours(2));
+
+        assert_eq!(unless_stalled(two_hours(), || Some(minutes().min(30))).await, None);
+        assert_eq!(start.elapsed(), Duration::from_mins(30) + STALL_TIMEOUT);
+        assert_eq!(unless_stalled(two_hours(), || Some(minutes())).await, Some(()));
+        assert_eq!(unless_stalled(two_hours(), || None).await, Some(()));
+    }
+
+    #[tokio::test]
+    async fn wakeups_grow_while_a_process_gets_responses() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "while read -r _; do sleep 0.01; echo; done"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let pid = child.id().unwrap();
+
+        let before = count_wakeups(pid).unwrap();
+        child.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+        child.stdout.as_mut().unwrap().read_u8().await.unwrap();
+        assert!(count_wakeups(pid).unwrap() > before);
     }
 
     /// `ProxyCommand` shows the host that ssh was given, and connects nowhere.
