@@ -975,7 +975,8 @@ impl Images {
         responses.into_iter().filter_map(|(member, reports)| Some((member, reports?))).collect()
     }
 
-    /// Asks `members` for `images`. A member that does not respond has `None`.
+    /// Asks `members` which of `images` they have. The result is `None` for a member that does not
+    /// respond.
     async fn reports_of(
         &self,
         members: Vec<Member>,

@@ -185,15 +185,26 @@ async fn missing_images(client: &ApiClient) -> Result<Vec<String>, CommandError>
         return Ok(Vec::new());
     }
 
-    let mut messages = Vec::new();
-    for AppImage { image, apps, nodes, unknown_nodes, .. } in client.call(&ListImages).await? {
-        if nodes.is_empty() && unknown_nodes.is_empty() && own_images.contains(&image) {
-            let name = image.split('@').next().unwrap_or_default();
-            let apps = apps.join(", ");
-            messages.push(format!("the backup lacks the image {name}; deploy {apps} again"));
-        }
+    let images = client.call(&ListImages).await?;
+    let own = images.iter().filter(|image| own_images.contains(&image.image));
+    Ok(own.filter_map(describe_if_missing).collect())
+}
+
+/// Returns a message about `image` unless a member is known to have it.
+fn describe_if_missing(image: &AppImage) -> Option<String> {
+    if !image.nodes.is_empty() {
+        return None;
     }
-    Ok(messages)
+    let name = image.image.split('@').next().unwrap_or_default();
+    let apps = image.apps.join(", ");
+    Some(if image.unknown_nodes.is_empty() {
+        format!("the backup lacks the image {name}; deploy {apps} again")
+    } else {
+        format!(
+            "the backup may lack the image {name}, which no member that has responded has; deploy \
+             {apps} again unless `raptor image ls` finds it later"
+        )
+    })
 }
 
 /// Returns the apps of `saved` whose project files the members of `running` no longer keep.
@@ -209,4 +220,27 @@ fn apps_with_deleted_files(saved: &Value, running: &Value) -> Vec<String> {
     let mut apps = deployed_app_records(saved);
     apps.retain(|_, record| lacks_files(record));
     apps.into_keys().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn image_that_no_responding_member_has_is_named() {
+        let describe = |nodes: &[&str], unknown_nodes: &[&str]| {
+            let image = json!({
+                "image": "web@content:0a",
+                "apps": ["shop"],
+                "nodes": nodes,
+                "unknown_nodes": unknown_nodes,
+            });
+            describe_if_missing(&serde_json::from_value(image).unwrap())
+        };
+        assert_eq!(describe(&["a"], &["b"]), None);
+        assert!(describe(&[], &[]).unwrap().starts_with("the backup lacks the image web;"));
+        assert!(describe(&[], &["b"]).unwrap().starts_with("the backup may lack the image web,"));
+    }
 }
