@@ -47,7 +47,9 @@ pub fn with_pre_start_jobs(spec: &AppSpec) -> AppSpec {
         for (index, command) in std::mem::take(&mut service.pre_start).iter().enumerate() {
             let job = format!("{name}.pre-start-{}", index + 1);
             let mut task = pre_start_job(service, command);
-            inherit_architectures(&mut task, services);
+            if task.images().next() != service.images().next() {
+                inherit_architectures(&mut task, services);
+            }
             task.depends_on.clone_from(&needs);
             if let Some(previous) = last.replace(job.clone()) {
                 task.depends_on.insert(previous, completion_dependency());
@@ -189,6 +191,9 @@ fn inherit_architectures(job: &mut ServiceSpec, services: &BTreeMap<String, Serv
     job.other_images.clone_from(&source.other_images);
     let allowed = &job.placement.architectures;
     let available = &source.placement.architectures;
+    if available.is_empty() {
+        return;
+    }
     let common: BTreeSet<String> = allowed.intersection(available).cloned().collect();
     // An empty set would allow every architecture.
     job.placement.architectures = if common.is_empty() { available.clone() } else { common };
@@ -578,6 +583,26 @@ mod tests {
         let job = &spec.services["db.pre-start-1"];
         assert_eq!(job.image_for("arm64"), Some("for-arm64"));
         assert_eq!(job.placement.architectures, tool.placement.architectures);
+    }
+
+    #[test]
+    fn pre_start_command_keeps_the_images_and_architectures_of_its_service() {
+        let built = |image: &str| ServiceSpec {
+            runtime: Runtime::Docker { image: image.into(), pull: PullPolicy::Never },
+            build: Some(raptor_model::image::BuildRecord::default()),
+            ..ServiceSpec::default()
+        };
+        let mut web = built("shared");
+        web.other_images.insert("arm64".into(), "for-arm64".into());
+        web.placement.architectures = ["amd64".into(), "arm64".into()].into();
+        let with_tool = LifecycleCommand { image: Some("tool".into()), ..Default::default() };
+        web.pre_start = vec![LifecycleCommand::default(), with_tool];
+        let services = [("a", built("shared")), ("tool", built("tool")), ("web", web.clone())];
+        let services = services.map(|(name, service)| (name.to_owned(), service)).into();
+
+        let spec = with_pre_start_jobs(&AppSpec { services, ..AppSpec::default() });
+        assert_eq!(spec.services["web.pre-start-1"].other_images, web.other_images);
+        assert_eq!(spec.services["web.pre-start-2"].placement, web.placement);
     }
 
     #[test]
