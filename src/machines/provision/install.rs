@@ -357,14 +357,15 @@ pub(crate) fn rollback_actions(
         add("the agent's key", format!("rm -rf {}/agent", quote(&layout.home())));
     }
     if checkpoint.installing && !facts.has_command {
-        let unlink = unlink_command_script(layout, &layout.sudo_command_symlink());
-        add("the command", format!("{unlink}rm -f {}", quote(&layout.command_symlink())));
+        add("the command", format!("rm -f {}", quote(&layout.command_symlink())));
     }
 
+    // Without an active release, the link for sudo would dangle.
+    let unlink = unlink_command_script(layout, &layout.sudo_command_symlink());
     let library = quote(&layout.install_directory());
     if checkpoint.release.is_some() || checkpoint.installing {
         if !facts.has_library {
-            add("the binary", format!("rm -rf {library}"));
+            add("the binary", format!("{unlink}rm -rf {library}"));
             return actions;
         }
         let current = format!("{library}/current");
@@ -377,7 +378,7 @@ pub(crate) fn rollback_actions(
                     quote(&format!("releases/{before}"))
                 ),
             ),
-            None => add("the link to the release", format!("rm -f {current}")),
+            None => add("the link to the release", format!("{unlink}rm -f {current}")),
         }
     }
 
@@ -484,7 +485,9 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          report_home\n\
          flush \"${{stores%/*}}\"\n\
          }} 3>&1 >/dev/null 2>&1 </dev/null\n\
-         case $(readlink {command} 2>/dev/null) in {library}/*) printf '{LEFT_PREFIX}%s\\n' {command} ;; esac\n\
+         for path in {command} {sudo_command}; do\n\
+         case $(readlink \"$path\" 2>/dev/null) in {library}/*) printf '{LEFT_PREFIX}%s\\n' \"$path\" ;; esac\n\
+         done\n\
          for path in {all}; do\n\
          if [ -e \"$path\" ] || [ -L \"$path\" ]; then printf '{LEFT_PREFIX}%s\\n' \"$path\"; fi\n\
          done\n\
@@ -495,6 +498,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
         binary = quote(&layout.active_binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
         command = quote(&layout.command_symlink()),
+        sudo_command = quote(&layout.sudo_command_symlink()),
         unlink_command = unlink_command_script(layout, &layout.command_symlink()),
         unlink_sudo_command = unlink_command_script(layout, &layout.sudo_command_symlink()),
         library = quote(&layout.install_directory()),
