@@ -100,7 +100,7 @@ impl Home {
         self.root.join("binaries")
     }
 
-    /// Returns the directory that records which files Docker's builder has been offered.
+    /// Returns the directory that lists the files of earlier build contexts.
     pub fn builds_directory(&self) -> PathBuf {
         self.root.join("builds")
     }

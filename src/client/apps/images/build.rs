@@ -485,7 +485,7 @@ async fn run_build(
     let mut arguments = vec!["build"];
     arguments.extend(flags.iter().chain(&build.options).map(String::as_str));
     let link = link_context(session, service, build).await?;
-    let context = link.as_ref().and_then(|link| link.path.to_str()).unwrap_or(&build.context);
+    let context = link.as_ref().map_or(&build.context, |link| &link.path);
     arguments.extend(["--", context]);
     let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
     let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());

@@ -28,15 +28,15 @@ fn dockerfile_path(build: &Build) -> PathBuf {
     build.file.as_ref().map_or_else(|| Path::new(&build.context).join("Dockerfile"), PathBuf::from)
 }
 
-/// Whether [`Context::walk`] visits the entries of a directory.
+/// Whether [`BuildContext::walk`] visits the entries of a directory.
 #[derive(PartialEq, Eq)]
-pub(super) enum Descent {
+pub(super) enum WalkAction {
     Enter,
     Skip,
 }
 
 /// The part of a local directory that a build reads.
-pub(super) struct Context {
+pub(super) struct BuildContext {
     root: PathBuf,
     /// The paths and patterns that the Dockerfile names.
     sources: BTreeSet<String>,
@@ -44,7 +44,7 @@ pub(super) struct Context {
     pub(super) ignore_texts: Vec<String>,
 }
 
-impl Context {
+impl BuildContext {
     /// Opens the main context of `build`.
     pub(super) fn main(build: &Build, sources: BTreeSet<String>) -> io::Result<Self> {
         let own_rules = dockerfile_path(build).with_added_extension("dockerignore");
@@ -73,7 +73,7 @@ impl Context {
     /// ignore file counts depends on the builder, so only what all of them ignore is left out.
     pub(super) fn walk(
         &self,
-        mut visit: impl FnMut(&Path, &DirEntry) -> io::Result<Descent>,
+        mut visit: impl FnMut(&Path, &DirEntry) -> io::Result<WalkAction>,
     ) -> io::Result<()> {
         let ignores: Vec<IgnoreRules> =
             self.ignore_texts.iter().map(|text| IgnoreRules::parse(text)).collect();
@@ -97,7 +97,7 @@ impl Context {
                 if path.as_os_str().is_empty() || ignores.iter().all(|rules| rules.ignores(path)) {
                     continue;
                 }
-                if visit(path, &entry)? == Descent::Skip {
+                if visit(path, &entry)? == WalkAction::Skip {
                     entries.skip_current_dir();
                 }
             }

@@ -17,7 +17,7 @@ use raptor_sys::files::sha256;
 use sha2::{Digest as _, Sha256};
 use walkdir::DirEntry;
 
-use crate::apps::images::build_context::{Context, Descent, scan_dockerfile};
+use crate::apps::images::build_context::{BuildContext, WalkAction, scan_dockerfile};
 
 /// The starts of the options with which a user asks for a fresh result, or that pass values which
 /// must not be hashed into the document.
@@ -97,13 +97,13 @@ impl Hasher {
 
         let (text, mut reads) = scan_dockerfile(build)?;
         self.add(&text);
-        self.add_context(&Context::main(build, reads.sources).ok()?).ok()?;
+        self.add_context(&BuildContext::main(build, reads.sources).ok()?).ok()?;
 
         for (name, source) in &build.contexts {
             reads.images.remove(name);
             self.add(name);
             if Path::new(source).is_absolute() {
-                self.add_context(&Context::additional(source).ok()?).ok()?;
+                self.add_context(&BuildContext::additional(source).ok()?).ok()?;
                 continue;
             }
             self.add(source);
@@ -114,19 +114,19 @@ impl Hasher {
         Some(reads.images)
     }
 
-    fn add_context(&mut self, context: &Context) -> io::Result<()> {
+    fn add_context(&mut self, context: &BuildContext) -> io::Result<()> {
         for text in &context.ignore_texts {
             self.add(text);
         }
         context.walk(|path, entry| self.add_entry(path, entry))
     }
 
-    fn add_entry(&mut self, path: &Path, entry: &DirEntry) -> io::Result<Descent> {
+    fn add_entry(&mut self, path: &Path, entry: &DirEntry) -> io::Result<WalkAction> {
         let kind = entry.file_type();
         self.add(path.as_os_str().as_bytes());
         if kind.is_symlink() {
             self.add(fs::read_link(entry.path())?.as_os_str().as_bytes());
-            return Ok(Descent::Enter);
+            return Ok(WalkAction::Enter);
         }
 
         self.add((entry.metadata()?.mode() ^ self.mode_mask).to_le_bytes());
@@ -137,9 +137,9 @@ impl Hasher {
             && let Some(checkout) = describe_checkout(entry.path())
         {
             self.add(checkout);
-            return Ok(Descent::Skip);
+            return Ok(WalkAction::Skip);
         }
-        Ok(Descent::Enter)
+        Ok(WalkAction::Enter)
     }
 }
 

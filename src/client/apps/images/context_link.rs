@@ -13,7 +13,7 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raptor_compose::Build;
 use raptor_machines::config::Home;
@@ -22,18 +22,25 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use crate::apps::images::build_context::{Context, Descent, everything, scan_dockerfile};
+use crate::apps::images::build_context::{BuildContext, WalkAction, everything, scan_dockerfile};
 
 /// How many more files than the context has a [`ContextCopy`] may remember.
 const FORMER_FILES_MAX: usize = 100_000;
 
-/// For each file, a hash of what `BuildKit` compares, and a hash of what changes with every edit: the
-/// inode and the time of its last status change, which no program can set.
-type Stamps = BTreeMap<u64, u64>;
+/// A hash of what `BuildKit` compares of a file: its path, size, mode and modification time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Appearance(u64);
+
+/// A hash of what changes with every edit of a file: its inode and the time of its last status
+/// change, which no program can set.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Version(u64);
+
+type Stamps = BTreeMap<Appearance, Version>;
 
 /// A temporary symbolic link to the context of a build. Dropping it removes the link.
 pub(super) struct ContextLink {
-    pub(super) path: PathBuf,
+    pub(super) path: String,
     _directory: TempDir,
 }
 
@@ -46,19 +53,23 @@ impl ContextLink {
         }
         let context = fs::canonicalize(context)?;
 
-        // A new name is always right. It only costs a full transfer.
+        // If the record cannot be kept, a new name is safe, and only costs a full transfer.
         let new_name = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let name = choose_name(build, &context, home, new_name).unwrap_or(new_name);
 
         // Docker's snap package has its own `/tmp`, and a link in the context would reach the image.
         let builds = fs::canonicalize(home.builds_directory()).ok();
-        let outside = builds.filter(|builds| !builds.starts_with(&context));
+        let outside =
+            builds.filter(|builds| !builds.starts_with(&context) && builds.to_str().is_some());
         let directory = match outside.map(tempfile::tempdir_in) {
             Some(Ok(directory)) => directory,
             _ => tempfile::tempdir()?,
         };
         let path = directory.path().join(format!("{name:016x}"));
         symlink(context, &path)?;
+        let path = path.into_os_string().into_string();
+        let path =
+            path.map_err(|_| io::Error::other("the temporary directory's name is not UTF-8"))?;
         Ok(Some(Self { path, _directory: directory }))
     }
 }
@@ -74,14 +85,15 @@ struct ContextCopy {
 impl ContextCopy {
     /// Returns whether `BuildKit` would notice every difference between this copy and `files`.
     fn can_be_updated_to(&self, files: &Stamps) -> bool {
-        let is_mistaken = |(compared, exact): (&u64, &u64)| {
-            self.stamps.get(compared).is_some_and(|known| known != exact)
-        };
-        self.stamps.len() <= files.len() + FORMER_FILES_MAX && !files.iter().any(is_mistaken)
+        let hides_an_edit = self.stamps.iter().any(|(appearance, known)| {
+            files.get(appearance).is_some_and(|version| version != known)
+        });
+        !hides_an_edit && self.stamps.len() <= files.len() + FORMER_FILES_MAX
     }
 }
 
-/// Returns the name of a copy that is safe for `build`, and records the files under that name.
+/// Returns the name of the last link to `context`, or `new_name` if `BuildKit` could overlook an edit
+/// under the old name. Records the current files under the chosen name.
 fn choose_name(build: &Build, context: &Path, home: &Home, new_name: u64) -> io::Result<u64> {
     let files = read_stamps(build)?;
     let key = hash(&[context.as_os_str().as_bytes()]);
@@ -91,19 +103,23 @@ fn choose_name(build: &Build, context: &Path, home: &Home, new_name: u64) -> io:
     let mut copy = known
         .filter(|copy: &ContextCopy| copy.can_be_updated_to(&files))
         .unwrap_or(ContextCopy { name: new_name, stamps: Stamps::new() });
+    let known_count = copy.stamps.len();
     copy.stamps.extend(files);
-    create_directory(&home.builds_directory()).map_err(io::Error::other)?;
-    write_atomic(&path, &serde_json::to_vec(&copy)?).map_err(io::Error::other)?;
+    if copy.stamps.len() > known_count {
+        create_directory(&home.builds_directory()).map_err(io::Error::other)?;
+        write_atomic(&path, &serde_json::to_vec(&copy)?).map_err(io::Error::other)?;
+    }
     Ok(copy.name)
 }
 
-/// Reads the stamps of all contexts of `build`. The main context's name selects the copies of all.
+/// Reads the stamps of the files in all contexts of `build`. `BuildKit` also finds its copies of the
+/// additional contexts by the name of the main context.
 fn read_stamps(build: &Build) -> io::Result<Stamps> {
     let sources = scan_dockerfile(build).map_or_else(everything, |(_, reads)| reads.sources);
-    let mut contexts = vec![("", Context::main(build, sources)?)];
+    let mut contexts = vec![("", BuildContext::main(build, sources)?)];
     for (name, source) in &build.contexts {
         if Path::new(source).is_absolute() {
-            contexts.push((name, Context::additional(source)?));
+            contexts.push((name, BuildContext::additional(source)?));
         }
     }
 
@@ -112,7 +128,7 @@ fn read_stamps(build: &Build) -> io::Result<Stamps> {
         context.walk(|path, entry| {
             let file = entry.metadata()?;
             if !file.is_dir() {
-                let compared = hash(&[
+                let appearance = hash(&[
                     name.as_bytes(),
                     path.as_os_str().as_bytes(),
                     &file.size().to_le_bytes(),
@@ -120,14 +136,14 @@ fn read_stamps(build: &Build) -> io::Result<Stamps> {
                     &file.mtime().to_le_bytes(),
                     &file.mtime_nsec().to_le_bytes(),
                 ]);
-                let exact = hash(&[
+                let version = hash(&[
                     &file.ino().to_le_bytes(),
                     &file.ctime().to_le_bytes(),
                     &file.ctime_nsec().to_le_bytes(),
                 ]);
-                stamps.insert(compared, exact);
+                stamps.insert(Appearance(appearance), Version(version));
             }
-            Ok(Descent::Enter)
+            Ok(WalkAction::Enter)
         })?;
     }
     Ok(stamps)
@@ -165,7 +181,7 @@ mod tests {
 
     fn name(build: &Build, home: &Path) -> String {
         let link = ContextLink::create(build, &Home::new(home)).unwrap().unwrap();
-        link.path.file_name().unwrap().to_str().unwrap().to_owned()
+        link.path.rsplit('/').next().unwrap().to_owned()
     }
 
     #[test]
@@ -221,7 +237,7 @@ mod tests {
         let home = Home::new(&context);
 
         let link = ContextLink::create(&build, &home).unwrap().unwrap();
-        let path = link.path.clone();
+        let path = Path::new(&link.path).to_owned();
         assert!(!path.starts_with(&context));
         assert_eq!(fs::read_link(&path).unwrap(), context);
         drop(link);
