@@ -44,6 +44,13 @@ pub struct PortLimits {
     pub is_host_mode: bool,
 }
 
+impl PortLimits {
+    /// Returns whether the port's `x-machines` admit the member with this name.
+    pub fn admits(&self, member: &str) -> bool {
+        self.members.is_empty() || self.members.contains(member)
+    }
+}
+
 /// A user's permission for one member to open ports of one service to the internet.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]

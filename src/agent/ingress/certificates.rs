@@ -23,7 +23,7 @@ use raptor_machines::config::{CertificatesConfig, Home, load};
 use raptor_machines::executor::create::home_for_new_machines;
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
-use raptor_model::service::UserCertificate;
+use raptor_model::service::{PublishedPort, UserCertificate};
 use raptor_model::{
     AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, Reason,
     SecretRecords, ServiceSpec, Subject, SubjectKind,
@@ -103,21 +103,14 @@ impl CertificateSources {
 
     /// Returns whether any service has an `http` or `https` route.
     fn has_routes(&self) -> bool {
-        let apps = self.view.apps();
-        let specs = apps.values().flat_map(|app| app.current_specs());
-        let mut services = specs.flat_map(|spec| spec.services.values());
-        services.any(|service| service.http_routes().next().is_some())
+        published_ports(&self.view.apps()).any(|port| port.http.is_some())
     }
 
     /// Returns whether the `x-machines` of any HTTPS route admit `member`.
     fn has_https_route_on(&self, member: &Name) -> bool {
-        let apps = self.view.apps();
-        let specs = apps.values().flat_map(|app| app.current_specs());
-        let mut ports = specs.flat_map(|spec| spec.services.values()).flat_map(|spec| &spec.ports);
-        ports.any(|port| {
-            let members = &port.limits.members;
+        published_ports(&self.view.apps()).any(|port| {
             port.http.as_ref().is_some_and(|route| route.https)
-                && (members.is_empty() || members.contains(member.as_str()))
+                && port.limits.admits(member.as_str())
         })
     }
 
@@ -165,18 +158,20 @@ impl CertificateSources {
 /// connect to.
 fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     let mut hosts = BTreeMap::new();
-    for app in apps.values() {
-        for spec in app.current_specs() {
-            for port in spec.services.values().flat_map(|service| &service.ports) {
-                if let Some(route) =
-                    port.http.as_ref().filter(|route| route.https && !route.host.is_empty())
-                {
-                    hosts.insert(route.host.clone(), port.published.unwrap_or(HTTPS_PORT));
-                }
-            }
+    for port in published_ports(apps) {
+        if let Some(route) =
+            port.http.as_ref().filter(|route| route.https && !route.host.is_empty())
+        {
+            hosts.insert(route.host.clone(), port.published.unwrap_or(HTTPS_PORT));
         }
     }
     hosts
+}
+
+/// Iterates over the ports and routes of the current revisions of all apps.
+fn published_ports(apps: &AppRecords) -> impl Iterator<Item = &PublishedPort> {
+    let specs = apps.values().flat_map(|app| app.current_specs());
+    specs.flat_map(|spec| spec.services.values()).flat_map(|service| &service.ports)
 }
 
 /// Returns the certificates that users provide in their Compose files, keyed by host name.

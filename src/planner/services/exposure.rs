@@ -53,8 +53,7 @@ impl<'a> ExposureContext<'a> {
     pub fn port_reach(&self, port: &PublishedPort) -> Option<PortReach> {
         let limits = &port.limits;
         let network = self.network;
-        let is_named = limits.members.is_empty() || limits.members.contains(&network.name);
-        if !is_named || (limits.is_host_mode && !self.runs_service) {
+        if !limits.admits(&network.name) || (limits.is_host_mode && !self.runs_service) {
             return None;
         }
 
