@@ -12,5 +12,7 @@ if [ -n "${DYNAMIC_BUILD_OUTPUT:-}" ]; then
 fi
 
 cd "$(dirname "$0")/../.."
+# A test inherits these variables from cargo, and the build script of ring runs again if they change.
+unset "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}" OUT_DIR
 export DYNAMIC_BUILD_OUTPUT=${1:?the file is missing} RUSTC_WRAPPER=$PWD/tests/support/dynamic-build.sh
 cargo rustc --locked --quiet --bin raptor -- --emit "link=$DYNAMIC_BUILD_OUTPUT"
