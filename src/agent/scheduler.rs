@@ -13,6 +13,7 @@ mod jobs;
 pub(crate) mod member_link;
 mod member_trouble;
 pub(crate) mod membership;
+mod port_status;
 mod spare_images;
 mod stamps;
 mod term;

@@ -481,6 +481,10 @@ pub struct UnpublishedPort {
     /// True while a task of an earlier revision, which may still be using the port, is stopping.
     #[serde(default)]
     pub awaits_old_task: bool,
+    /// True if the gateway listens on another port instead, and the server on this port does not
+    /// forward to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unforwarded: bool,
 }
 
 /// A one-word summary of a task's [`TaskState`] and [`DrainState`], for users.

@@ -570,10 +570,9 @@ impl DeployOutcome {
         };
         let mut services = self.status.iter().flat_map(|status| &status.services);
         let Some(service) = services.find(|service| {
-            service
-                .unpublished
-                .iter()
-                .any(|port| service.published.is_empty() || is_unprivileged_and_taken(port))
+            // A missing forwarding is only a warning, because the gateway has opened its own port.
+            let mut closed = service.unpublished.iter().filter(|port| !port.is_unforwarded);
+            closed.any(|port| service.published.is_empty() || is_unprivileged_and_taken(port))
         }) else {
             return self;
         };

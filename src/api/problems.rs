@@ -263,10 +263,11 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
     problems
 }
 
-/// The remedy if another web server has port 80 or 443.
-pub const SHARE_WEB_PORTS: &str = "stop the server that uses the port, or let it forward all other \
-    host names to the ports in certificates.http_port and certificates.https_port; the guide \"Run \
-    beside nginx or Caddy\" has the configuration, including gateway.proxy_protocol_ports";
+/// The remedy if port 80 or 443 does not lead to the gateway.
+pub const SHARE_WEB_PORTS: &str = "leave the port to raptor, or make sure that the web server on it \
+    is running and forwards all other host names to the ports in certificates.http_port and \
+    certificates.https_port; the guide \"Run beside nginx or Caddy\" has the configuration, \
+    including gateway.proxy_protocol_ports";
 
 fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     let problem = |reason, place: &dyn Display, remedy: &str| {

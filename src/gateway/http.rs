@@ -26,7 +26,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT, PROBE_HEADER};
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT, PROBE_HEADER, PROBE_PATH_HEADER};
 use raptor_sys::os::set_tcp_user_timeout;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -237,10 +237,12 @@ fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<R
 fn probe_response(scheme: &Scheme, parts: &Parts) -> Option<Response<ResponseBody>> {
     let host = headers::host_name(&headers::host(parts).ok()?);
     let origin = HeaderValue::try_from(format!("{scheme}://{host}")).ok()?;
+    let path = HeaderValue::try_from(parts.uri.path()).ok()?;
 
     let mut response = Response::new(text(String::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     response.headers_mut().insert(PROBE_HEADER, origin);
+    response.headers_mut().insert(PROBE_PATH_HEADER, path);
     Some(response)
 }
 

@@ -467,11 +467,30 @@ pub struct ListenerReport {
     /// True until the first check of the URL has finished.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_check_pending: bool,
+    /// Where the host name of the URL leads.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub name_target: NameTarget,
 }
 
 /// The header of an `OPTIONS` request that asks whether a URL leads to a gateway. A gateway responds
 /// with the same header, whose value is the request's `SCHEME://HOST` as the gateway has received it.
 pub const PROBE_HEADER: &str = "raptor-probe";
+
+/// The header of the response to a probe that has the request's path, as the gateway has received it.
+pub const PROBE_PATH_HEADER: &str = "raptor-probe-path";
+
+/// The addresses that a route's host name resolves to, as seen from a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NameTarget {
+    /// Only addresses of the member. This also applies if the URL needs no lookup.
+    #[default]
+    Member,
+    /// At least one address of another host, such as a router.
+    OtherHost,
+    /// The name has no DNS record, or has not been looked up yet.
+    Unknown,
+}
 
 /// Whether the URL of a route on port 80 or 443 leads to a gateway. That is in doubt only on a member
 /// whose gateway does not listen on that port itself.
@@ -483,7 +502,7 @@ pub enum UrlCheck {
     Passed,
     /// The URL cannot be checked, or has not been checked yet.
     Unchecked,
-    /// The URL leads to another server, or to a closed port.
+    /// The URL leads to another server, to a server that does not respond, or to a closed port.
     Failed,
 }
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
+use std::net::Ipv4Addr;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -72,6 +73,8 @@ pub(crate) struct PublishOutcome {
     pub(crate) listeners: Vec<Listener>,
     /// See [`GatewayTable::port_owners`].
     pub(crate) port_owners: BTreeSet<TaskId>,
+    /// Whether the settings trust a proxy on this host, which should then forward ports 80 and 443.
+    pub(crate) has_local_proxy: bool,
     /// The gateway's report for each listener, in the same order. `None` if the gateway has not
     /// accepted the table.
     pub(crate) reports: Option<Vec<ListenerReport>>,
@@ -274,10 +277,12 @@ impl GatewayLink {
                 tracing::warn!(error = %format_error_chain(error), "ports are not published");
                 failure = Some(format_error_chain(error));
             }
+            let mut proxies = table.config.trusted_proxies.iter();
             let published = Arc::new(PublishOutcome {
                 table: number,
                 listeners: table.listeners,
                 port_owners: table.port_owners,
+                has_local_proxy: proxies.any(|range| range.contains(Ipv4Addr::LOCALHOST.into())),
                 reports: response.ok(),
                 error: failure,
             });

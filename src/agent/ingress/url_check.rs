@@ -3,40 +3,42 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use raptor_mesh::interfaces::local_endpoints;
 use raptor_model::exposure::Scope;
 use raptor_model::gateway::{
-    HTTP_PORT, HTTPS_PORT, Listener, ListenerError, ListenerReport, PROBE_HEADER, Protocol,
-    UrlCheck,
+    HTTP_PORT, HTTPS_PORT, Listener, ListenerError, ListenerReport, NameTarget, PROBE_HEADER,
+    PROBE_PATH_HEADER, Protocol, UrlCheck,
 };
 use raptor_sys::http::crypto_provider;
 use reqwest::header::{HeaderMap, LOCATION};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Method, StatusCode};
+use reqwest::{Client, Method, StatusCode, Url};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::ingress::gateway::PublishOutcome;
 
-/// The timeout of each lookup, connection and request.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of each lookup and connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a server may take to respond. Caddy obtains a certificate during the first handshake.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay before the second check. It doubles up to [`RECHECK_DELAY_MAX`], because a proxy may
 /// need a moment to learn of a new host name.
 const RECHECK_DELAY_MIN: Duration = Duration::from_millis(500);
 const RECHECK_DELAY_MAX: Duration = Duration::from_secs(15);
 
-/// The delay before the next check if all URLs have passed.
-const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(60);
-
 const CONCURRENT_CHECKS_MAX: usize = 8;
 const ADDRESSES_MAX: usize = 8;
+const REDIRECTS_MAX: usize = 3;
 
 /// The URL of a route that visitors reach on port 80 or 443.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,53 +85,58 @@ fn plan_check(listener: &Listener, report: &ListenerReport) -> CheckPlan {
     }
 }
 
-/// What a request for a URL has reached at one address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a request for a URL has reached at one address. Better results come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reached {
     Gateway,
+    /// A server that wants a login before it forwards anything.
+    Login,
+    /// A server that gives another response than a gateway's, or none in time.
     OtherServer,
     ClosedPort,
-    /// A server has accepted the connection, and has not responded in time.
-    SilentServer,
-    /// The address is unreachable, or a proxy wants a login first.
-    Unknown,
+    /// The address is unreachable.
+    Nothing,
 }
 
-/// A request to one of the addresses that a host name resolves to.
-#[derive(Debug, Clone, Copy)]
-struct Visit {
-    reached: Reached,
-    is_own_address: bool,
-}
-
-/// Decides from the `visits` to the addresses of a URL's host name, and from what the URL reaches
-/// on `loopback`.
-///
-/// A foreign address alone proves nothing. It may belong to a router that forwards the port only
-/// for clients on the internet.
-fn judge(visits: &[Visit], loopback: Reached) -> UrlCheck {
-    let any = |reached| visits.iter().any(|visit| visit.reached == reached);
-    let any_own =
-        |reached| visits.iter().any(|visit| visit.is_own_address && visit.reached == reached);
-
-    if any_own(Reached::OtherServer) {
-        return UrlCheck::Failed;
+impl Reached {
+    fn may_be_app(self) -> bool {
+        matches!(self, Self::Gateway | Self::Login)
     }
-    if any(Reached::Gateway) {
+}
+
+/// The result of checking one URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Verdict {
+    check: UrlCheck,
+    name_target: NameTarget,
+}
+
+/// Judges a URL whose host name has addresses of this host, from the `visits` to those addresses.
+fn judge_own_name(visits: &[Reached]) -> UrlCheck {
+    // Clients try the next address after a closed port, but not after a wrong response.
+    if visits.iter().any(|visit| visit.may_be_app()) && !visits.contains(&Reached::OtherServer) {
+        UrlCheck::Passed
+    } else {
+        UrlCheck::Failed
+    }
+}
+
+/// Judges a URL whose host name has no address of this host, from the `visits` to its addresses and
+/// from the best result on this host's own addresses, `here`. `has_local_proxy` is true if the
+/// settings say that a proxy on this host forwards requests.
+///
+/// A foreign address alone proves nothing. It may belong to a router that forwards the port straight
+/// to the gateway, but only for clients on the internet.
+fn judge_foreign_name(visits: &[Reached], here: Reached, has_local_proxy: bool) -> UrlCheck {
+    if here.may_be_app() || visits.iter().any(|visit| visit.may_be_app()) {
         return UrlCheck::Passed;
     }
-    let is_held_here = loopback == Reached::OtherServer;
-    if any_own(Reached::ClosedPort)
-        || (is_held_here && (visits.is_empty() || any(Reached::OtherServer)))
-    {
+
+    let may_lead_here = visits.is_empty() || visits.contains(&Reached::OtherServer);
+    if has_local_proxy || (may_lead_here && here == Reached::OtherServer) {
         return UrlCheck::Failed;
     }
-    // A silent server may only be busy. A router may forward a port that is closed here.
-    let is_unclear_here = matches!(loopback, Reached::ClosedPort | Reached::SilentServer);
-    if any(Reached::SilentServer) || (visits.is_empty() && is_unclear_here) {
-        return UrlCheck::Unchecked;
-    }
-    UrlCheck::Passed
+    if visits.is_empty() { UrlCheck::Unchecked } else { UrlCheck::Passed }
 }
 
 impl RouteUrl {
@@ -137,51 +144,71 @@ impl RouteUrl {
         format!("{}://{}", self.scheme, self.host)
     }
 
-    fn classify(&self, status: StatusCode, headers: &HeaderMap) -> Reached {
+    /// Classifies the response to a request for `url`, which is this URL or the target of a redirect.
+    fn classify(&self, url: &Url, status: StatusCode, headers: &HeaderMap) -> Reached {
         if headers.get(PROBE_HEADER).is_some_and(|origin| *origin == self.origin()) {
-            return Reached::Gateway;
+            // A proxy that rewrites the path may take the request out of the route.
+            let is_path_kept = headers.get(PROBE_PATH_HEADER).is_none_or(|path| path == url.path());
+            return if is_path_kept { Reached::Gateway } else { Reached::OtherServer };
         }
 
-        // A redirect to HTTPS, or to a login page that sends the visitor back, names the host.
+        // A redirect to a login page names the host, and says in its query where to return.
         let location = headers.get(LOCATION).and_then(|location| location.to_str().ok());
-        let may_return = location.is_some_and(|location| location.contains(&self.host));
-        let is_guarded = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
-        if may_return || is_guarded { Reached::Unknown } else { Reached::OtherServer }
+        let may_return = location
+            .is_some_and(|location| location.contains(&self.host) && location.contains('?'));
+        if may_return || status == StatusCode::UNAUTHORIZED {
+            Reached::Login
+        } else {
+            Reached::OtherServer
+        }
     }
 
-    async fn check(&self) -> UrlCheck {
-        let lookup = timeout(STEP_TIMEOUT, lookup_host((self.host.as_str(), self.port))).await;
+    async fn check(&self, has_local_proxy: bool) -> Verdict {
+        let lookup = timeout(CONNECT_TIMEOUT, lookup_host((self.host.as_str(), self.port))).await;
         let addresses = lookup.into_iter().flatten().flatten().take(ADDRESSES_MAX);
-        let visits = addresses.map(|address| async move {
-            Visit { reached: self.visit(address.ip()).await, is_own_address: is_own(address) }
-        });
-        let visits = join_all(visits).await;
+        let (own, foreign): (Vec<IpAddr>, Vec<IpAddr>) =
+            addresses.map(|address| address.ip()).partition(|address| is_own(*address));
 
-        // If the gateway could not open its port, visitors are meant to use other members.
-        let loopback = if self.is_moved {
-            self.visit(Ipv4Addr::LOCALHOST.into()).await
-        } else {
-            Reached::Unknown
+        let name_target = match (own.is_empty(), foreign.is_empty()) {
+            (_, false) => NameTarget::OtherHost,
+            (false, true) => NameTarget::Member,
+            (true, true) => NameTarget::Unknown,
         };
-        judge(&visits, loopback)
+
+        let check = if !own.is_empty() {
+            judge_own_name(&self.visit_all(own).await)
+        } else if self.is_moved {
+            let (visits, here) =
+                tokio::join!(self.visit_all(foreign), self.visit_all(outer_addresses()));
+            let here = here.into_iter().min().unwrap_or(Reached::Nothing);
+            judge_foreign_name(&visits, here, has_local_proxy)
+        } else {
+            // The gateway could not open its port, so visitors are meant to use other members.
+            UrlCheck::Passed
+        };
+        Verdict { check, name_target }
+    }
+
+    async fn visit_all(&self, addresses: Vec<IpAddr>) -> Vec<Reached> {
+        join_all(addresses.into_iter().map(|address| self.visit(address))).await
     }
 
     async fn visit(&self, address: IpAddr) -> Reached {
-        let address = SocketAddr::new(address, self.port);
-        match timeout(STEP_TIMEOUT, TcpStream::connect(address)).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, self.port))).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 return Reached::ClosedPort;
             }
-            _ => return Reached::Unknown,
+            // The accept queue of a hanging server fills up.
+            Err(_) if is_own(address) => return Reached::OtherServer,
+            _ => return Reached::Nothing,
         }
 
-        let Ok(client) = probe_client(&self.host, address) else { return Reached::Unknown };
-        let request = client.request(Method::OPTIONS, format!("{}{}", self.origin(), self.path));
-        match request.header(PROBE_HEADER, "1").send().await {
-            Ok(response) => self.classify(response.status(), response.headers()),
-            Err(error) if error.is_timeout() => Reached::SilentServer,
-            // Caddy aborts the TLS handshake for a name that it does not know.
+        let Ok(client) = probe_client(&self.host, address) else { return Reached::Nothing };
+        let url = format!("{}:{}{}", self.origin(), self.port, self.path);
+        match client.request(Method::OPTIONS, url).header(PROBE_HEADER, "1").send().await {
+            Ok(response) => self.classify(response.url(), response.status(), response.headers()),
+            // The server hangs, or aborts the TLS handshake for a name that it does not know.
             Err(_) => Reached::OtherServer,
         }
     }
@@ -189,27 +216,52 @@ impl RouteUrl {
 
 /// Returns a client that sends the requests for `host` to `address`. It accepts any certificate,
 /// because a new route has only a self-signed one, and the probe contains no secret.
-fn probe_client(host: &str, address: SocketAddr) -> reqwest::Result<Client> {
+fn probe_client(host: &str, address: IpAddr) -> reqwest::Result<Client> {
     // This fails only if a provider is already installed.
     let _ = Arc::unwrap_or_clone(crypto_provider()).install_default();
+
+    // Many servers redirect every name to HTTPS, including names that they do not forward.
+    let redirects = Policy::custom(|attempt| match attempt.previous() {
+        all @ [first, ..] if all.len() <= REDIRECTS_MAX && is_within(attempt.url(), first) => {
+            attempt.follow()
+        }
+        _ => attempt.stop(),
+    });
     Client::builder()
         .tls_danger_accept_invalid_certs(true)
         .no_proxy()
-        .redirect(Policy::none())
-        .resolve(host, address)
-        .timeout(STEP_TIMEOUT)
+        .redirect(redirects)
+        .resolve(host, SocketAddr::new(address, 0))
+        .timeout(RESPONSE_TIMEOUT)
         .build()
 }
 
+/// Returns whether the `target` of a redirect still has the host and the path of `route`. A query
+/// indicates a login page.
+fn is_within(target: &Url, route: &Url) -> bool {
+    target.host() == route.host()
+        && target.path().starts_with(route.path())
+        && target.query().is_none()
+}
+
+/// Returns the addresses at which visitors may reach this host. A server that listens only on
+/// loopback serves no visitor.
+fn outer_addresses() -> Vec<IpAddr> {
+    let endpoints = local_endpoints((Ipv6Addr::UNSPECIFIED, 0).into(), &[]).into_iter();
+    let endpoints =
+        endpoints.flat_map(|found| [found.main, found.inner]).find(|list| !list.is_empty());
+    endpoints.into_iter().flatten().take(ADDRESSES_MAX).map(|endpoint| endpoint.ip()).collect()
+}
+
 /// Returns whether `address` belongs to this host. Only such an address can be bound.
-fn is_own(address: SocketAddr) -> bool {
-    UdpSocket::bind((address.ip(), 0)).is_ok()
+fn is_own(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
 }
 
 /// The latest results of the checks. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct UrlChecks {
-    results: watch::Sender<BTreeMap<RouteUrl, UrlCheck>>,
+    results: watch::Sender<BTreeMap<RouteUrl, Verdict>>,
 }
 
 impl UrlChecks {
@@ -217,13 +269,14 @@ impl UrlChecks {
     pub(crate) fn reports(&self, published: &PublishOutcome) -> Vec<ListenerReport> {
         let results = self.results.borrow();
         let complete = |(listener, report): (&Listener, &ListenerReport)| {
-            let result = match plan_check(listener, report) {
-                CheckPlan::Known(result) => Some(result),
+            let verdict = match plan_check(listener, report) {
+                CheckPlan::Known(check) => Some(Verdict { check, name_target: NameTarget::Member }),
                 CheckPlan::Visit(url) => results.get(&url).copied(),
             };
             ListenerReport {
-                url_check: result.unwrap_or(UrlCheck::Unchecked),
-                is_check_pending: result.is_none(),
+                url_check: verdict.map_or(UrlCheck::Unchecked, |verdict| verdict.check),
+                is_check_pending: verdict.is_none(),
+                name_target: verdict.map_or(NameTarget::Unknown, |verdict| verdict.name_target),
                 ..report.clone()
             }
         };
@@ -239,6 +292,7 @@ impl UrlChecks {
     ) {
         let mut urls = Vec::new();
         let mut table = 0;
+        let mut has_local_proxy = false;
         let mut delay = RECHECK_DELAY_MIN;
         loop {
             let next_delay = if urls.is_empty() { Duration::MAX } else { delay };
@@ -248,25 +302,28 @@ impl UrlChecks {
                 Ok(Ok(outcome)) => {
                     table = outcome.table;
                     urls = urls_to_check(&outcome);
+                    has_local_proxy = outcome.has_local_proxy;
                     delay = RECHECK_DELAY_MIN;
                 }
                 Ok(Err(_)) => return,
                 Err(_) => delay = RECHECK_DELAY_MAX.min(delay * 2),
             }
 
-            self.check_all(&urls, &wake).await;
-            if self.results.borrow().values().all(|result| *result == UrlCheck::Passed) {
-                delay = PASSED_RECHECK_DELAY;
+            // A deploy waits for its new URLs, so a slow check of the old ones must not delay them.
+            let new_urls = published.wait_for(|outcome| urls_to_check(outcome) != urls);
+            tokio::select! {
+                () = self.check_all(&urls, has_local_proxy, &wake) => {}
+                () = new_urls.map(drop) => {}
             }
         }
     }
 
-    async fn check_all(&self, urls: &[RouteUrl], wake: &Notify) {
+    async fn check_all(&self, urls: &[RouteUrl], has_local_proxy: bool, wake: &Notify) {
         self.results
             .send_modify(|results| results.retain(|url, _| urls.binary_search(url).is_ok()));
 
         let check = async |url: RouteUrl| {
-            let result = url.check().await;
+            let result = url.check(has_local_proxy).await;
             self.results.send_modify(|results| {
                 if results.insert(url, result) != Some(result) {
                     wake.notify_one();
@@ -292,30 +349,94 @@ fn urls_to_check(published: &PublishOutcome) -> Vec<RouteUrl> {
 
 #[cfg(test)]
 mod tests {
-    use super::Reached::{ClosedPort, Gateway, OtherServer, SilentServer, Unknown};
+    use std::net::Ipv4Addr;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::Reached::{ClosedPort, Gateway, Login, Nothing, OtherServer};
+    use super::UrlCheck::{Failed, Passed, Unchecked};
     use super::*;
 
     #[test]
-    fn url_fails_only_on_evidence_from_this_host() {
-        let own = |reached| Visit { reached, is_own_address: true };
-        let foreign = |reached| Visit { reached, is_own_address: false };
-        for (case, visits, loopback, expected) in [
-            ("forwarded", vec![own(Gateway)], Gateway, UrlCheck::Passed),
-            ("not forwarded", vec![own(OtherServer)], OtherServer, UrlCheck::Failed),
-            ("no DNS record yet", vec![], OtherServer, UrlCheck::Failed),
-            ("behind a cloud's NAT", vec![foreign(OtherServer)], OtherServer, UrlCheck::Failed),
-            ("nothing listens", vec![own(ClosedPort)], ClosedPort, UrlCheck::Failed),
-            ("no record and no server", vec![], ClosedPort, UrlCheck::Unchecked),
-            ("no response", vec![own(SilentServer)], SilentServer, UrlCheck::Unchecked),
-            ("no record and no response", vec![], SilentServer, UrlCheck::Unchecked),
-            ("one of two", vec![own(OtherServer), foreign(Gateway)], Unknown, UrlCheck::Failed),
-            ("only IPv4", vec![own(Gateway), own(ClosedPort)], Gateway, UrlCheck::Passed),
-            ("another member", vec![foreign(Gateway)], OtherServer, UrlCheck::Passed),
-            ("router without hairpin NAT", vec![foreign(Unknown)], OtherServer, UrlCheck::Passed),
-            ("the router's own page", vec![foreign(OtherServer)], ClosedPort, UrlCheck::Passed),
+    fn own_name_needs_a_gateway_and_no_other_server() {
+        for (case, visits, expected) in [
+            ("forwarded", vec![Gateway], Passed),
+            ("behind a login", vec![Login], Passed),
+            ("not forwarded", vec![OtherServer], Failed),
+            ("nothing listens", vec![ClosedPort], Failed),
+            ("only IPv4", vec![Gateway, ClosedPort], Passed),
+            ("wrong on IPv6", vec![Gateway, OtherServer], Failed),
         ] {
-            assert_eq!(judge(&visits, loopback), expected, "{case}");
+            assert_eq!(judge_own_name(&visits), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn foreign_name_fails_only_on_evidence_from_this_host() {
+        // The last column has the results without and with a proxy in the settings.
+        for (case, visits, here, expected) in [
+            ("no record, forwarded", vec![], Gateway, [Passed, Passed]),
+            ("no record, not forwarded", vec![], OtherServer, [Failed, Failed]),
+            ("no record, no server", vec![], ClosedPort, [Unchecked, Failed]),
+            ("another member", vec![Gateway], OtherServer, [Passed, Passed]),
+            ("a cloud's NAT", vec![OtherServer], OtherServer, [Failed, Failed]),
+            ("a cloud's NAT, no server", vec![ClosedPort], ClosedPort, [Passed, Failed]),
+            ("no hairpin NAT", vec![Nothing], OtherServer, [Passed, Failed]),
+            ("no hairpin NAT, forwarded", vec![Nothing], Gateway, [Passed, Passed]),
+            ("the router's own page", vec![OtherServer], ClosedPort, [Passed, Failed]),
+        ] {
+            let results =
+                [false, true].map(|has_proxy| judge_foreign_name(&visits, here, has_proxy));
+            assert_eq!(results, expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn redirect_is_followed_only_within_the_route() {
+        let route = "http://shop.test/api".parse().unwrap();
+        for (target, expected) in [
+            ("https://shop.test/api", true),
+            ("http://shop.test/api/", true),
+            ("http://shop.test/", false),
+            ("http://shop.test/api/login?next=%2Fapi", false),
+            ("https://old.test/api", false),
+        ] {
+            assert_eq!(is_within(&target.parse().unwrap(), &route), expected, "{target}");
+        }
+    }
+
+    /// Returns a server on loopback, and a URL that leads to it.
+    async fn server() -> (TcpListener, RouteUrl) {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let host = Ipv4Addr::LOCALHOST.to_string();
+        (listener, RouteUrl { scheme: "http", host, port, path: "/".into(), is_moved: true })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn server_that_never_responds_fails() {
+        let (_listener, url) = server().await;
+        assert_eq!(url.check(false).await.check, Failed);
+    }
+
+    #[tokio::test]
+    async fn redirect_to_https_is_followed() {
+        let (plain, url) = server().await;
+        let (secure, target) = server().await;
+        let serve = async {
+            // The first connection only tests the port.
+            plain.accept().await.unwrap();
+            let (mut client, _) = plain.accept().await.unwrap();
+            assert_ne!(client.read(&mut [0; 1024]).await.unwrap(), 0);
+            let location = format!("https://{}:{}/", target.host, target.port);
+            let response = format!("HTTP/1.0 301 Moved\r\nLocation: {location}\r\n\r\n");
+            client.write_all(response.as_bytes()).await.unwrap();
+            timeout(RESPONSE_TIMEOUT, secure.accept()).await.is_ok()
+        };
+
+        let outcome = tokio::join!(serve, url.visit(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(outcome, (true, OtherServer));
     }
 
     #[test]
@@ -327,13 +448,20 @@ mod tests {
             (204, PROBE_HEADER, "http://shop.test", OtherServer),
             (204, PROBE_HEADER, "https://127.0.0.1", OtherServer),
             (301, "location", "https://old.test/", OtherServer),
-            (302, "location", "https://login.test/?back=https%3A%2F%2Fshop.test", Unknown),
-            (401, "server", "nginx", Unknown),
+            (302, "location", "https://login.test/?back=https%3A%2F%2Fshop.test", Login),
+            (301, "location", "https://www.shop.test/", OtherServer),
+            (302, "location", "https://shop.test/old-site/", OtherServer),
+            (401, "server", "nginx", Login),
+            (403, "server", "nginx", OtherServer),
             (405, "server", "nginx", OtherServer),
         ] {
             let headers = HeaderMap::from_iter([(header.parse().unwrap(), value.parse().unwrap())]);
             let status = StatusCode::from_u16(status).unwrap();
-            assert_eq!(url.classify(status, &headers), expected, "{status} {value}");
+            assert_eq!(
+                url.classify(&url.origin().parse().unwrap(), status, &headers),
+                expected,
+                "{status} {value}"
+            );
         }
     }
 }

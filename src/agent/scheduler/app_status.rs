@@ -5,22 +5,19 @@ use std::time::Duration;
 
 use raptor_api::{
     AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskCounts, TaskReport,
-    TaskStateSummary, UnpublishedPort,
+    TaskStateSummary,
 };
-use raptor_model::exposure::OpenPorts;
-use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError, UrlCheck};
-use raptor_model::service::{PublishedPort, Runtime};
+use raptor_model::gateway::ListenerError;
+use raptor_model::service::Runtime;
 use raptor_model::{
-    AppRecord, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, TaskId,
-    Timestamp,
+    JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, Timestamp,
 };
-use raptor_planner::services::exposure::{self, ExposureContext};
 use raptor_planner::services::plan::{FetchView, HostResource};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView};
 use raptor_sys::clock::wall_clock;
 
-use crate::ingress::publish::{ListenerKey, public_url};
 use crate::scheduler::jobs;
+use crate::scheduler::port_status::{PortStatus, port_status};
 use crate::tasks::known_app::KnownApp;
 
 impl KnownApp {
@@ -430,134 +427,4 @@ fn is_in_start_period(member: &KnownReport, task: &MemberTask, spec: &ServiceSpe
 
 fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {
     TaskReport { node: Some(member.name.clone()), ..task.report.clone() }
-}
-
-/// The state of a service's published ports on all members.
-struct PortStatus {
-    /// The addresses at which the service is published, formatted for the user.
-    published: Vec<String>,
-    /// Who can reach the published ports.
-    open: Vec<OpenPorts>,
-    /// The reasons why some members do not publish a port.
-    unpublished: Vec<UnpublishedPort>,
-    /// See [`ServiceReport::opening_on`].
-    opening_on: BTreeSet<Name>,
-}
-
-/// Collects the state of a service's published ports from the members' reports.
-fn port_status(
-    record: &AppRecord,
-    app: &str,
-    service: &str,
-    spec: &ServiceSpec,
-    members: &KnownReports,
-) -> PortStatus {
-    let mut places = Vec::new();
-    let mut open = Vec::new();
-    let mut problems = BTreeMap::<&ListenerError, BTreeSet<Name>>::new();
-    let mut unforwarded = BTreeMap::<ForwardedPort, BTreeSet<Name>>::new();
-    let mut opening_on = BTreeSet::new();
-    for port in &spec.ports {
-        let listener = ListenerKey::Published { app, service, port }.to_string();
-        let mut reports = Vec::new();
-        for (node, member) in members {
-            let MemberReport { network, tasks, listeners, gateway_problem, .. } = &member.report;
-            let mut site = ExposureContext::of(record, service, *node, network);
-            let is_own = |id: &TaskId| id.app() == app && id.service() == service;
-            site.runs_service |= tasks.iter().any(|task| is_own(&task.report.id));
-            // A member reports a port of the last revision until it has heard of this one.
-            if site.port_reach(port).is_none() {
-                continue;
-            }
-
-            let report = listeners.iter().find(|report| report.name == listener);
-            let is_expected = network.may_publish(spec, port) && gateway_problem.is_none();
-            if report.map_or(is_expected, |report| report.is_check_pending) {
-                opening_on.insert(member.name.clone());
-            }
-            reports.extend(report.map(|report| (site, member, report)));
-        }
-
-        let is_open = reports.iter().any(|(.., report)| report.address.is_some());
-        let addresses = reports.iter().filter_map(|(.., report)| report.address);
-        let numbers: BTreeSet<u16> = addresses.map(|address| address.port()).collect();
-        let is_uneven =
-            numbers.len() > 1 || reports.iter().any(|(.., report)| report.error.is_some());
-        let is_url_wrong = reports.iter().any(|(.., report)| report.url_check == UrlCheck::Failed);
-        for (site, member, report) in reports {
-            let network = &member.report.network;
-            // All members try an address, because it may move between them.
-            let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.can_listen_on(ip));
-            match &report.error {
-                Some(ListenerError::Failed { .. }) if is_elsewhere => {}
-                Some(error) => {
-                    problems.entry(error).or_default().insert(member.name.clone());
-                }
-                None => {}
-            }
-
-            // After a conflict the socket is open, but leads to the other service.
-            if report.error.is_some() {
-                continue;
-            }
-            let Some(address) = report.address else { continue };
-            open.push((site, port));
-            if report.url_check == UrlCheck::Failed {
-                let is_https = port.http.as_ref().is_some_and(|route| route.https);
-                let public = if is_https { HTTPS_PORT } else { HTTP_PORT };
-                let forwarded = ForwardedPort { public, local: address.port() };
-                unforwarded.entry(forwarded).or_default().insert(member.name.clone());
-            }
-
-            let place = if report.url_check != UrlCheck::Passed {
-                // The port on which the gateway listens needs no forwarding.
-                let direct = PublishedPort { published: Some(address.port()), ..port.clone() };
-                public_url(&direct, address, network, is_uneven)
-            } else if is_url_wrong {
-                continue;
-            } else {
-                public_url(port, address, network, is_uneven)
-            };
-            if !places.contains(&place) {
-                places.push(place);
-            }
-        }
-    }
-
-    let unpublished = |(cause, names): (&ListenerError, BTreeSet<Name>)| {
-        let message = if names.len() == members.len() {
-            cause.to_string()
-        } else {
-            format!("{cause} on {}", names.iter().map(Name::as_str).collect::<Vec<_>>().join(", "))
-        };
-        UnpublishedPort { message, cause: cause.clone(), members: names, awaits_old_task: false }
-    };
-    let mut unpublished: Vec<UnpublishedPort> = problems.into_iter().map(unpublished).collect();
-    unpublished.extend(unforwarded.into_iter().map(|(port, names)| port.missing_on(names)));
-    let open = exposure::summarise_open_ports(open);
-    PortStatus { published: places, open, unpublished, opening_on }
-}
-
-/// A port that visitors use, and the port to which it must be forwarded to reach the gateway.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ForwardedPort {
-    public: u16,
-    local: u16,
-}
-
-impl ForwardedPort {
-    /// Describes that `members` do not forward the port.
-    fn missing_on(self, members: BTreeSet<Name>) -> UnpublishedPort {
-        let Self { public, local } = self;
-        let names = members.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
-        UnpublishedPort {
-            message: format!(
-                "port {public} of {names} does not lead to the app, because its requests are not \
-                 forwarded to raptor's port {local}"
-            ),
-            cause: ListenerError::Taken { port: public, by: None },
-            members,
-            awaits_old_task: false,
-        }
-    }
 }

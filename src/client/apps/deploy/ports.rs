@@ -15,7 +15,7 @@ use crate::interrupt::Interrupt;
 /// Members retry a port that is in use only every few seconds, and checking a URL may take as long.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns `outcome`, or a later outcome if the state of its ports may still change.
+/// Waits until the state of the ports in `outcome` is final, and returns the outcome at that time.
 pub(super) async fn confirm_ports(
     client: &ApiClient,
     attempt: &Attempt,

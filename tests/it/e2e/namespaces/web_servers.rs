@@ -83,12 +83,17 @@ impl Site {
 
     /// Starts the members with the guide's ports. Only `shop.example.org` has a DNS record.
     fn start_members(&self) {
+        self.start_members_with(&guide("json")[0]);
+    }
+
+    /// Starts the members. `settings` is the configuration file of the right one.
+    fn start_members_with(&self, settings: &str) {
         let raptor = env!("CARGO_BIN_EXE_raptor");
         self.pair.left.enter(&self.sandbox, raptor).args(["spawn", "--name", "left"]).success();
         let ticket = self.sandbox.raptor(["ticket", "create"]).success().stdout;
 
         // With DNS, the agent would change `resolv.conf`.
-        let settings = guide("json")[0].replacen('{', r#"{"dns": {"enabled": "off"}, "#, 1);
+        let settings = settings.replacen('{', r#"{"dns": {"enabled": "off"}, "#, 1);
         fs::write(self.home.join("mutable_config.json"), settings).unwrap();
         self.write("hosts", &format!("{} shop.example.org\n", self.pair.right.address));
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
@@ -153,20 +158,26 @@ services:
         let deployed = self.deploy("8000/http").success().stdout_contains(&own);
         assert_eq!(deployed.stdout.matches(":8080").count(), 1, "{deployed:?}");
 
-        self.deploy(HTTP_ROUTE).success();
-        self.wait_for_urls(&["http://plain.example.org:8080"]);
+        // Without a DNS record, no port is known to be right for the member that a visitor reaches.
+        self.deploy(HTTP_ROUTE).success().stderr_contains("requests for plain.example.org are not");
+        self.wait_for_urls(&[]);
         self.visit(PRIVATE, "http://plain.example.org:8080", &self.path("old.pem"), "200");
 
         // The first deploy of a route already waits for the member's check.
-        let deployed = self.deploy(ALL_ROUTES).success().stderr_contains("not forwarded");
-        assert!(!deployed.stdout.contains("https://shop.example.org\n"), "{deployed:?}");
-        self.wait_for_urls(&[
-            "http://plain.example.org:8080",
-            "https://shop.example.org:8443",
-            "https://nas.test:8443",
-            "http://lan.test:8080",
-        ]);
+        for _ in ["new", "unchanged"] {
+            let deployed = self.deploy(ALL_ROUTES).success().stderr_contains("not forwarded");
+            assert!(!deployed.stdout.contains("https://shop.example.org\n"), "{deployed:?}");
+        }
+        self.wait_for_urls(&["https://shop.example.org:8443"]);
         self.sandbox.raptor(["status"]).run().status(1).stdout_contains("beside nginx or Caddy");
+    }
+
+    /// Waits until `raptor status` does or does not report that requests are not forwarded.
+    fn wait_for_problem(&self, is_expected: bool) {
+        wait_until(CONVERGENCE_LIMIT, &format!("a problem in the status: {is_expected}"), || {
+            let status = self.sandbox.raptor(["status"]).run().stdout;
+            if status.contains("not forwarded") == is_expected { Ok(()) } else { Err(status) }
+        });
     }
 
     /// Checks the apps, whose certificates must come from `root`, and the old site.
@@ -257,16 +268,71 @@ fn nginx_forwards_all_apps_and_keeps_its_site() {
     site.write("root.pem", &root);
     site.check_with_forwarding(&site.path("root.pem"));
 
-    // A changed setting is noticed before the next periodic check, which comes after a minute.
     site.sandbox.raptor(["config", "set", "gateway.proxy_protocol_ports", "[]"]).success();
-    wait_until(CONVERGENCE_LIMIT / 2, "the missing setting in the status", || {
+    site.wait_for_problem(true);
+    site.sandbox.raptor(["status"]).run().stdout_contains("proxy_protocol_ports");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn web_server_that_hangs_stops_or_forwards_wrongly_is_a_problem() {
+    let site = Site::new();
+    let [.., server] = &guide("nginx")[..] else { panic!("the guide has no blocks for nginx") };
+    let nginx = site.start_nginx("listen 443 ssl;", server, "");
+    site.wait_for_old_site();
+    site.start_members();
+    site.run_commands(0);
+    site.deploy(HTTP_ROUTE).success().stdout_contains("http://plain.example.org\n");
+
+    nginx.signal(Signal::STOP);
+    site.wait_for_problem(true);
+    nginx.signal(Signal::CONT);
+    site.wait_for_problem(false);
+    stop(nginx);
+    site.wait_for_problem(true);
+
+    // Each server gets a new route, whose first check the deploy waits for.
+    let forward = "proxy_set_header Host $host; proxy_pass http://127.0.0.1:8080";
+    for (name, listen, location, is_forwarded) in [
+        ("https", "80", "location / { return 301 https://$host$request_uri; }".to_owned(), false),
+        ("loopback", "127.0.0.1:80", format!("location / {{ {forward}; }}"), false),
+        ("stripped", "80", format!("location /api {{ {forward}/; }}"), false),
+        ("slash", "80", format!("location /api/ {{ {forward}; }}"), true),
+    ] {
+        let server = format!("server {{ listen {listen} default_server; {location} }}");
+        let nginx = site.start_nginx("listen 443 ssl;", &server, "");
+        site.wait_for_old_site();
+
+        let route = format!("{name}.example.org/api");
+        let deployed = site.deploy(&format!("{route}:8000/http")).success();
+        assert_eq!(
+            deployed.stdout.contains(&format!("http://{route}\n")),
+            is_forwarded,
+            "{deployed:?}"
+        );
+        assert_eq!(deployed.stderr.contains("not forwarded"), !is_forwarded, "{deployed:?}");
+        stop(nginx);
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn member_without_routes_leaves_its_ports_to_the_web_server() {
+    let site = Site::new();
+    let _nginx = site.start_nginx("listen 443 ssl;", "", "");
+    site.wait_for_old_site();
+    site.start_members_with(r#"{"certificates": {}}"#);
+
+    site.deploy("{route: 'nas.test:8000/https', x-machines: [left]}").success();
+    site.wait_for_urls(&["https://nas.test"]);
+    wait_until(CONVERGENCE_LIMIT, "a status without problems", || {
         let status = site.sandbox.raptor(["status"]).run().stdout;
-        if status.contains("not forwarded") && status.contains("proxy_protocol_ports") {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        if status.contains("no problems") { Ok(()) } else { Err(status) }
     });
+
+    // The URL follows a change of the ports without another deploy.
+    site.sandbox.raptor(["config", "set", "certificates.https_port", "8444"]).success();
+    site.wait_for_urls(&["https://nas.test:8444"]);
 }
 
 #[test]
