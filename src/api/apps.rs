@@ -481,10 +481,19 @@ pub struct UnpublishedPort {
     /// True while a task of an earlier revision, which may still be using the port, is stopping.
     #[serde(default)]
     pub awaits_old_task: bool,
-    /// True if the gateway listens on another port instead, and the server on this port does not
-    /// forward to it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_unforwarded: bool,
+    /// Set if the gateway listens on another port instead, to which a web server must forward.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<ForwardingFault>,
+}
+
+/// Why requests for port 80 or 443 are not known to reach the gateway on its own port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ForwardingFault {
+    /// The web server does not forward the requests, or changes their host name or path.
+    Failed,
+    /// The web server asks for a login, which hides where the requests go.
+    BehindLogin,
 }
 
 /// A one-word summary of a task's [`TaskState`] and [`DrainState`], for users.

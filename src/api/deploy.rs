@@ -571,7 +571,7 @@ impl DeployOutcome {
         let mut services = self.status.iter().flat_map(|status| &status.services);
         let Some(service) = services.find(|service| {
             // A missing forwarding is only a warning, because the gateway has opened its own port.
-            let mut closed = service.unpublished.iter().filter(|port| !port.is_unforwarded);
+            let mut closed = service.unpublished.iter().filter(|port| port.forwarding.is_none());
             closed.any(|port| service.published.is_empty() || is_unprivileged_and_taken(port))
         }) else {
             return self;

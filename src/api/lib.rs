@@ -53,10 +53,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
     ANY_ADDRESS, AppReport, AppReports, AppState, AppStatus, BlockedPort, CertificateStatus,
-    CommandRequest, FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport,
-    MemberTask, PlanRequest, RuntimeProblem, ServiceKind, ServiceReport, TaskAction, TaskCommand,
-    TaskCounts, TaskReport, TaskStateSummary, UnpublishedPort, VolumeDriver, VolumeReport,
-    VolumeRequest,
+    CommandRequest, FetchOrder, FetchReport, ForwardingFault, JobReport, LogRecord, LogsRequest,
+    MemberReport, MemberTask, PlanRequest, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
+    TaskCommand, TaskCounts, TaskReport, TaskStateSummary, UnpublishedPort, VolumeDriver,
+    VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};

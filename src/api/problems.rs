@@ -15,8 +15,8 @@ use raptor_planner::services::plan::Pace;
 use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::problems::jobs::{has_failed_the_deploy, job_problem};
 use crate::{
-    AgentStatus, AppState, AppStatus, ServiceReport, TaskCounts, TaskReport, TaskStateSummary,
-    UnpublishedPort,
+    AgentStatus, AppState, AppStatus, ForwardingFault, ServiceReport, TaskCounts, TaskReport,
+    TaskStateSummary, UnpublishedPort,
 };
 
 /// The advice for a port that is closed because no user has agreed to open it on a public address.
@@ -277,6 +277,13 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     };
 
     match &port.cause {
+        ListenerError::Taken { port: number, .. }
+            if port.forwarding == Some(ForwardingFault::BehindLogin) =>
+        {
+            let remedy = "let the web server forward OPTIONS requests with the header Raptor-Probe \
+                without a login; they never reach the app";
+            problem(Reason::PortTaken, number, remedy).into_warning()
+        }
         ListenerError::Taken { port: port @ (HTTP_PORT | HTTPS_PORT), .. } => {
             problem(Reason::PortTaken, port, SHARE_WEB_PORTS)
         }

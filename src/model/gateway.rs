@@ -467,6 +467,9 @@ pub struct ListenerReport {
     /// True until the first check of the URL has finished.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_check_pending: bool,
+    /// True if the URL is unchecked because a web server on this host asks for a login.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_behind_login: bool,
     /// Where the host name of the URL leads.
     #[serde(default, skip_serializing_if = "is_default")]
     pub name_target: NameTarget,

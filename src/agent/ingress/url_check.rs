@@ -54,7 +54,7 @@ struct RouteUrl {
 /// How to find out whether the URL of a listener leads to a gateway.
 #[derive(Debug, PartialEq, Eq)]
 enum CheckPlan {
-    Known(UrlCheck),
+    Known(Finding),
     Visit(RouteUrl),
 }
 
@@ -62,15 +62,15 @@ fn plan_check(listener: &Listener, report: &ListenerReport) -> CheckPlan {
     let (scheme, port) = match (listener.protocol, listener.port) {
         (Protocol::Http, Some(HTTP_PORT)) => ("http", HTTP_PORT),
         (Protocol::Https, Some(HTTPS_PORT)) => ("https", HTTPS_PORT),
-        _ => return CheckPlan::Known(UrlCheck::Passed),
+        _ => return CheckPlan::Known(Finding::Passed),
     };
     let is_on_host = listener.network.is_none() && !listener.is_internal;
     let is_moved = report.address.is_some_and(|address| address.port() != port);
     let is_taken = matches!(report.error, Some(ListenerError::Taken { .. }));
     if !is_on_host || !(is_moved || is_taken) {
-        return CheckPlan::Known(UrlCheck::Passed);
+        return CheckPlan::Known(Finding::Passed);
     }
-    let Some(route) = listener.routes.first() else { return CheckPlan::Known(UrlCheck::Passed) };
+    let Some(route) = listener.routes.first() else { return CheckPlan::Known(Finding::Passed) };
 
     match &route.host {
         Some(host) if route.access.scope != Scope::Loopback => CheckPlan::Visit(RouteUrl {
@@ -81,7 +81,7 @@ fn plan_check(listener: &Listener, report: &ListenerReport) -> CheckPlan {
             path: route.path.clone(),
             is_moved,
         }),
-        _ => CheckPlan::Known(UrlCheck::Unchecked),
+        _ => CheckPlan::Known(Finding::Unchecked),
     }
 }
 
@@ -98,27 +98,43 @@ enum Reached {
     Nothing,
 }
 
-impl Reached {
-    fn may_be_app(self) -> bool {
-        matches!(self, Self::Gateway | Self::Login)
+/// What the visits say about a URL. It is [`UrlCheck`], with a separate state for a login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    Passed,
+    Unchecked,
+    /// The login may protect the app, or another site that gets the app's requests.
+    BehindLogin,
+    Failed,
+}
+
+impl From<Finding> for UrlCheck {
+    fn from(finding: Finding) -> Self {
+        match finding {
+            Finding::Passed => Self::Passed,
+            Finding::Unchecked | Finding::BehindLogin => Self::Unchecked,
+            Finding::Failed => Self::Failed,
+        }
     }
 }
 
 /// The result of checking one URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Verdict {
-    check: UrlCheck,
+    finding: Finding,
     name_target: NameTarget,
 }
 
 /// Judges a URL whose host name has addresses of this host, from the `visits` to those addresses.
-fn judge_own_name(visits: &[Reached]) -> UrlCheck {
+fn judge_own_name(visits: &[Reached]) -> Finding {
     // Clients try the next address after a closed port, but not after a wrong response.
-    if visits.iter().any(|visit| visit.may_be_app()) && !visits.contains(&Reached::OtherServer) {
-        UrlCheck::Passed
-    } else {
-        UrlCheck::Failed
+    if visits.contains(&Reached::OtherServer) {
+        return Finding::Failed;
     }
+    if visits.contains(&Reached::Login) {
+        return Finding::BehindLogin;
+    }
+    if visits.contains(&Reached::Gateway) { Finding::Passed } else { Finding::Failed }
 }
 
 /// Judges a URL whose host name has no address of this host, from the `visits` to its addresses and
@@ -127,16 +143,23 @@ fn judge_own_name(visits: &[Reached]) -> UrlCheck {
 ///
 /// A foreign address alone proves nothing. It may belong to a router that forwards the port straight
 /// to the gateway, but only for clients on the internet.
-fn judge_foreign_name(visits: &[Reached], here: Reached, has_local_proxy: bool) -> UrlCheck {
-    if here.may_be_app() || visits.iter().any(|visit| visit.may_be_app()) {
-        return UrlCheck::Passed;
+fn judge_foreign_name(visits: &[Reached], here: Reached, has_local_proxy: bool) -> Finding {
+    if here == Reached::Gateway || visits.contains(&Reached::Gateway) {
+        return Finding::Passed;
+    }
+    if here == Reached::Login && (has_local_proxy || !visits.contains(&Reached::Nothing)) {
+        return Finding::BehindLogin;
+    }
+    // A tunnel with its own login may lead straight to the gateway.
+    if visits.contains(&Reached::Login) {
+        return Finding::Passed;
     }
 
     let may_lead_here = visits.is_empty() || visits.contains(&Reached::OtherServer);
     if has_local_proxy || (may_lead_here && here == Reached::OtherServer) {
-        return UrlCheck::Failed;
+        return Finding::Failed;
     }
-    if visits.is_empty() { UrlCheck::Unchecked } else { UrlCheck::Passed }
+    if visits.is_empty() { Finding::Unchecked } else { Finding::Passed }
 }
 
 impl RouteUrl {
@@ -175,7 +198,7 @@ impl RouteUrl {
             (true, true) => NameTarget::Unknown,
         };
 
-        let check = if !own.is_empty() {
+        let finding = if !own.is_empty() {
             judge_own_name(&self.visit_all(own).await)
         } else if self.is_moved {
             let (visits, here) =
@@ -184,9 +207,9 @@ impl RouteUrl {
             judge_foreign_name(&visits, here, has_local_proxy)
         } else {
             // The gateway could not open its port, so visitors are meant to use other members.
-            UrlCheck::Passed
+            Finding::Passed
         };
-        Verdict { check, name_target }
+        Verdict { finding, name_target }
     }
 
     async fn visit_all(&self, addresses: Vec<IpAddr>) -> Vec<Reached> {
@@ -270,11 +293,15 @@ impl UrlChecks {
         let results = self.results.borrow();
         let complete = |(listener, report): (&Listener, &ListenerReport)| {
             let verdict = match plan_check(listener, report) {
-                CheckPlan::Known(check) => Some(Verdict { check, name_target: NameTarget::Member }),
+                CheckPlan::Known(finding) => {
+                    Some(Verdict { finding, name_target: NameTarget::Member })
+                }
                 CheckPlan::Visit(url) => results.get(&url).copied(),
             };
+            let finding = verdict.map_or(Finding::Unchecked, |verdict| verdict.finding);
             ListenerReport {
-                url_check: verdict.map_or(UrlCheck::Unchecked, |verdict| verdict.check),
+                url_check: finding.into(),
+                is_behind_login: finding == Finding::BehindLogin,
                 is_check_pending: verdict.is_none(),
                 name_target: verdict.map_or(NameTarget::Unknown, |verdict| verdict.name_target),
                 ..report.clone()
@@ -354,15 +381,15 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
+    use super::Finding::{BehindLogin, Failed, Passed, Unchecked};
     use super::Reached::{ClosedPort, Gateway, Login, Nothing, OtherServer};
-    use super::UrlCheck::{Failed, Passed, Unchecked};
     use super::*;
 
     #[test]
     fn own_name_needs_a_gateway_and_no_other_server() {
         for (case, visits, expected) in [
             ("forwarded", vec![Gateway], Passed),
-            ("behind a login", vec![Login], Passed),
+            ("behind a login", vec![Login], BehindLogin),
             ("not forwarded", vec![OtherServer], Failed),
             ("nothing listens", vec![ClosedPort], Failed),
             ("only IPv4", vec![Gateway, ClosedPort], Passed),
@@ -384,6 +411,9 @@ mod tests {
             ("a cloud's NAT, no server", vec![ClosedPort], ClosedPort, [Passed, Failed]),
             ("no hairpin NAT", vec![Nothing], OtherServer, [Passed, Failed]),
             ("no hairpin NAT, forwarded", vec![Nothing], Gateway, [Passed, Passed]),
+            ("login on this host", vec![Login], Login, [BehindLogin, BehindLogin]),
+            ("login, no hairpin NAT", vec![Nothing], Login, [Passed, BehindLogin]),
+            ("login of a tunnel", vec![Login], ClosedPort, [Passed, Passed]),
             ("the router's own page", vec![OtherServer], ClosedPort, [Passed, Failed]),
         ] {
             let results =
@@ -417,7 +447,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn server_that_never_responds_fails() {
         let (_listener, url) = server().await;
-        assert_eq!(url.check(false).await.check, Failed);
+        assert_eq!(url.check(false).await.finding, Failed);
     }
 
     #[tokio::test]

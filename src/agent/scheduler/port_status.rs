@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::{MemberReport, UnpublishedPort};
+use raptor_api::{ForwardingFault, MemberReport, UnpublishedPort};
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::{
     HTTP_PORT, HTTPS_PORT, ListenerError, ListenerReport, NameTarget, UrlCheck,
@@ -70,7 +70,7 @@ pub(super) fn port_status(
         let numbers: BTreeSet<u16> = addresses.map(|address| address.port()).collect();
         let summary = PortSummary {
             has_several_numbers: numbers.len() > 1,
-            is_url_wrong: reports.iter().any(|(.., report)| report.url_check == UrlCheck::Failed),
+            is_url_in_doubt: reports.iter().any(|(.., report)| forwarding_fault(report).is_some()),
         };
         let is_uneven = summary.has_several_numbers
             || reports.iter().any(|(.., report)| report.error.is_some());
@@ -92,11 +92,11 @@ pub(super) fn port_status(
             }
             let Some(address) = report.address else { continue };
             open.push((site, port));
-            if report.url_check == UrlCheck::Failed
+            if let Some(fault) = forwarding_fault(report)
                 && let Some(route) = &port.http
             {
                 let public = if route.https { HTTPS_PORT } else { HTTP_PORT };
-                let forwarded = ForwardedPort { public, local: address.port() };
+                let forwarded = ForwardedPort { public, local: address.port(), fault };
                 let affected = unforwarded.entry(forwarded).or_default();
                 affected.members.insert(member.name.clone());
                 affected.routes.insert(format!("{}{}", route.host, route.path));
@@ -121,7 +121,7 @@ pub(super) fn port_status(
             cause: cause.clone(),
             members: names,
             awaits_old_task: false,
-            is_unforwarded: false,
+            forwarding: None,
         }
     };
     let mut unpublished: Vec<UnpublishedPort> = problems.into_iter().map(unpublished).collect();
@@ -135,8 +135,8 @@ pub(super) fn port_status(
 struct PortSummary {
     /// Whether the members' gateways listen on different ports.
     has_several_numbers: bool,
-    /// Whether the usual URL has failed its check on any member.
-    is_url_wrong: bool,
+    /// Whether any member has a [`ForwardingFault`] for the usual URL.
+    is_url_in_doubt: bool,
 }
 
 /// Returns `port` as it appears in the URL for the member that has sent `report`, or `None` if no URL
@@ -147,7 +147,7 @@ fn shown_port(
     summary: PortSummary,
 ) -> Option<PublishedPort> {
     if report.url_check == UrlCheck::Passed {
-        return (!summary.is_url_wrong).then(|| port.clone());
+        return (!summary.is_url_in_doubt).then(|| port.clone());
     }
 
     // The gateway's own port needs no forwarding, but the name must lead to a host that has it.
@@ -162,11 +162,20 @@ fn shown_port(
     Some(PublishedPort { published: Some(report.address?.port()), ..port.clone() })
 }
 
+fn forwarding_fault(report: &ListenerReport) -> Option<ForwardingFault> {
+    match report.url_check {
+        UrlCheck::Failed => Some(ForwardingFault::Failed),
+        _ if report.is_behind_login => Some(ForwardingFault::BehindLogin),
+        _ => None,
+    }
+}
+
 /// A port that visitors use, and the port to which it must be forwarded to reach the gateway.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ForwardedPort {
     public: u16,
     local: u16,
+    fault: ForwardingFault,
 }
 
 /// The members that do not forward a port, and the routes that have failed there.
@@ -178,18 +187,25 @@ struct Unforwarded {
 
 impl Unforwarded {
     fn describe(self, port: &ForwardedPort) -> UnpublishedPort {
-        let ForwardedPort { public, local } = *port;
+        let ForwardedPort { public, local, fault } = *port;
         let names = self.members.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         let routes = Vec::from_iter(self.routes).join(", ");
-        UnpublishedPort {
-            message: format!(
+        let message = match fault {
+            ForwardingFault::Failed => format!(
                 "on {names}, requests for {routes} are not forwarded correctly from port {public} \
                  to raptor's port {local}"
             ),
+            ForwardingFault::BehindLogin => format!(
+                "on {names}, port {public} asks for a login, so raptor cannot check that requests \
+                 for {routes} are forwarded to its port {local}"
+            ),
+        };
+        UnpublishedPort {
+            message,
             cause: ListenerError::Taken { port: public, by: None },
             members: self.members,
             awaits_old_task: false,
-            is_unforwarded: true,
+            forwarding: Some(fault),
         }
     }
 }
@@ -209,7 +225,7 @@ mod tests {
         let no_record = ListenerReport { name_target: NameTarget::Unknown, ..unchecked.clone() };
         let pending = ListenerReport { is_check_pending: true, ..no_record.clone() };
 
-        for (report, is_url_wrong, has_several_numbers, expected) in [
+        for (report, is_url_in_doubt, has_several_numbers, expected) in [
             (&passed, false, true, Some(80)),
             (&passed, true, true, None),
             (&failed, true, true, Some(8080)),
@@ -220,7 +236,7 @@ mod tests {
             (&pending, false, false, None),
         ] {
             let shown =
-                shown_port(&port, report, PortSummary { has_several_numbers, is_url_wrong });
+                shown_port(&port, report, PortSummary { has_several_numbers, is_url_in_doubt });
             assert_eq!(shown.and_then(|port| port.published), expected, "{report:?}");
         }
     }

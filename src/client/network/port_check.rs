@@ -91,7 +91,8 @@ fn external_ports(member: &str, services: &[ServiceReport]) -> Vec<OpenPorts> {
         .filter(|service| service.counts.is_some_and(|counts| counts.ready > 0))
         // The web server in front of the gateway is then known to be the cause, and not a firewall.
         .filter(|service| {
-            let mut unforwarded = service.unpublished.iter().filter(|port| port.is_unforwarded);
+            let mut unforwarded =
+                service.unpublished.iter().filter(|port| port.forwarding.is_some());
             !unforwarded.any(|port| port.members.iter().any(|name| name.as_str() == member))
         })
         .flat_map(|service| &service.open)

@@ -275,7 +275,7 @@ fn nginx_forwards_all_apps_and_keeps_its_site() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn web_server_that_hangs_stops_or_forwards_wrongly_is_a_problem() {
+fn nginx_that_hangs_stops_or_forwards_wrongly_is_a_problem() {
     let site = Site::new();
     let [.., server] = &guide("nginx")[..] else { panic!("the guide has no blocks for nginx") };
     let nginx = site.start_nginx("listen 443 ssl;", server, "");
@@ -313,11 +313,23 @@ fn web_server_that_hangs_stops_or_forwards_wrongly_is_a_problem() {
         assert_eq!(deployed.stderr.contains("not forwarded"), !is_forwarded, "{deployed:?}");
         stop(nginx);
     }
+
+    // A login may belong to the app or to another site.
+    let login = "server { listen 80 default_server; return 401; }";
+    let _nginx = site.start_nginx("listen 443 ssl;", login, "");
+    site.wait_for_old_site();
+    let deployed = site.deploy("login.example.org:8000/http").success();
+    assert!(!deployed.stdout.contains("http://login.example.org\n"), "{deployed:?}");
+    deployed.stderr_contains("asks for a login");
+    let status = site.sandbox.raptor(["status"]).run().stdout;
+    let is_warning =
+        |line: &str| line.starts_with("warning: ") && line.contains("asks for a login");
+    assert!(status.lines().any(is_warning), "{status}");
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn member_without_routes_leaves_its_ports_to_the_web_server() {
+fn nginx_keeps_the_ports_of_a_member_without_routes() {
     let site = Site::new();
     let _nginx = site.start_nginx("listen 443 ssl;", "", "");
     site.wait_for_old_site();
