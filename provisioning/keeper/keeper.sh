@@ -1,4 +1,4 @@
-# Maintains a Consul, Swarm or Nomad cluster on the members of one server type (decision 38). A module's script sets
+# Maintains a Consul, Swarm or Nomad cluster on the members of one server type. A module's script sets
 # `module`, sources this file, defines the functions listed below, and calls `main`.
 #
 # Every module defines:

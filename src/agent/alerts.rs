@@ -1,4 +1,5 @@
-//! Records problems in the journal, and notifies operators about them (decision 70).
+//! Records problems in the journal, and notifies operators about them
+//! (`docs/internals/journal.md`).
 //!
 //! Every agent runs the [`AlertController`], but it acts only on the coordinator.
 //! [`raptor_planner::alerts`] makes the decisions.

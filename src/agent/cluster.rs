@@ -1,4 +1,4 @@
-//! How features read and write the state of the cluster (decision 64).
+//! How features read and write the state of the cluster (`docs/internals/design.md`).
 //!
 //! The event loop publishes a `ClusterView` after each write that reaches the disk. Features read
 //! that view without waiting, and send their own writes through `Cluster`.

@@ -1,4 +1,5 @@
-//! Measures the CPU, memory, disk and network usage of this member and its tasks (decision 71).
+//! Measures the CPU, memory, disk and network usage of this member and its tasks
+//! (`docs/internals/design.md`).
 //!
 //! [`UsageMeter`] reads the kernel's counters on request. [`UsageRecorder`] uses it to fill the
 //! history of the last 24 hours, which stays in this agent's memory.

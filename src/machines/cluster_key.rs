@@ -1,7 +1,7 @@
 //! Manages the cluster's own SSH key, which can log in to every machine that raptor has created.
 //!
 //! The private half is a cluster secret that is encrypted for the full members and the recovery
-//! key, so any full member can reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
+//! key, so any full member can reach those machines. See `docs/internals/security.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Decides whether the machines of a compute type can be provisioned as a server type, and which
-//! rights they need for that (`docs/decisions/0027-modules-declare-their-needs.md`).
+//! rights they need for that (`docs/internals/fleet.md`).
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Tells a slow member from a dead member by the state of its links (decisions 68 and 69).
+//! Tells a slow member from a dead member by the state of its links (`docs/internals/mesh.md`).
 //!
 //! Neighbours ping each other directly. They advertise a link as suspect if its pings go unanswered
 //! for about half a second, and close it only after four seconds of silence. An overloaded member

@@ -1,4 +1,5 @@
-//! Estimates how overloaded this member is, so that it can lengthen its timeouts (decision 65).
+//! Estimates how overloaded this member is, so that it can lengthen its timeouts
+//! (`docs/internals/mesh.md`).
 //!
 //! With fixed timeouts, an overloaded member takes late responses for failures. It then repeats
 //! handshakes and advertises broken links, which overloads the other members too.

@@ -93,7 +93,8 @@ pub struct AppIntent {
 #[serde(default)]
 pub struct AppObservations {
     /// The revisions that have become ready. The key is the time of the deploy or rollback that
-    /// asked for the revision (decision 62).
+    /// asked for the revision, so that the outcome of an old command cannot replace that of a newer
+    /// command.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub accepted: BTreeMap<Timestamp, Revision>,
     /// The record of the latest deploy or rollback that asked for a revision which was already the
@@ -163,7 +164,7 @@ pub struct DataOwnership {
     /// unless the app uses automatic failover.
     pub grantors: BTreeMap<NodeId, Grantors>,
     /// For each owner of volumes, the two members that used to grant its failover lease. They stay
-    /// recorded until they have released the lease (decision 63).
+    /// recorded until they have released the lease.
     pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
     /// The members that have snapshots of the app which only a user may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -235,8 +236,7 @@ impl AppRecord {
         self.derive_good_revisions();
         self.derive_job_runs();
 
-        // This is derived, because a write of the coordinator could replace a newer command
-        // (decision 62).
+        // This is derived, because a write of the coordinator could replace a newer command.
         if self.observed.failed.contains_key(&self.intent.desired) {
             self.intent.scale = self.scale_of_last_good();
         }

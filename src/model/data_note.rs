@@ -1,5 +1,5 @@
 //! Marker files that show which data a member's disk holds, even while its agent is unreachable
-//! (decision 45).
+//! (`docs/internals/fleet.md`).
 
 use std::fmt;
 

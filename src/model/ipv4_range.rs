@@ -15,8 +15,8 @@ pub struct Ipv4Range {
     pub prefix: u8,
 }
 
-/// The default is the range of the members' mesh addresses, unless `mesh.ipv4_range` is set
-/// (decision 28).
+/// The default is the range of the members' mesh addresses, unless `mesh.ipv4_range` is set. The
+/// range is reserved for benchmarks (RFC 2544), so few other networks use it.
 impl Default for Ipv4Range {
     fn default() -> Self {
         Self { network: Ipv4Addr::new(198, 19, 0, 0), prefix: 17 }

@@ -86,7 +86,7 @@ pub struct JobRun {
 }
 
 /// The last run of one replica that each coordinator has recorded. The two sides of a network
-/// partition have different coordinators, so they do not overwrite each other's runs (decision 62).
+/// partition have different coordinators, so they do not overwrite each other's runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordedRuns(BTreeMap<NodeId, RecordedRun>);
 

@@ -1,4 +1,4 @@
-//! Leases for automatic failover (decision 42).
+//! Leases for automatic failover.
 //!
 //! The owner of a volume may run the volume's tasks only while it holds a lease. Two other members,
 //! the grantors, start a failover only after the lease has expired, so the volume never has two

@@ -2,7 +2,7 @@
 //!
 //! If a task writes `./data` and a container mounts `./data/sub`, the task can replace `sub` with a
 //! link to any directory of the host, and Docker follows that link. The agent therefore protects
-//! such a mount against being redirected, which is called pinning it (decision 52).
+//! such a mount against being redirected, which is called pinning it.
 
 use crate::service::{Mount, MountSource, Runtime, paths_overlap};
 use crate::{AppSpec, ServiceSpec};

@@ -1,5 +1,4 @@
-//! The pool: existing spare hosts that an operator has listed for the cluster to use when needed
-//! (decision 54).
+//! The pool: existing spare hosts that an operator has listed for the cluster to use when needed.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
 //! Sealed values: the parts of a revision that are stored encrypted, so that only the members that
-//! run the service can read them (decision 35).
+//! run the service can read them (`docs/internals/security.md`).
 //!
 //! `raptor deploy` replaces each such value with `sealed://ID`, and stores all values of one
 //! service together as one secret. Plans and fingerprints use only the ids, so they need no key.

@@ -1,4 +1,5 @@
-//! Decides when a problem enters the journal, and when operators are notified of it (decision 70).
+//! Decides when a problem enters the journal, and when operators are notified of it
+//! (`docs/internals/journal.md`).
 //!
 //! The journal is the only lasting state. It records the beginning and the end of each problem, and
 //! each message that a target has accepted. So any member can continue where another member has

@@ -1,5 +1,5 @@
 //! Plans a rolling upgrade of the raptor binary: the order of the members, whose turn it is, and
-//! who lags behind (decision 37).
+//! who lags behind (`docs/internals/compatibility.md`).
 //!
 //! The document says which binary all members must run. Each member publishes its progress in its
 //! facts, and decides from both whether it is its turn. No member has to drive an upgrade, so it

@@ -1,4 +1,5 @@
-//! Derives what a worker may access: only what the apps' Compose files assign to it (decision 32).
+//! Derives what a worker may access: only what the apps' Compose files assign to it
+//! (`docs/internals/security.md`).
 //!
 //! Every member derives the grants from the document, and checks a worker's requests and reports
 //! against them.

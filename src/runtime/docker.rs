@@ -2,7 +2,7 @@
 //! its task's ID, so the engine itself prevents two containers for one task.
 //!
 //! The Docker CLI creates containers and pulls images, because users configure it. Everything else
-//! goes through the engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
+//! goes through the engine's API socket (`docs/internals/design.md`).
 
 mod archive;
 mod arguments;

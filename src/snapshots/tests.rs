@@ -1,5 +1,4 @@
-//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13
-//! (decision 40).
+//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13.
 
 mod sizes;
 

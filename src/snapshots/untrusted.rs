@@ -1,5 +1,4 @@
-//! Defends against malicious snapshots, whose contents a worker or a container may have chosen
-//! (decision 46).
+//! Defends against malicious snapshots, whose contents a worker or a container may have chosen.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

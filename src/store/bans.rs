@@ -3,7 +3,7 @@
 //!
 //! The list is not in the document, because the document keeps every deletion forever. All times
 //! are on this member's clock, and are converted when entries arrive. See
-//! `docs/decisions/0023-bans-outside-the-document.md`.
+//! `docs/internals/document.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

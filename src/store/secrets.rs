@@ -1,9 +1,8 @@
 //! The encryption of secrets and backups.
 //!
 //! Encrypted files have the format of age (version 1, X25519), so the `age` tool can decrypt them.
-//! `docs/decisions/0012-sealing-with-age-files.md` says why raptor does not use a library for it.
-//! In names, "seal" means encrypt and "open" means decrypt. This module does no I/O, and callers
-//! provide the randomness.
+//! `docs/internals/design.md` says why raptor does not use a library for it. In names, "seal" means
+//! encrypt and "open" means decrypt. This module does no I/O, and callers provide the randomness.
 //!
 //! A member's X25519 key is derived from its node key. In the document, each secret value is
 //! encrypted with its own key, and that key is encrypted for each recipient.

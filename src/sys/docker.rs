@@ -2,7 +2,7 @@
 //!
 //! [`DockerClient`] runs the `docker` command, which knows the user's contexts, logins and flags.
 //! [`Engine`] sends HTTP requests to the daemon's socket, which takes one millisecond instead of 25
-//! (`docs/decisions/0002-docker-through-its-cli.md`).
+//! (`docs/internals/design.md`).
 //!
 //! Calls of the client have a timeout and a limit on their output. Dropping a call kills the
 //! `docker` process.

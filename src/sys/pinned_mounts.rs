@@ -1,4 +1,4 @@
-//! Gives a file that a task can replace a second path that no task can change (decision 52).
+//! Gives a file that a task can replace a second path that no task can change.
 //!
 //! A container engine resolves the source of a bind mount at every start, and follows links. A pin
 //! is a bind mount of a file that was opened without following any link, so the engine can resolve

@@ -1,4 +1,4 @@
-//! Runs the agent's controllers (decision 64).
+//! Runs the agent's controllers.
 //!
 //! A controller names the part of the view that it depends on, and has one function that acts on
 //! that part. The driver calls the function when the part changes, retries after errors, and

@@ -21,8 +21,8 @@ use crate::node::view::affects_secret_readers;
 use crate::node::{Core, CoreEvent};
 
 /// The largest push, in bytes. A member gets each push from all of its neighbours, so it pulls
-/// larger updates from just one of them (decision 68). This also bounds the updates that wait for a
-/// slow neighbour.
+/// larger updates from just one of them. This also bounds the updates that wait for a slow
+/// neighbour.
 const PUSH_SIZE_MAX: usize = 32 * 1024;
 
 /// The limits on the number and total size of writes that wait for the disk. Further changes are

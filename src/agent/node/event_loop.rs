@@ -2,7 +2,7 @@
 //! [`Core`].
 //!
 //! The loop has its own thread, so that a controller that computes or waits for the disk cannot
-//! make the member look dead (decision 65).
+//! make the member look dead.
 
 use std::time::Duration;
 

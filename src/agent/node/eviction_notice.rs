@@ -1,5 +1,4 @@
-//! Tells a member that was evicted while it was unreachable, in response to its first handshake
-//! (decision 47).
+//! Tells a member that was evicted while it was unreachable, in response to its first handshake.
 //!
 //! A notice names the admission that has ended, so it has no effect once the key has been admitted
 //! again. A full member is believed, because it could evict the receiver anyway. A worker can only

@@ -1,5 +1,5 @@
 //! Keeps the members' IPv4 addresses in the document valid, and decides which addresses reach a
-//! member (decision 28).
+//! member.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The filter through which every API response of a worker passes (decision 46).
+//! The filter through which every API response of a worker passes (`docs/internals/security.md`).
 //!
 //! A request is sent to a worker only if [`rule_for`] lists it, or if it opens a terminal or a
 //! port. The response is parsed, bound to the worker and to the request, and encoded again. So no

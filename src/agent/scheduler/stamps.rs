@@ -1,6 +1,6 @@
-//! Tells whether a member's document has writes that the coordinator's document lacks (decision
-//! 59). Each member reports a *stamp*, which is a hash of the scheduling-related writes in its
-//! document.
+//! Tells whether a member's document has writes that the coordinator's document lacks
+//! (`docs/internals/scheduling.md`). Each member reports a *stamp*, which is a hash of the
+//! scheduling-related writes in its document.
 //!
 //! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has
 //! had that stamp itself, or if it has pulled the document of the member that reported the stamp.

@@ -1,5 +1,4 @@
-//! Serves the metrics of all members on a loopback port, if the setting `metrics.port` asks for it
-//! (decision 71).
+//! Serves the metrics of all members on a loopback port, if the setting `metrics.port` asks for it.
 //!
 //! Prometheus cannot scrape a unix socket, and the API's socket would give it control of the
 //! cluster. This port has only two read-only routes: `/targets` for service discovery, and

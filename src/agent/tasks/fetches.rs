@@ -1,4 +1,4 @@
-//! Downloads the image and the files for a task while its predecessor still runs (decision 49).
+//! Downloads the image and the files for a task while its predecessor still runs.
 //!
 //! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further.
 //! It is reported apart from the tasks, and is not persisted: after a restart of the agent, the

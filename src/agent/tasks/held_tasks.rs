@@ -1,7 +1,7 @@
 //! Decides, without I/O, which stopped containers a member resumes by itself after a reboot.
 //!
-//! Usually the coordinator resumes them, in the order of their dependencies (decision 26). A worker
-//! may have no coordinator.
+//! Usually the coordinator resumes them, in the order of their dependencies. A worker may have no
+//! coordinator.
 
 use std::time::Duration;
 

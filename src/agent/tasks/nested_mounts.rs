@@ -1,5 +1,5 @@
 //! Keeps Docker from following a symbolic link that a task has planted at the source of a mount
-//! (decision 52).
+//! (`docs/internals/security.md`).
 //!
 //! Before a task is created, it claims the directories that it writes, and the directories through
 //! which the engine finds its mounts. No directory may be claimed in both ways. A mount that

@@ -1,4 +1,4 @@
-//! Automatic failover of volumes (decision 42).
+//! Automatic failover of volumes (`docs/internals/data.md`).
 //!
 //! The owner of a volume keeps renewing a lease (`lease_holder`), and a [`fence`] kills its tasks
 //! if the lease expires. The owner's standby and witness are the grantors (`grantor`). They renew

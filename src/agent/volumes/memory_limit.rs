@@ -1,5 +1,4 @@
-//! Limits the memory of a copier that reads a repository which a worker may have forged (decision
-//! 46).
+//! Limits the memory of a copier that reads a repository which a worker may have forged.
 //!
 //! A thread watches the process and terminates it. With `RLIMIT_DATA`, a failed allocation could
 //! surface as an unreadable file, and a check would then treat sound data as damaged.

@@ -1,4 +1,4 @@
-//! Backups of volumes at backup targets (decision 41).
+//! Backups of volumes at backup targets (`docs/internals/data.md`).
 //!
 //! The member that writes backups [`upload`]s the files of the standbys' repositories unchanged, so
 //! each copy at the target is a restic repository too. A [`catalog`] lists the files, because some

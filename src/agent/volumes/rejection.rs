@@ -1,5 +1,5 @@
-//! Makes a member that is being removed reject new data, and confirm that it has none (decision
-//! 45).
+//! Makes a member that is being removed reject new data, and confirm that it has none
+//! (`docs/internals/fleet.md`).
 //!
 //! A move, a recovery and a first placement all pass through the member that gets the data. That
 //! member therefore decides whether the data or its own removal came first, even if the members'

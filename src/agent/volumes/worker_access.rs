@@ -1,4 +1,4 @@
-//! Restricts what a worker may do with the repositories on this member (decision 46).
+//! Restricts what a worker may do with the repositories on this member.
 
 use std::time::Duration;
 

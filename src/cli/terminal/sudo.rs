@@ -1,4 +1,4 @@
-//! Asks for sudo passwords (decision 56).
+//! Asks for sudo passwords.
 
 use std::io::IsTerminal as _;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -2,7 +2,7 @@
 //! document does not know of.
 //!
 //! A dead member looks the same as one behind a network partition, where somebody may have deployed
-//! an app (decision 45). Only the machine's disk can tell the difference.
+//! an app. Only the machine's disk can tell the difference.
 
 use std::collections::BTreeMap;
 use std::fmt;

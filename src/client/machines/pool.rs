@@ -1,4 +1,4 @@
-//! Reads and changes the list of spare hosts, and rotates their SSH key (decision 54).
+//! Reads and changes the list of spare hosts, and rotates their SSH key.
 //!
 //! Only `pool add` and `destroy` log in to a spare host from this host. All other logins are made
 //! by the members.

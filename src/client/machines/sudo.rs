@@ -1,4 +1,4 @@
-//! Offers to let an SSH login use the agent without a sudo password (decision 56).
+//! Offers to let an SSH login use the agent without a sudo password.
 
 use raptor_api::error::format_error_chain;
 use raptor_machines::executor::MachineOutcome;

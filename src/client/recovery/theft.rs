@@ -1,4 +1,4 @@
-//! Locks out the thief of a member, for `raptor evict --stolen` (decision 36).
+//! Locks out the thief of a member, for `raptor evict --stolen` (`docs/internals/security.md`).
 //!
 //! Each step decides from the document what remains to be done, so the command can be repeated.
 //! `raptor status` asks for that until all steps are done.

@@ -1,5 +1,5 @@
 //! The arguments of `docker run` that give a container what its modules need
-//! (`docs/decisions/0027-modules-declare-their-needs.md`).
+//! (`docs/internals/fleet.md`).
 
 use raptor_model::{MachineCapabilities, MachineCapability};
 

@@ -1,9 +1,8 @@
 //! The `docker` driver. A machine is a container with an sshd, reached at its address or at a
 //! published port.
 //!
-//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A
-//! container is named `raptor-<request id>`, so the engine itself prevents two containers for one
-//! request.
+//! raptor runs the Docker command-line client (`docs/internals/design.md`). A container is named
+//! `raptor-<request id>`, so the engine itself prevents two containers for one request.
 
 mod container;
 mod published_ssh;

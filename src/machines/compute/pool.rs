@@ -1,4 +1,5 @@
-//! The `pool` driver. A machine is a spare host that an operator has listed (decision 54).
+//! The `pool` driver. A machine is a spare host that an operator has listed
+//! (`docs/internals/fleet.md`).
 //!
 //! Creating a machine claims the host to which the request is [bound](RequestId::bound_to).
 //! Destroying the machine uninstalls raptor, keeps the volumes, and removes the claim.

@@ -1,5 +1,5 @@
-//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). This
-//! module does no I/O.
+//! Finds the edits of `mutable_config.json` that a cluster does not have yet
+//! (`docs/internals/document.md`). This module does no I/O.
 //!
 //! This is a three-way merge of the file and the cluster's document. Their common ancestor is the
 //! baseline: for each key, the last value on which both agreed.

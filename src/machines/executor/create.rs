@@ -273,7 +273,7 @@ impl BatchContext {
     /// If the new machine will run inside this member's machine, writes a marker file that says so.
     ///
     /// Destroying this member's machine would also destroy the new machine. The marker keeps the
-    /// other side of a network partition from doing that (decision 45).
+    /// other side of a network partition from doing that.
     fn record_guest(&self, job: &MachineToAdd) -> Result<()> {
         let home = self.executor.home();
         let is_installed_member =

@@ -2,7 +2,7 @@
 //! This module does no I/O.
 //!
 //! systemd sandboxes the agent. The processes of users run in their own units without the sandbox:
-//! see `docs/decisions/0005-agent-confined-programs-not.md`.
+//! see `docs/internals/security.md`.
 
 use raptor_sys::docker::PODMAN_SOCKET;
 use raptor_sys::systemd::{ENGINE_UNITS, TASK_SLICE};

@@ -1,4 +1,4 @@
-//! Provides the passwords for `sudo`, from the command line or from a prompt (decision 56).
+//! Provides the passwords for `sudo`, from the command line or from a prompt.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

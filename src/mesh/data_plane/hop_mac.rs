@@ -1,7 +1,7 @@
 //! The MAC that authenticates every data packet between two neighbours.
 //!
 //! The MAC covers the headers and the encryption tag, which in turn authenticates the payload.
-//! `docs/decisions/0009-mac-of-a-hop.md` explains the choice of `SipHash`.
+//! `docs/internals/mesh.md` explains the choice of `SipHash`.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

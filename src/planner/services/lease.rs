@@ -1,4 +1,5 @@
-//! The rules that keep two members from writing one volume after a failover (decision 42).
+//! The rules that keep two members from writing one volume after a failover
+//! (`docs/internals/data.md`).
 //!
 //! The owner runs its tasks only while its [`LeaseHolder`] has a lease. Either of the two grantors,
 //! the standby and the witness, can renew the lease. A failover requires both grantors to record

@@ -1,5 +1,5 @@
 //! Runtime plug-ins: executables that wrap the commands of a process task
-//! (`docs/guides/runtime-plugins.md`, decision 57).
+//! (`docs/guides/runtime-plugins.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

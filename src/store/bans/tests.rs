@@ -183,7 +183,8 @@ proptest! {
         };
         for (member, address, hours, told) in steps {
             clocks = clocks.map(|clock| clock.after(HOUR / 3));
-// Each member has its own operator. Decision 23 says what happens with equal entries.
+// Each member has its own operator. Equal entries from two members would count as one entry, and
+// each member would keep its own expiry time.
 let key = (visitor(address), Origin::Person);
 let by = member.to_string();
             lists[member].set_entry(key, HOUR * hours, &by, "", clocks[member]);

@@ -1,5 +1,4 @@
-//! Finds out which member wrote each current value of the document, for the review after a theft
-//! (decision 36).
+//! Finds out which member wrote each current value of the document, for the review after a theft.
 //!
 //! The authors come from the signed batches, so a thief cannot hide a change by flooding the
 //! history.

@@ -238,8 +238,8 @@ impl Batch {
         self.after_times().text().unwrap_or_default()
     }
 
-    /// Returns the certificates that admit new authors. See
-    /// `docs/decisions/0001-admission-is-monotone.md`.
+    /// Returns the certificates that admit new authors. A certificate is never revoked, so that all
+    /// members accept the same batches in any order.
     pub(super) fn certificates(&self) -> impl Iterator<Item = AdmissionProof> {
         let mut reader = self.after_times();
         let count =

@@ -1,5 +1,5 @@
-//! Assigns IPv4 addresses in the mesh to members (decision 28). The assignment depends only on the
-//! document, so all members agree on it.
+//! Assigns IPv4 addresses in the mesh to members (`docs/internals/mesh.md`). The assignment depends
+//! only on the document, so all members agree on it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

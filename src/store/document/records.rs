@@ -1,5 +1,4 @@
-//! The parsed records of a document. An update parses only the records that a write has touched
-//! (decision 64).
+//! The parsed records of a document. An update parses only the records that a write has touched.
 //!
 //! An invalid record is skipped and reported, because one mistake must not make the other records
 //! unreadable.

@@ -1,4 +1,4 @@
-//! Keeps the upkeep of a worker's repository from holding up other repositories (decision 46).
+//! Keeps the upkeep of a worker's repository from holding up other repositories.
 //!
 //! A worker can forge a repository whose prune, check or change of key never finishes.
 

@@ -1,4 +1,4 @@
-//! Re-encrypts every repository when the recovery key changes (decision 47).
+//! Re-encrypts every repository when the recovery key changes.
 //!
 //! A backup target gets the files of a repository unchanged, and every full member can read a
 //! repository's password. Without a new key, a stolen member could read all later backups.

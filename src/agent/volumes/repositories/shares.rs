@@ -1,4 +1,4 @@
-//! Limits how much of this member's disk each repository may use (decision 46).
+//! Limits how much of this member's disk each repository may use.
 //!
 //! A repository may grow only while the free space beyond the disk's reserve exceeds a fraction of
 //! its size. So the largest repository stops first, and leaves space for the others. This is the

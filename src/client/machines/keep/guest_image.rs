@@ -1,4 +1,4 @@
-//! Gives the first machine of `spawn --keep` the image for the machines inside it (decision 58).
+//! Gives the first machine of `spawn --keep` the image for the machines inside it.
 
 use std::time::Duration;
 

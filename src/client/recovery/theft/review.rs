@@ -1,5 +1,6 @@
 //! Sorts the writes of stolen members into those that raptor removes and those that the operator
-//! must check. No earlier value is restored (decision 47). This module performs no I/O.
+//! must check. No earlier value is restored, because the thief can flood the history. This module
+//! performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! Finds out where the machines of a rule can come from, and which members can create them
-//! (decision 53).
+//! Finds out where the machines of a rule can come from, and which members can create them.
 //!
 //! Scaling and the forecasts both use [`RankedSources`], so raptor promises only what it would do.
 

@@ -1,4 +1,4 @@
-//! Decides which written paths of a project directory a snapshot may provide (decision 44).
+//! Decides which written paths of a project directory a snapshot may provide.
 //!
 //! Several members can each own some paths of `APP.project`. A snapshot contains the whole
 //! directory of its author, so it lacks the other members' paths, or has outdated or forged files

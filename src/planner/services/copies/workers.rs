@@ -1,4 +1,4 @@
-//! Decides which snapshots a full member accepts from a worker (decision 46).
+//! Decides which snapshots a full member accepts from a worker.
 //!
 //! Restores and recoveries choose a snapshot by its volumes, epoch, kind and name. The member that
 //! keeps the repository therefore checks these against the document before the snapshot enters its

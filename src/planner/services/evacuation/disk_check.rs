@@ -1,6 +1,6 @@
 //! Decides when the disk of an unreachable machine must be read before the machine is destroyed,
-//! and what its data notes mean (decision 45). Removal commands and scaling rules share these
-//! decisions.
+//! and what its data notes mean (`docs/internals/fleet.md`). Removal commands and scaling rules
+//! share these decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

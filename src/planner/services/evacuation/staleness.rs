@@ -1,4 +1,5 @@
-//! Decides when the document is no proof that an unreachable member holds nothing (decision 45).
+//! Decides when the document is no proof that an unreachable member holds nothing
+//! (`docs/internals/fleet.md`).
 //!
 //! There is no quorum, so members that are unreachable now may have deployed or moved data among
 //! themselves. Removal plans and scaling rules share this decision.

@@ -1,4 +1,4 @@
-//! Limits the rate of rescheduling after a mass failure (decision 65).
+//! Limits the rate of rescheduling after a mass failure.
 //!
 //! Starting all lost tasks at once could overload the survivors until they look dead too. Unlike
 //! the eviction limiter of Kubernetes, this brake never stops rescheduling, because a lone survivor

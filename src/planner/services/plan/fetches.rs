@@ -1,5 +1,5 @@
-//! Keeps a task running until the member of its successor has the image and the files (decision
-//! 49).
+//! Keeps a task running until the member of its successor has the image and the files
+//! (`docs/internals/scheduling.md`).
 //!
 //! A successor that starts first fetches them by itself. Every part of a plan that stops
 //! something *before* its successor starts must pass the [`FetchGate`]. So must a start on a

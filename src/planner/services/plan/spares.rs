@@ -1,4 +1,5 @@
-//! Starts the successor of a service's only task while its member is still suspected (decision 39).
+//! Starts the successor of a service's only task while its member is still suspected
+//! (`docs/internals/scheduling.md`).
 //!
 //! The member counts as failed only seconds later. If it responds again, the next plan finds two
 //! tasks in one slot and keeps the older task.

@@ -1,4 +1,4 @@
-//! Keeps data away from stand-ins, because a stand-in with data cannot be removed (decision 53).
+//! Keeps data away from stand-ins, because a stand-in with data cannot be removed.
 //!
 //! The `VOLUME` lines of an image are unknown until a member has that image. A stand-in therefore
 //! fetches the image before it gets the task, and reports whether the task would have volumes.
