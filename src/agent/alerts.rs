@@ -12,14 +12,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::AgentError;
 use raptor_api::notify::{DeliveryError, DeliveryResult};
-use raptor_api::problems::cluster_problems;
 use raptor_api::request::{GetFleetPlan, ListApps};
-use raptor_api::{AgentError, AppState, AppStatus};
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::{Notification, NotifyFormat};
 use raptor_model::{AppRecords, NewEvent};
 use raptor_planner::alerts::{ObservedProblems, Outbox, ProblemTracker, Recipient};
+use raptor_planner::problems::cluster_problems;
+use raptor_planner::services::status::{AppState, AppStatus};
 use raptor_sys::clock::wall_clock;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -161,7 +162,12 @@ impl AlertController {
 
         Ok(ObservedProblems {
             now: wall_clock(),
-            problems: cluster_problems(&agent, fleet.ok().as_ref(), apps.as_deref()),
+            problems: cluster_problems(
+                &agent.name,
+                &agent.details,
+                fleet.ok().as_ref(),
+                apps.as_deref(),
+            ),
             deploying_apps,
             isolated_observer: agent.may_be_cut_off().then_some(agent.name),
             workers,

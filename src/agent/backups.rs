@@ -10,22 +10,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use data_encoding::BASE64;
-use raptor_api::{AgentStatus, fields, port_rules};
+use raptor_api::AgentStatus;
 use raptor_machines::cluster_key::CLUSTER_SSH_KEY_SECRET;
 use raptor_machines::config::module::installed_files;
 use raptor_machines::config::{ConfigError, Home};
 use raptor_machines::recovery_key::{self, RecoveryKeyError};
 use raptor_model::secret::STOLEN_REASON;
-use raptor_model::{
-    FieldChange, FieldPath, Name, NodeId, RELEASE_VERSION, SecretExposure, SecretRecord, Timestamp,
-};
-use raptor_store::backup::{
-    AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
-};
-use raptor_store::document::{
+use raptor_model::sections::{
     ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, FORMER_PORT_RULES_SECTION,
     MACHINES_SECTION, MEMBERS_SECTION, RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION,
     TICKETS_SECTION, TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+};
+use raptor_model::{
+    FieldChange, FieldPath, Name, NodeId, RELEASE_VERSION, SecretExposure, SecretRecord, Timestamp,
+};
+use raptor_planner::{fields, port_rules};
+use raptor_store::backup::{
+    AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,

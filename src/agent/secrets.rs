@@ -13,7 +13,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::fields;
 use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
@@ -23,6 +22,7 @@ use raptor_model::{
     AppSpec, EncryptedValue, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord,
     SecretRecords, Selector, Timestamp,
 };
+use raptor_planner::fields;
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::SecretReadError;
 use raptor_store::secrets::{

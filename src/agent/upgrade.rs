@@ -15,11 +15,12 @@ use std::io;
 use std::time::Duration;
 
 use raptor_api::error::format_error_chain;
-use raptor_api::{AgentError, ApiClient, WriteRequest, fields};
+use raptor_api::{AgentError, ApiClient, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactDirectory, Home, load};
 use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::provision::install::release_name;
+use raptor_planner::fields;
 use raptor_planner::upgrade::{
     BinaryFile, REASON_UPGRADES_DISABLED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };

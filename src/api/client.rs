@@ -10,19 +10,21 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
+use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::{MachineRecords, Member, NodeId};
-use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
+use raptor_planner::fields;
+use raptor_planner::fields::Field;
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::wait::announce_if_slow;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::fields::{self, Field};
 use crate::request::{Evict, GetDocument, GetStatus, ListApps, ListMembers, WatchApps};
 use crate::transport::{Body, RawRequest, RawResponse, SocketTransport};
 use crate::{
-    AgentError, AgentStatus, AppStatus, ClientError, Duplex, ExecEvent, ExecRequest, JsonLines,
-    Request, Transport, WriteRequest,
+    AgentError, AgentStatus, ClientError, Duplex, ExecEvent, ExecRequest, JsonLines, Request,
+    Transport, WriteRequest,
 };
 
 /// The timeout for a command that [`ApiClient::run_on_member`] runs, in milliseconds.
@@ -256,7 +258,7 @@ impl ApiClient {
         self.call(&GetDocument { sections: Some(sections.join(",")) }).await
     }
 
-    /// Returns the sections of the document that [`crate::deploy::all_app_records`] reads.
+    /// Returns the sections of the document that [`raptor_planner::services::deploy::all_app_records`] reads.
     ///
     /// # Errors
     ///

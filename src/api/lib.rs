@@ -8,36 +8,27 @@
 //!   which names the type of its response. The modules [`apps`], [`snapshots`], [`images`],
 //!   [`bans`] and others define the types of their features.
 //! - [`ApiClient`] sends any request over a [`Transport`], and fails with a [`ClientError`].
-//! - [`fields`] and [`app_fields`] are typed paths into the cluster's document. [`deploy`],
-//!   [`jobs`] and [`volume_history`] use them to compute the changes that a [`WriteRequest`]
-//!   carries.
-//! - [`problems`], [`member_overview`] and [`mesh_view`] turn the cluster's state into what users
-//!   see.
+//! - [`mesh_view`] turns the state of the mesh into what users see.
 //!
-//! This crate does not serve requests; `raptor-agent` does. Its only transport is a Unix socket.
-//! The crates that depend on it add SSH and the streams between members.
+//! This crate does not serve requests, which `raptor-agent` does, and has no rules, which are in
+//! `raptor-planner`. Its only transport is a Unix socket. The crates that depend on it add SSH and
+//! the streams between members.
 
-pub mod app_fields;
 pub mod apps;
 pub mod bans;
 pub mod blobs;
 pub mod client;
 pub mod compression;
 mod controllers;
-pub mod deploy;
 pub mod error;
-pub mod fields;
+mod find_member;
 pub mod fleet;
 pub mod images;
-pub mod jobs;
-pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
 mod migration;
 pub mod notify;
 pub mod one_off;
-pub mod port_rules;
-pub mod problems;
 pub mod relayed_target;
 pub mod request;
 pub mod ring;
@@ -46,21 +37,18 @@ pub mod terminal_frame;
 pub mod transport;
 pub mod types;
 pub mod usage;
-pub mod volume_history;
+mod volumes;
 pub mod watch;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppReports, AppState, AppStatus, BlockedPort, CertificateStatus,
-    CommandRequest, FetchOrder, FetchReport, ForwardingFault, JobReport, LogRecord, LogsRequest,
-    MemberReport, MemberTask, PlanRequest, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
-    TaskCommand, TaskCounts, TaskReport, TaskStateSummary, UnpublishedPort, VolumeDriver,
-    VolumeReport, VolumeRequest,
+    CertificateStatus, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
+pub use find_member::find_member;
 pub use images::{
     AppImage, CopyImage, ExportImage, FindImages, FindLayers, GetImageVolumes, ImageContent,
     ImageLayer, ImageReport, LayerReport, LoadReport, LocateImage, PinImage, PinnedImage,
@@ -78,6 +66,7 @@ pub use types::{
     IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX, TerminalRequest,
     TicketRequest, TicketRow, WriteRequest,
 };
+pub use volumes::{VolumeDriver, VolumeReport, VolumeRequest};
 pub use watch::{GraphLink, MeshGraph, Presence, WatchRequest, WatchUpdate};
 
 /// A two-way byte stream.

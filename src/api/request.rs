@@ -18,7 +18,10 @@ use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::evacuation::EvacuationPlan;
+use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MovePlan;
+use raptor_planner::services::restore::{RestoreSnapshots, RestoreVolumes};
+use raptor_planner::services::status::{AppReports, AppStatus, TaskReport};
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
 use raptor_planner::upgrade::UpgradeView;
 use raptor_store::document::{Authorship, HistoryEntry};
@@ -46,23 +49,22 @@ use crate::snapshots::{
     ForgetSnapshot, GetDataRejection, GetEngineId, GetHosts, GetRepositoryFile,
     ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData,
     OpenRepository, PlanEvacuation, PlanMoves, PutRepositoryFile, RecoverVolume, RejectData,
-    RepositoryCheck, RepositorySession, RequestLease, RestoreSnapshots, RestoreVolumes,
-    RevokeLease, SnapshotList, SnapshotReceipt, SuspendFailover, TakeSnapshot, VolumeBackupResult,
-    VolumeMoveResult, VolumeRecoveryResult, VolumeRestoreResult,
+    RepositoryCheck, RepositorySession, RequestLease, RevokeLease, SnapshotList, SnapshotReceipt,
+    SuspendFailover, TakeSnapshot, VolumeBackupResult, VolumeMoveResult, VolumeRecoveryResult,
+    VolumeRestoreResult,
 };
 use crate::usage::{
     ClusterUsage, GetOwnUsage, GetOwnUsageHistory, GetUsage, GetUsageHistory, OwnUsage,
     UsageHistory,
 };
 use crate::{
-    AdmitRequest, AgentError, AgentStatus, AppImage, AppReports, AppStatus, BootstrapInfo,
-    CertificateStatus, CommandRequest, CopyImage, DocumentLogLine, EchoReport, EchoRequest,
-    ExecEvent, ExecRequest, ExecStream, ExportImage, FindImages, FindLayers, GetImageVolumes,
-    ImageContent, ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LocateImage,
-    LogRecord, LogsRequest, MemberReport, MeshView, MetricFamily, PinImage, PinnedImage,
-    PlanRequest, PrefetchImage, Presence, SshInfo, TagImage, TaskAction, TaskCommand, TaskReport,
-    TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport, VolumeRequest,
-    WatchRequest, WatchUpdate, WriteRequest,
+    AdmitRequest, AgentError, AgentStatus, AppImage, BootstrapInfo, CertificateStatus,
+    CommandRequest, CopyImage, DocumentLogLine, EchoReport, EchoRequest, ExecEvent, ExecRequest,
+    ExecStream, ExportImage, FindImages, FindLayers, GetImageVolumes, ImageContent, ImageReport,
+    IssuedTicket, JsonLines, LayerReport, LoadReport, LocateImage, LogRecord, LogsRequest,
+    MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
+    TagImage, TaskCommand, TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport,
+    VolumeRequest, WatchRequest, WatchUpdate, WriteRequest,
 };
 
 /// A request to an agent's API. The implementing type determines the route and the type of the

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use raptor_model::{Event, Member, Name};
 use raptor_planner::machines::FleetPlan;
+use raptor_planner::services::status::AppStatus;
 use serde::{Deserialize, Serialize};
 
-use crate::{AgentStatus, AppStatus};
+use crate::AgentStatus;
 
 /// The longest time for which a watch stream sends nothing. The agent then sends an
 /// [`WatchUpdate::Heartbeat`].

@@ -30,14 +30,15 @@ mod rootless;
 mod second_copies;
 mod secret_file;
 mod secret_forecast;
+mod secret_names;
 mod survey;
 pub mod unreachable;
 pub(crate) mod waiting;
 
 use std::str::FromStr;
 
-use raptor_api::{AppStatus, ServiceReport};
 use raptor_model::RELEASE_VERSION;
+use raptor_planner::services::status::{AppStatus, ServiceReport};
 use serde_json::Value;
 
 use crate::connect::agent::Connection;
@@ -50,7 +51,7 @@ pub(crate) fn reject_newer_app_records(
     document: &Value,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {
-    let mut apps = raptor_api::deploy::deployed_app_records(document)
+    let mut apps = raptor_planner::services::deploy::deployed_app_records(document)
         .into_iter()
         .filter(|(name, _)| is_selected(name));
     match apps.find(|(_, app)| {

@@ -17,7 +17,7 @@ use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
 use raptor_machines::executor::driver_settings;
-use raptor_store::document::CONFIG_SECTION;
+use raptor_model::sections::CONFIG_SECTION;
 use serde_json::{Map, Value, json};
 
 use crate::error::{CommandError, ErrorKind};

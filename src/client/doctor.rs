@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use raptor_api::ServiceReport;
 use raptor_api::request::GetMesh;
 use raptor_machines::config::Home;
 use raptor_machines::machine_file::MachineFile;
 use raptor_model::Name;
+use raptor_planner::services::status::ServiceReport;
 use raptor_sys::clock::wall_clock;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -26,6 +26,8 @@ use crate::machines::machine_shell::{Shell, Target, Targets, find_target_index};
 use crate::network::port_check::PortCheck;
 use crate::session::Session;
 use crate::status::ClusterStatus;
+
+pub use raptor_model::sections::RECOVERY_SAVED_SECTION;
 
 /// The maximum number of machines that are examined at the same time.
 pub const CONCURRENT_MACHINES_MAX: usize = 32;
@@ -55,8 +57,6 @@ const LOGS: [(&str, &str); 2] =
 /// The key in the document's `backups` section that records the last `raptor backup`. The other
 /// keys are the names of backup targets.
 pub(crate) const MANUAL_BACKUP_KEY: &str = "by hand";
-
-pub use raptor_api::fields::RECOVERY_SAVED_SECTION;
 
 /// Collects the evidence from all machines. With `with_logs`, also collects their logs for a
 /// bundle.

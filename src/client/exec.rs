@@ -1,8 +1,8 @@
 //! Decides on which members `raptor exec` runs a command.
 
-use raptor_api::deploy::deployed_app_records;
 use raptor_machines::config::error::most_similar_name;
 use raptor_model::Selector;
+use raptor_planner::services::deploy::deployed_app_records;
 
 use crate::apps::current::is_deployed;
 use crate::connect::agent::Connection;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use raptor_api::{ApiClient, ClientError, WatchRequest, WriteRequest};
+use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, FieldChange, Name, NewEvent};
-use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock;
 use tokio::time::{sleep, timeout};
 

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::fields::{self, settings};
 use raptor_api::notify::{DeliveryResult, TestTarget};
 use raptor_api::request::ListEvents;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::NotifyFormat;
+use raptor_model::sections::{
+    APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
+};
 use raptor_model::{
     EventKind, FieldChange, Name, Reason, SecretOwner, SecretRecord, SubjectKind, Timestamp,
 };
-use raptor_store::document::{
-    APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
-};
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::http::parse_url;
 use serde::Serialize;

@@ -8,18 +8,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_agent::secrets::{Vault, recovery_key_changes};
-use raptor_api::fields::{self, RecoveryKeyRecord};
-use raptor_api::{AgentStatus, WriteRequest, deploy};
+use raptor_api::{AgentStatus, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
+use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
     AppRecord, ClusterId, EventKind, FieldChange, FieldPath, Member, Name, NodeId, Problem, Reason,
     SecretOwner, SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
 };
+use raptor_planner::fields;
+use raptor_planner::fields::RecoveryKeyRecord;
 use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::CONFIG_SECTION;
+use raptor_planner::services::deploy;
 use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::Value;

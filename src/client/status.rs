@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use raptor_api::problems::cluster_problems;
 use raptor_api::request::GetFleetPlan;
-use raptor_api::{AgentStatus, ApiClient, AppStatus};
+use raptor_api::{AgentStatus, ApiClient};
 use raptor_planner::machines::FleetPlan;
+use raptor_planner::problems::cluster_problems;
+use raptor_planner::services::status::AppStatus;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -29,7 +30,7 @@ impl ClusterStatus {
         fleet: Option<FleetPlan>,
         apps: Option<&[AppStatus]>,
     ) -> Self {
-        let problems = cluster_problems(&agent, fleet.as_ref(), apps);
+        let problems = cluster_problems(&agent.name, &agent.details, fleet.as_ref(), apps);
         agent.set_problems(problems);
         Self { agent, fleet }
     }

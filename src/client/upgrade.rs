@@ -8,16 +8,14 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use raptor_api::blobs::{BlobKind, PutBlob};
-use raptor_api::fields::{self, CLUSTER_SECTION};
 use raptor_api::request::GetUpgrade;
 use raptor_api::{AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_machines::config::trust::Setting;
+use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_model::version::is_newer;
 use raptor_model::{EventKind, FieldChange, Name, Progress};
-use raptor_planner::upgrade::{
-    self, BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
-};
-use raptor_store::document::{CONFIG_SECTION, UPGRADES_SECTION};
+use raptor_planner::upgrade::{BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView};
+use raptor_planner::{fields, upgrade};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;

@@ -8,7 +8,7 @@ use raptor_api::usage::{
     ClusterUsage, GetUsage, GetUsageHistory, ServiceHistory, UnreachableMember, UsageSeries,
     round_bytes,
 };
-use raptor_api::{ClientError, member_overview};
+use raptor_api::{ClientError, find_member};
 use raptor_model::time::millis;
 use raptor_model::{Member, Name};
 use serde::Serialize;
@@ -50,7 +50,7 @@ impl Scope {
         if apps.iter().any(|status| status.app == target) {
             return Ok(Self::App(target.to_owned()));
         }
-        if let Ok(member) = member_overview::find_member(&members, target) {
+        if let Ok(member) = find_member(&members, target) {
             return Ok(Self::Member(member.name.clone()));
         }
 

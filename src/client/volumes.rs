@@ -15,24 +15,26 @@ pub mod snapshots;
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{all_app_records, change_to_record_leftover_data, deployed_app_records};
 use raptor_api::request::RemoveVolume;
-use raptor_api::volume_history::{DeletedVolume, HistoryChangeBuilder};
 use raptor_api::{
     AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
-    fields,
 };
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::display::abridged_list;
+use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
+use raptor_planner::fields;
 use raptor_planner::services::copies::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::deletions::pending_deletions;
+use raptor_planner::services::deploy::{
+    all_app_records, change_to_record_leftover_data, deployed_app_records,
+};
+use raptor_planner::services::history_changes::{DeletedVolume, HistoryChangeBuilder};
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
 };
-use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use raptor_api::fields;
 use raptor_model::{
     EncryptedValue, FieldChange, NodeId, Role, SecretOwner, SecretRecord, SshKey, Timestamp,
 };
+use raptor_planner::fields;
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
 use serde_json::Value;

@@ -33,13 +33,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::sections::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_model::{
     ClusterId, FieldChange, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord,
     SshDestination,
 };
-use raptor_store::document::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
+use raptor_planner::fields;
 use raptor_store::secrets::{AgeIdentity, BACKUP_MAC_KEY_SECRET, BackupMacKey, seal};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::sync::lock;

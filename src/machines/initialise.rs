@@ -10,13 +10,13 @@ use std::path::Path;
 use raptor_api::BootstrapInfo;
 use raptor_api::error::format_error_chain;
 use raptor_mesh::interfaces;
+use raptor_model::sections::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION};
 use raptor_model::{
     ClusterId, FieldChange, FieldPath, Genesis, Name, NodeId, RELEASE_VERSION, Role, SecretKey,
     Timestamp,
 };
 use raptor_store::document::{
-    Batch, DocumentStore, DocumentStoreError, Ipv4Assignments, MEMBERS_SECTION, OpenedStore,
-    RECOVERY_KEYS_SECTION,
+    Batch, DocumentStore, DocumentStoreError, Ipv4Assignments, OpenedStore,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};

@@ -6,8 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
+use raptor_model::sections::RECOVERY_KEYS_SECTION;
 use raptor_model::{ClusterId, Name};
-use raptor_store::document::RECOVERY_KEYS_SECTION;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_directory, write_atomic};

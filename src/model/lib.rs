@@ -46,6 +46,7 @@
 
 pub mod action;
 pub mod address_set;
+mod admission;
 pub mod app;
 pub mod certificate;
 pub mod cluster;
@@ -83,6 +84,7 @@ pub mod scaling_rule;
 pub mod schedule;
 pub mod sealed;
 pub mod secret;
+pub mod sections;
 pub mod service;
 pub mod shell;
 pub mod snapshot;
@@ -94,6 +96,7 @@ pub mod version;
 pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
+pub use admission::{MemberRecord, TicketRecord};
 pub use app::{
     AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
     DeployRecord, Fingerprint, HostPathRecord, Revision, RevisionAcceptance, SchedulingStamp,

@@ -15,14 +15,22 @@
 //! - [`secret_recipients`] decides which members can decrypt each secret.
 //! - [`certificates`] schedules the orders of TLS certificates, and diagnoses DNS records.
 //! - [`upgrade`] decides in which order the members replace their raptor binary.
-//! - [`alerts`] turns problems into journal events and notifications.
+//! - [`problems`] and [`member_overview`] turn the cluster's state into what users see, and
+//!   [`alerts`] turns problems into journal events and notifications.
+//! - [`fields`] and [`app_fields`] are typed paths into the cluster's document, with which
+//!   [`services::deploy`] and [`services::history_changes`] compute its changes.
 
 pub mod alerts;
+pub mod app_fields;
 pub mod certificates;
 pub mod docker_user;
+pub mod fields;
 pub mod host_groups;
 pub mod machines;
+pub mod member_overview;
 pub mod nearby_workers;
+pub mod port_rules;
+pub mod problems;
 pub mod secret_recipients;
 pub mod services;
 pub mod upgrade;

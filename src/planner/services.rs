@@ -6,12 +6,17 @@ pub mod build_platform;
 pub mod changes;
 pub mod copies;
 pub mod deletions;
+pub mod deploy;
 pub mod desired;
 pub mod evacuation;
 pub mod exposure;
 pub mod forks;
+pub mod history_changes;
 pub mod lease;
+pub mod member_report;
 pub mod plan;
+pub mod restore;
+pub mod status;
 pub mod survey;
 pub mod volumes;
 

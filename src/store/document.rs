@@ -57,13 +57,6 @@ pub use ipv4_addresses::Ipv4Assignments;
 pub use later_command::{HiddenCommand, WriteOrigin};
 pub use records::{MalformedRecordError, Records};
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
-pub use typed_records::{
-    ANCESTOR_CLUSTERS_SECTION, APPS_SECTION, BACKUPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION,
-    DRAINED_MEMBERS_SECTION, FORMER_PORT_RULES_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION,
-    MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION, RESTORING_SECTION,
-    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION,
-    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
-};
 
 /// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected,
 /// but batches from other members are still accepted.

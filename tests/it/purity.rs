@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 15] = [
-    "src/api/problems",
+const PURE: [&str; 14] = [
     "src/client/doctor/diagnosis",
     "src/client/doctor/firewall",
     "src/cli/web/board",

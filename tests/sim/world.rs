@@ -14,10 +14,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use raptor::cli::embedded::{self, EmbeddedEnvironment, Output};
 use raptor_agent::daemon::AgentFailure;
 use raptor_agent::host::HostEvent;
-use raptor_api::{AdmitRequest, ApiClient, WriteRequest, fields};
+use raptor_api::{AdmitRequest, ApiClient, WriteRequest};
 use raptor_machines::initialise::{adopt, initialise, load_key_and_machine_file};
 use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use raptor_model::{FieldChange, NodeId, Role, TaskSpec};
+use raptor_planner::fields;
 use raptor_sys::simulation::run_with;
 
 use crate::agent::Agent;

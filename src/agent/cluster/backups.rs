@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::fields;
 use raptor_machines::config::BackupConfig;
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
+use raptor_planner::fields;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

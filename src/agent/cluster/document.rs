@@ -4,26 +4,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raptor_api::member_overview;
-use raptor_api::port_rules::{self, FormerRules};
 use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
 use raptor_model::secret::mark_stolen;
+use raptor_model::sections::{
+    APPS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, DRAINED_MEMBERS_SECTION,
+    FORMER_PORT_RULES_SECTION, MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION,
+    SECRETS_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
-    NodeId, Role, SchedulingStamp, SecretRecords, Tombstones,
+    MemberRecord, NodeId, Role, SchedulingStamp, SecretRecords, TicketRecord, Tombstones,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::port_rules::FormerRules;
 use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_planner::upgrade::Upgrade;
 use raptor_planner::workers::{Grant, Grants};
-use raptor_store::document::{
-    APPS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, ChangedPaths, DRAINED_MEMBERS_SECTION, Document,
-    FORMER_PORT_RULES_SECTION, Ipv4Assignments, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord,
-    RECOVERY_KEYS_SECTION, Records, SECRETS_SECTION, TicketRecord, UPGRADES_SECTION,
-    VOLUME_HISTORIES_SECTION,
-};
+use raptor_planner::{member_overview, port_rules};
+use raptor_store::document::{ChangedPaths, Document, Ipv4Assignments, Records};
 use serde_json::{Value, json};
 
 use crate::cluster::backups::BackupState;

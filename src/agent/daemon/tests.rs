@@ -444,7 +444,7 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
     }
     for client in &clients {
         // Only the coordinator's report names the revision.
-        let is_reported = |apps: Vec<raptor_api::AppStatus>| {
+        let is_reported = |apps: Vec<raptor_planner::services::status::AppStatus>| {
             if json!(apps[0].revision) == "0123abcd" { Some(()) } else { None }
         };
         timeout(TIMEOUT, client.watch_apps_until(None, Duration::ZERO, is_reported))

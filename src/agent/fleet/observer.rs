@@ -12,13 +12,12 @@ use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
 use raptor_model::{
-    CreationClaim, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
-    RemovalMark, RequestId, ScalingRules, Status, Timestamp,
+    CreationClaim, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, MemberRecord, Moment,
+    Name, NodeId, RemovalMark, RequestId, ScalingRules, Status, Timestamp,
 };
 use raptor_planner::machines::{
     DriverListing, FleetView, ListedMachine, MachineHostingCapacity, SeenMember, SourceSettings,
 };
-use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
 use crate::cluster::observations::FleetObservation;
@@ -312,8 +311,7 @@ fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp
 #[cfg(test)]
 pub(crate) mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{ClusterId, Moment};
-    use raptor_store::document::MemberRecord;
+    use raptor_model::{ClusterId, MemberRecord, Moment};
     use serde_json::json;
 
     use raptor_planner::host_groups::HostGroups;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::request::Evict;
 use raptor_api::snapshots::{CopyHistory, PlanEvacuation};
 use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
@@ -26,6 +25,7 @@ use raptor_model::{
     Member, Name, NodeId, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
+use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
 use serde_json::json;
 use tokio::sync::OnceCell;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::metrics::count_to_sample_value;
-use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
+use raptor_api::{CertificateStatus, MetricFamily, MetricKind};
 use raptor_gateway::check_certificate;
 use raptor_machines::config::{CertificatesConfig, Home, load};
 use raptor_machines::executor::create::home_for_new_machines;
@@ -29,6 +29,7 @@ use raptor_model::{
     SecretRecords, ServiceSpec, Subject, SubjectKind,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};

@@ -8,14 +8,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raptor_api::BlockedPort;
-use raptor_api::port_rules::{FormerRules, RecordedRules};
 use raptor_model::address_set::AddressSet;
 use raptor_model::exposure::Scope;
 use raptor_model::gateway::Listener;
 use raptor_model::{AppRecord, AppSpec, NodeId};
 use raptor_planner::docker_user::{PortRules, is_meant_for_all_members};
 use raptor_planner::nearby_workers::NearbyWorkers;
+use raptor_planner::port_rules::{FormerRules, RecordedRules};
+use raptor_planner::services::member_report::BlockedPort;
 use raptor_planner::workers::Grants;
 
 use crate::cluster::document::DocumentMembers;

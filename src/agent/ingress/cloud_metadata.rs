@@ -49,7 +49,7 @@ impl MetadataGuard {
     }
 
     /// Returns the error from installing the rules, if any. See
-    /// [`raptor_api::MemberReport::metadata_problem`].
+    /// [`raptor_planner::services::member_report::MemberReport::metadata_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone().or_else(|| self.process_problem.borrow().clone())
     }

@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::port_rules::RecordedRules;
-use raptor_api::{WriteRequest, fields};
+use raptor_api::WriteRequest;
 use raptor_model::{AppRecords, NodeId};
 use raptor_planner::docker_user::PortRules;
+use raptor_planner::fields;
+use raptor_planner::port_rules::RecordedRules;
 use serde_json::json;
 use tokio::sync::watch;
 

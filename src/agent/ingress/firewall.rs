@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::BlockedPort;
 use raptor_model::exposure::Scope;
 use raptor_model::gateway::{Listener, ListenerReport, Protocol};
 use raptor_model::service::PortProtocol;
+use raptor_planner::services::member_report::BlockedPort;
 use raptor_sys::files;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;

@@ -167,12 +167,12 @@ impl GatewayLink {
     }
 
     /// Returns the gateway's lasting failure, if any. See
-    /// [`raptor_api::MemberReport::gateway_problem`].
+    /// [`raptor_planner::services::member_report::MemberReport::gateway_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
 
-    /// Returns whether the gateway runs as root. See [`raptor_api::MemberReport::is_gateway_root`].
+    /// Returns whether the gateway runs as root. See [`raptor_planner::services::member_report::MemberReport::is_gateway_root`].
     pub(crate) fn is_root(&self) -> bool {
         *self.is_root.borrow()
     }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::running_spec;
 use raptor_model::gateway::Listener;
 use raptor_model::route_options::BasicAuth;
 use raptor_model::service::PublishedPort;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppSpec, Name, Problem, Reason, SecretRecord, Subject};
+use raptor_planner::services::deploy::running_spec;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
 use crate::cluster::faults::abridged_names;

@@ -6,7 +6,6 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use raptor_api::ANY_ADDRESS;
 use raptor_model::exposure::{MemberNetwork, RouteAccess, Scope, is_public};
 use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, HashBalancing, HashReplica,
@@ -17,6 +16,7 @@ use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort,
 use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
 use raptor_planner::services::DrainState;
 use raptor_planner::services::exposure::ExposureContext;
+use raptor_planner::services::status::ANY_ADDRESS;
 use raptor_planner::workers::task_protocol;
 use raptor_runtime::RuntimeKind;
 

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{LinkMode, Name, NodeId, Problem, Reason, Subject};
-use raptor_store::document::MemberRecord;
+use raptor_model::{LinkMode, MemberRecord, Name, NodeId, Problem, Reason, Subject};
 
 /// The settings that restrict which members this machine has direct mesh links with.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

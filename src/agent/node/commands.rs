@@ -5,18 +5,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::deploy::check_replica_limits;
 use raptor_api::error::format_error_chain;
 use raptor_api::{
     AgentError, AgentStatus, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo, TICKET_USES_MAX,
-    TicketRequest, TicketRow, WriteRequest, fields, member_overview,
+    TicketRequest, TicketRow, WriteRequest, find_member,
 };
+use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
     FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
-    RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, Timestamp,
+    RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, TicketRecord, Timestamp,
 };
+use raptor_planner::services::deploy::check_replica_limits;
+use raptor_planner::{fields, member_overview};
 use raptor_store::document::store::{find_entry, read_history};
-use raptor_store::document::{CONFIG_SECTION, HistoryEntry, SyncError, TicketRecord};
+use raptor_store::document::{HistoryEntry, SyncError};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -274,7 +276,7 @@ impl Core {
     }
 
     pub(crate) fn find_member(&self, name: &str) -> Result<Member, AgentError> {
-        member_overview::find_member(&self.synced_members()?, name).cloned()
+        find_member(&self.synced_members()?, name).cloned()
     }
 
     fn rejoin(&mut self) {

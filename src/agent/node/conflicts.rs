@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use raptor_model::sections::{APPS_SECTION, CONFIG_SECTION};
 use raptor_model::{
     EventKind, FieldChange, FieldPath, NewEvent, NodeId, Problem, Reason, Subject, SubjectKind,
     Timestamp,
 };
-use raptor_store::document::{APPS_SECTION, CONFIG_SECTION, LostUpdate, WriteOrigin};
+use raptor_store::document::{LostUpdate, WriteOrigin};
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

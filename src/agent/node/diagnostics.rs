@@ -10,8 +10,7 @@ use raptor_api::{
 };
 use raptor_machines::machine_facts;
 use raptor_mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
-use raptor_model::{NodeId, PROTOCOL, RELEASE_VERSION, Status};
-use raptor_store::document::MemberRecord;
+use raptor_model::{MemberRecord, NodeId, PROTOCOL, RELEASE_VERSION, Status};
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::handle::ReplySender;

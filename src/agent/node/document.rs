@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
+use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{FieldChange, Json, NodeId, Problem, Reason, Subject, Timestamp};
-use raptor_store::document::{Batch, CONFIG_SECTION, ReceiveResult, agreed_time};
+use raptor_store::document::{Batch, ReceiveResult, agreed_time};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
 use serde_json::json;

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 
 use raptor_api::request::DeliverEviction;
-use raptor_model::{ClusterId, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
-use raptor_store::document::MemberRecord;
+use raptor_model::{
+    ClusterId, MemberRecord, NodeId, SecretKey, Signature, SigningDomain, Timestamp,
+};
 use serde_json::{Value, json};
 
 use crate::node::{Core, StopReason};

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
-use raptor_api::member_overview::{self, MissingMember};
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::pool::SpareState;
 use raptor_model::{
@@ -15,6 +14,8 @@ use raptor_model::{
     ScalingRule, Status, Subject, Timestamp, is_mass_failure,
 };
 use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
+use raptor_planner::member_overview;
+use raptor_planner::member_overview::MissingMember;
 use raptor_planner::services::copies::last_copy_holders;
 use raptor_planner::services::evacuation::ClusterReachability;
 use raptor_sys::clock::wall_clock;

@@ -13,9 +13,8 @@ use std::time::Duration;
 use raptor_api::BootstrapPeer;
 use raptor_mesh::INTRODUCTION_PART_MAX;
 use raptor_model::{
-    ClusterId, Moment, NodeId, Role, SecretKey, Signature, SigningDomain, Timestamp,
+    ClusterId, MemberRecord, Moment, NodeId, Role, SecretKey, Signature, SigningDomain, Timestamp,
 };
-use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
 use crate::cluster::document::DocumentMembers;

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::Timestamp;
-use raptor_store::document::MemberRecord;
+use raptor_model::{MemberRecord, Timestamp};
 use raptor_store::journal::retention_cutoff;
 use raptor_sys::clock::wall_clock;
 

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
-use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount, fields};
+use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    Facts, FieldChange, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
-    Status, Timestamp,
+    Facts, FieldChange, FleetLimits, Member, MemberRecord, Moment, Name, NodeId, PROTOCOL, Role,
+    SignedFacts, Status, TicketRecord, Timestamp,
 };
+use raptor_planner::member_overview::{AdmittedMember, ObservedMember};
 use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
-use raptor_store::document::{MemberRecord, TicketRecord};
+use raptor_planner::{fields, member_overview};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};

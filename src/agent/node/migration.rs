@@ -12,8 +12,8 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::initialise::update_machine_file;
 use raptor_machines::machine_file::MACHINE_FILE_VERSION;
 use raptor_model::migration::{CONVERTED_PROTOCOL, OLD_APP_FIELDS, OldFormat};
+use raptor_model::sections::{APPS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::{FieldChange, FieldPath, Name};
-use raptor_store::document::{APPS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION};
 
 use crate::node::Core;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ModuleHealth;
-use raptor_api::fields::{self, Field};
 use raptor_model::{FieldChange, Name, NodeId, Problem, Role};
+use raptor_planner::fields;
+use raptor_planner::fields::Field;
 use raptor_planner::services::volumes::MODULE_DATA_KEY;
 use serde::Deserialize as _;
 use serde_json::{Value, json};

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::fields;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::usable::config_from_sections;
-use raptor_model::{Facts, FieldChange, NodeId};
+use raptor_model::{Facts, FieldChange, MemberRecord, NodeId};
+use raptor_planner::fields;
 use raptor_planner::machines::Vacancy;
-use raptor_store::document::MemberRecord;
 use raptor_sys::clock::wall_clock;
 use serde::Deserialize as _;
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! Reports what an operator must still do after a member was stolen.
 
-use raptor_api::deploy::running_spec;
-use raptor_api::fields;
 use raptor_model::secret::{BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET};
 use raptor_model::{Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
+use raptor_planner::fields;
+use raptor_planner::services::deploy::running_spec;
 use raptor_store::document::Authorship;
 
 use crate::cluster::document::DocumentMembers;

@@ -20,18 +20,20 @@ use raptor_api::request::{
     RemoveOwnVolume, RunCommand, SurveyMember,
 };
 use raptor_api::snapshots::{
-    GetEngineId, RejectData, RestoreSnapshots, SuspendFailover, TakeSnapshot, VolumeRestoreResult,
+    GetEngineId, RejectData, SuspendFailover, TakeSnapshot, VolumeRestoreResult,
 };
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
-    AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
-    MetricFamily, PrefetchImage, Request, VolumeReport,
+    AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MeshView, MetricFamily,
+    PrefetchImage, Request, VolumeReport,
 };
 use raptor_model::TaskId;
 use raptor_model::manifest::{is_normal_relative_path, path_in_app_directory};
 use raptor_model::root_cause::innermost_message;
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
+use raptor_planner::services::member_report::MemberReport;
+use raptor_planner::services::restore::RestoreSnapshots;
 use raptor_planner::services::survey::{Inventory, Survey};
 use raptor_planner::workers::{Worker, mark_worker_advice, mark_worker_text};
 use serde::Serialize;

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::{
-    AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskCounts, TaskReport,
-    TaskStateSummary,
-};
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
     JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, Timestamp,
 };
+use raptor_planner::services::member_report::{MemberReport, MemberTask};
 use raptor_planner::services::plan::{FetchView, HostResource};
+use raptor_planner::services::status::{
+    AppReport, ServiceKind, ServiceReport, TaskCounts, TaskReport, TaskStateSummary,
+};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView};
 use raptor_sys::clock::wall_clock;
 

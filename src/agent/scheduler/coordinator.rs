@@ -21,13 +21,15 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
-use raptor_api::{AgentError, AppReport, AppReports, MemberReport, TaskAction, WriteRequest};
+use raptor_api::{AgentError, WriteRequest};
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Status};
+use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::round::{
     Round, RoundInput, StepDispatch, plan_round, plan_spares,
 };
+use raptor_planner::services::status::{AppReport, AppReports};
 use raptor_planner::services::{AppView, ServicePlan, Step};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::{Clock, wall_clock};

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::app_fields::OwnershipFields;
-use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Status, Timestamp};
+use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, MemberWithCopyReport, may_fail_over, volume_groups};
 use raptor_planner::services::forks::leftovers;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 
 use crate::scheduler::app_status::KnownReports;
@@ -296,10 +296,10 @@ pub(super) fn assess_copies(
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::MemberReport;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot, SnapshotKind};
     use raptor_model::{DataOwnership, Name, Role};
+    use raptor_planner::services::member_report::MemberReport;
 
     use super::*;
     use crate::scheduler::app_status::KnownReport;

@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::MemberTask;
-use raptor_api::app_fields::{ObservedFields, OwnershipFields};
-use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, FieldChange, NodeId, UnnamedVolume};
+use raptor_planner::app_fields::{ObservedFields, OwnershipFields};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
+use raptor_planner::services::member_report::MemberTask;
 use raptor_planner::services::volumes::{data_keys, is_used_globally};
 
 use crate::scheduler::app_status::KnownReports;

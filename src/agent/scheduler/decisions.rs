@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::app_fields::{IntentFields, ObservedFields};
-use raptor_api::deploy::acceptance_change;
-use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::service::FailureAction;
 use raptor_model::{
     AppRecord, Attempt, AttemptFailure, EventKind, FieldChange, HookEvent, Moment, NodeId, Revision,
 };
+use raptor_planner::app_fields::{IntentFields, ObservedFields};
+use raptor_planner::services::deploy::acceptance_change;
 use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::plan::{MoveOutcome, ProgramState};
 use raptor_planner::services::{AppView, DrainState, TaskState, TaskView};
 use serde_json::Value;

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raptor_api::one_off::{PlaceRun, RunPlace};
 use raptor_api::snapshots::PlanMoves;
-use raptor_api::{AgentError, AppReports, PlanRequest};
+use raptor_api::{AgentError, PlanRequest};
 use raptor_model::{AppRecord, AppRecords, Attempt, JobTrigger};
 use raptor_planner::services::plan::{
     MemberViews, MovePlan, MovePlanner, forecast_drain, members_with_load, place_one_off,
 };
+use raptor_planner::services::status::AppReports;
 use raptor_planner::services::{AppView, Step, dry_run};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::JobReport;
-use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_model::{
     AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision, Schedule,
     ServiceSpec, Timestamp,
 };
+use raptor_planner::app_fields::{IntentFields, ObservedFields};
 use raptor_planner::services::plan::JobRuns;
+use raptor_planner::services::status::JobReport;
 use raptor_planner::services::{AppView, ServicePlan};
 
 use crate::scheduler::app_status::KnownReports;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
-use raptor_api::{AgentError, FetchOrder, MemberReport, PrefetchImage, TaskAction, WriteRequest};
+use raptor_api::{AgentError, PrefetchImage, WriteRequest};
 use raptor_model::{EventKind, NodeId, SchedulingStamp};
+use raptor_planner::services::member_report::{FetchOrder, MemberReport, TaskAction};
 use raptor_planner::services::plan::FetchState;
 use tokio::time::{Instant, sleep};
 

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::{AppReport, MemberReport, MemberTask, RuntimeProblem, TaskStateSummary};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
 use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, Reason, Subject};
+use raptor_planner::services::member_report::{MemberReport, MemberTask, RuntimeProblem};
+use raptor_planner::services::status::{AppReport, TaskStateSummary};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 

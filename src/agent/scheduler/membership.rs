@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::MemberReport;
 use raptor_model::{Labels, Name, NodeId, Role, Status};
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
+use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};

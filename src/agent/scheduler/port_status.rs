@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::{ForwardingFault, MemberReport, UnpublishedPort};
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::{
     HTTP_PORT, HTTPS_PORT, ListenerError, ListenerReport, NameTarget, UrlCheck,
@@ -10,6 +9,8 @@ use raptor_model::gateway::{
 use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, Name, ServiceSpec, TaskId};
 use raptor_planner::services::exposure::{self, ExposureContext};
+use raptor_planner::services::member_report::MemberReport;
+use raptor_planner::services::status::{ForwardingFault, UnpublishedPort};
 
 use crate::ingress::publish::{ListenerKey, public_url};
 use crate::scheduler::app_status::KnownReports;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use raptor_api::problems::unreported_tasks_problem;
-use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_model::{
     AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision,
     SchedulingStamp, Status, Subject, Timestamp,
 };
+use raptor_planner::problems::unreported_tasks_problem;
+use raptor_planner::services::member_report::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_planner::services::plan::round::{
     AppConditions, RescheduleLimitInput, ServiceSlot, StepDispatch, TaskStart,
 };

@@ -7,10 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::PerformActions;
-use raptor_api::volume_history::HistoryChangeBuilder;
-use raptor_api::{AgentError, MemberReport, TaskStateSummary, WriteRequest};
+use raptor_api::{AgentError, WriteRequest};
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::{AcceptConfig, Home};
 use raptor_model::gateway::{
@@ -22,6 +20,10 @@ use raptor_model::{
     LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status, TaskExit,
     TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
+use raptor_planner::services::deploy::deployed_app_records;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
+use raptor_planner::services::member_report::MemberReport;
+use raptor_planner::services::status::TaskStateSummary;
 use raptor_planner::workers::Grant;
 use raptor_runtime::{ProgressCallback, Runtimes, TaskError, TaskRuntime};
 use raptor_sys::docker::{DockerClient, DockerError};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raptor_api::{LogsRequest, TaskAction};
+use raptor_api::LogsRequest;
 use raptor_model::gateway::BackendAddress;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{
@@ -12,6 +12,7 @@ use raptor_model::service::{
     Replicas, Runtime,
 };
 use raptor_model::{EventKind, HashKey, JobState, JobTrigger, ServiceSpec, Timestamp};
+use raptor_planner::services::member_report::TaskAction;
 use serde_json::json;
 use tokio::sync::oneshot;
 

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::app_fields::ObservedFields;
-use raptor_api::{MemberReport, MemberTask};
 use raptor_model::{AppRecord, AppRecords, ClusterId, FieldChange, NodeId, TaskId};
+use raptor_planner::app_fields::ObservedFields;
 use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::member_report::{MemberReport, MemberTask};
 use raptor_planner::services::volumes::unnamed_volume_name;
 use raptor_planner::services::{DrainState, Step};
 use raptor_planner::workers::{Grant, Grants};

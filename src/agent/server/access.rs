@@ -22,8 +22,7 @@ use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
     CheckRepository, CloseRepository, CopyHistory, ForgetSnapshot, GetDataRejection, GetEngineId,
     GetRepositoryFile, ListOwnSnapshots, ListRepositoryFiles, MoveData, OpenRepository, PlanMoves,
-    PutRepositoryFile, RejectData, RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover,
-    TakeSnapshot,
+    PutRepositoryFile, RejectData, RequestLease, RevokeLease, SuspendFailover, TakeSnapshot,
 };
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
@@ -32,6 +31,7 @@ use raptor_api::{
 };
 use raptor_machines::config::AcceptConfig;
 use raptor_model::{NodeId, Role};
+use raptor_planner::services::restore::RestoreSnapshots;
 
 use crate::blobs::project_fetcher::PackList;
 use crate::node::workers::worker_rejection;

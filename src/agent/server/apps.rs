@@ -19,10 +19,7 @@ use raptor_api::request::{
     VersionedApps, WatchApps,
 };
 use raptor_api::snapshots::PlanMoves;
-use raptor_api::{
-    AgentError, AppReport, AppReports, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
-    PlanRequest, ServiceKind, ServiceReport, TaskCommand, TaskReport, TaskStateSummary,
-};
+use raptor_api::{AgentError, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{
@@ -33,6 +30,10 @@ use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_planner::services::plan::MovePlan;
 use raptor_planner::services::plan::Pace;
+use raptor_planner::services::status::{
+    AppReport, AppReports, AppState, AppStatus, ServiceKind, ServiceReport, TaskReport,
+    TaskStateSummary,
+};
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -746,7 +747,8 @@ mod tests {
     #[test]
     fn outdated_report_makes_the_state_unknown() {
         let report = AppReport { is_complete: true, ..AppReport::default() };
-        let silent_member = raptor_api::problems::unreported_tasks_problem(&"web".parse().unwrap());
+        let silent_member =
+            raptor_planner::problems::unreported_tasks_problem(&"web".parse().unwrap());
         let reports = AppReports {
             by_app: [("shop".to_owned(), report.clone())].into(),
             is_outdated: true,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::request::{CommandEvent, RunCommand};
-use raptor_api::{AgentError, ApiClient, ClientError, ExecEvent, ExecRequest, member_overview};
+use raptor_api::{AgentError, ApiClient, ClientError, ExecEvent, ExecRequest, find_member};
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_sys::task::spawn;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -88,7 +88,7 @@ impl AgentContext {
 
         let mut members = self.cluster().members().await?;
         if let Some(name) = request.on.first_unmatched_name(&members) {
-            let reason = match member_overview::find_member(&members, name) {
+            let reason = match find_member(&members, name) {
                 Err(error) => error.to_string(),
                 Ok(_) => format!("no member {name:?}"),
             };

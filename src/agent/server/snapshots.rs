@@ -11,11 +11,11 @@ use raptor_api::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, CopyHistory, DrainMember, FetchAppFiles,
     ForgetSnapshot, GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots,
     ListRepositoryFiles, ListSnapshots, MoveData, PutRepositoryFile, RecoverVolume,
-    RestoreSnapshots, RestoreVolumes, SuspendFailover, TakeSnapshot, VolumeMoveResult,
-    VolumeRestoreResult,
+    SuspendFailover, TakeSnapshot, VolumeMoveResult, VolumeRestoreResult,
 };
-use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
+use raptor_planner::services::history_changes::restore_changes;
+use raptor_planner::services::restore::{RestoreSnapshots, RestoreVolumes};
 use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _};
 use tokio::sync::OwnedMutexGuard;
 

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use raptor_api::request::{
     CreateVolume, ListOwnVolumes, ListVolumes, RemoveOwnVolume, RemoveVolume,
 };
-use raptor_api::volume_history::DeletedVolume;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::services::history_changes::DeletedVolume;
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::task::spawn;
 use tokio::time::timeout;

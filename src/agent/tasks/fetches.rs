@@ -9,8 +9,8 @@ use std::future::pending;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use raptor_api::{FetchOrder, FetchReport};
 use raptor_model::{AppSpec, TaskId};
+use raptor_planner::services::member_report::{FetchOrder, FetchReport};
 use raptor_planner::services::plan::FetchState;
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};

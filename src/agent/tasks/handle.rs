@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use raptor_api::metrics::count_to_sample_value;
 use raptor_api::request::PerformActions;
-use raptor_api::{
-    AgentError, CommandRequest, MemberReport, MetricFamily, MetricKind, TaskAction,
-    TaskStateSummary,
-};
+use raptor_api::{AgentError, CommandRequest, MetricFamily, MetricKind};
 use raptor_machines::config::AcceptConfig;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, SchedulingStamp, TaskPhase};
 use raptor_planner::docker_user::PortRules;
+use raptor_planner::services::member_report::{MemberReport, TaskAction};
+use raptor_planner::services::status::TaskStateSummary;
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::Runtimes;
 use raptor_sys::clock::{Clock, wall_clock};

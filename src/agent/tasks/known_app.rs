@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use raptor_api::FetchOrder;
 use raptor_model::{AppRecord, AppRecords, AppSpec, Fingerprint, Revision};
+use raptor_planner::services::member_report::FetchOrder;
 use raptor_planner::services::{ServiceTarget, desired};
 
 use crate::secrets::Vault;

@@ -6,10 +6,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_api::{
-    BlockedPort, FetchReport, MemberReport, MemberTask, RuntimeProblem, TaskReport,
-    TaskStateSummary,
-};
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
@@ -19,7 +15,11 @@ use raptor_model::{
     TaskExit, TaskId, TaskPhase, TaskStatus,
 };
 use raptor_planner::services::desired::min_ready_time;
+use raptor_planner::services::member_report::{
+    BlockedPort, FetchReport, MemberReport, MemberTask, RuntimeProblem,
+};
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
+use raptor_planner::services::status::{TaskReport, TaskStateSummary};
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::os::total_memory;

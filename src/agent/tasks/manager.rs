@@ -13,8 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_api::port_rules::FormerRules;
-use raptor_api::{BlockedPort, FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayNetwork, Ownership, ResolvableServiceNames};
@@ -26,6 +24,8 @@ use raptor_model::{
 };
 use raptor_planner::docker_user::PortRules;
 use raptor_planner::nearby_workers::NearbyWorkers;
+use raptor_planner::port_rules::FormerRules;
+use raptor_planner::services::member_report::{BlockedPort, FetchOrder, TaskAction};
 use raptor_planner::services::{DrainState, TaskState};
 use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
@@ -131,7 +131,7 @@ pub(crate) struct TaskManager {
     /// starts them.
     watchers: JoinSet<()>,
     /// A random number that identifies this run of the agent; see
-    /// [`raptor_api::MemberReport::instance`].
+    /// [`raptor_planner::services::member_report::MemberReport::instance`].
     instance: u32,
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,

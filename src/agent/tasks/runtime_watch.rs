@@ -9,9 +9,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::RuntimeProblem;
 use raptor_api::error::format_error_chain;
 use raptor_model::{ErrorWithAdvice, Health, Name, TaskId, TaskStatus};
+use raptor_planner::services::member_report::RuntimeProblem;
 use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::files::create_private;

@@ -5,14 +5,15 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use raptor_api::volume_history::HistoryChangeBuilder;
-use raptor_api::{AgentError, WriteRequest, fields};
+use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::data_notes;
 use raptor_model::data_note::DataMarker;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldChange, NodeId};
+use raptor_planner::fields;
 use raptor_planner::services::copies::kept_volumes;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::volumes::AppVolume;
 
 use crate::volumes::{VolumeContext, run_blocking_io};

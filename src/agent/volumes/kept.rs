@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::snapshots::{RestoreSnapshots, TakeSnapshot};
+use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
 use raptor_model::{AppRecord, AppRecords, NodeId, Status};
@@ -15,6 +15,7 @@ use raptor_planner::services::copies::{
     assess_kept_group, choose_kept_holder, holders_of_kept_volumes, is_kept_with_copies,
     kept_copy_state, kept_volume_groups,
 };
+use raptor_planner::services::restore::RestoreSnapshots;
 use raptor_planner::services::volumes::AppVolume;
 use tokio::sync::OwnedMutexGuard;
 

@@ -7,13 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::change_to_record_leftover_data;
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
-    ListOwnSnapshots, RecoverVolume, RestoreMode, RestoreSnapshots, SnapshotList,
-    VolumeRecoveryResult, VolumeRestore, VolumeRestoreResult,
+    ListOwnSnapshots, RecoverVolume, SnapshotList, VolumeRecoveryResult, VolumeRestoreResult,
 };
-use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::OwnerTenure;
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
@@ -24,6 +21,9 @@ use raptor_model::{
 use raptor_planner::services::copies::{
     RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
 };
+use raptor_planner::services::deploy::change_to_record_leftover_data;
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
+use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use tokio::time::timeout;
 

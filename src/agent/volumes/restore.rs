@@ -9,19 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raptor_api::deploy::change_to_record_leftover_data;
-use raptor_api::snapshots::{
-    RestoreMode, RestoreSnapshots, SessionOutcome, VolumeRestore, VolumeRestoreResult,
-};
-use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
+use raptor_api::snapshots::{SessionOutcome, VolumeRestoreResult};
+use raptor_api::{AgentError, VolumeDriver, WriteRequest};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
 };
 use raptor_model::{EventKind, Name, TaskId};
 use raptor_planner::services::copies::ancestor_content_hashes;
+use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::forks::volumes_needing_fork;
+use raptor_planner::services::member_report::TaskAction;
+use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_data_locations, occupying_app};
 use raptor_snapshots::{PrivilegePolicy, SourceVolume, is_disk_nearly_full};
 use raptor_sys::async_fs;

@@ -6,8 +6,6 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 
 use clap::Args;
-use raptor_api::deploy::DeployResult;
-use raptor_api::problems::SHARE_WEB_PORTS;
 use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, LocalProjectFiles};
 use raptor_client::apps::rollout::{self, PendingDeploy, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
@@ -15,6 +13,8 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ParsedProject, ProjectFiles, ReadRequest, read};
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
+use raptor_planner::problems::SHARE_WEB_PORTS;
+use raptor_planner::services::deploy::outcome::DeployResult;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde_json::{Map, Value, json};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use raptor_api::{WriteRequest, fields};
+use raptor_api::WriteRequest;
 use raptor_client::connect::endpoint::Endpoint;
 use raptor_client::display::printable;
 use raptor_client::doctor::diagnosis::{Diagnosis, Verdict, diagnose};
@@ -12,6 +12,7 @@ use raptor_client::doctor::{bundle, collect_evidence, run_script};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::machines::machine_shell::{Targets, find_target_index};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
+use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_agent::net::dns::answer::DOMAIN;
-use raptor_api::{AgentError, ClientError, member_overview};
+use raptor_api::{AgentError, ClientError, find_member};
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::connect::reconnecting_client::ReconnectingClient;
 use raptor_client::display::printable;
@@ -56,7 +56,7 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     let members = connection.client.members().await?;
     let mut wanted = Vec::new();
     for mut forward in arguments.forwards {
-        let member = member_overview::find_member(&members, &forward.node).map_err(|error| {
+        let member = find_member(&members, &forward.node).map_err(|error| {
             CommandError::user(error.to_string())
                 .with_hint("run `raptor members` to list the members")
         })?;

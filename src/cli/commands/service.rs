@@ -4,7 +4,7 @@ mod session;
 
 use clap::{Args, Subcommand};
 use raptor_api::request::ListCertificates;
-use raptor_api::{ApiClient, AppState, AppStatus, CertificateStatus, ServiceReport, TaskReport};
+use raptor_api::{ApiClient, CertificateStatus};
 use raptor_client::apps::change::{
     Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, prepare_restart,
     prepare_scale, prepare_start, prepare_stop,
@@ -24,6 +24,7 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::volumes::format_with_sizes;
 use raptor_model::{Name, Revision, Timestamp};
 use raptor_planner::services::ServiceChange;
+use raptor_planner::services::status::{AppState, AppStatus, ServiceReport, TaskReport};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 

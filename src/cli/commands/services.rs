@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use raptor_api::problems::CONSENT_REMEDY;
-use raptor_api::{
-    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
-};
+use raptor_api::{LogRecord, LogsRequest};
 use raptor_client::apps::unreachable::UnconfirmedMembers;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
 use raptor_client::connect::agent;
@@ -15,6 +12,10 @@ use raptor_client::display::{self, printable};
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
+use raptor_planner::problems::CONSENT_REMEDY;
+use raptor_planner::services::status::{
+    AppState, AppStatus, JobReport, ServiceKind, ServiceReport, TaskReport,
+};
 use serde::{Serialize, Serializer};
 
 use crate::cli::commands::agent_logs::parse_line_count;
@@ -461,7 +462,7 @@ mod tests {
         };
         let note_with = |ready: u32| {
             old_tasks_note(&ServiceReport {
-                counts: Some(raptor_api::TaskCounts { ready, replicas: 3 }),
+                counts: Some(raptor_planner::services::status::TaskCounts { ready, replicas: 3 }),
                 tasks: vec![task(1), task(2), task(3)],
                 ..service(0, &json!(null))
             })

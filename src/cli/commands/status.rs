@@ -7,7 +7,6 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::fleet::PlanWithout;
-use raptor_api::problems::unreachable_agent_problem;
 use raptor_api::request::{GetFleetPlan, Rejoin};
 use raptor_api::{AgentStatus, WatchRequest, WatchUpdate};
 use raptor_client::connect::agent::{self, Connection};
@@ -20,6 +19,7 @@ use raptor_client::secrets::foreign_key_warnings;
 use raptor_client::status::{ClusterStatus, plan_lines};
 use raptor_model::{Problem, ProblemKind, Timestamp};
 use raptor_planner::machines::FleetPlan;
+use raptor_planner::problems::unreachable_agent_problem;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 

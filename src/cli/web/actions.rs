@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{AppStatus, WriteRequest};
+use raptor_api::WriteRequest;
 use raptor_client::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, prepare_restart, prepare_scale,
 };
@@ -22,6 +22,7 @@ use raptor_client::session::Session;
 use raptor_client::settings::rules;
 use raptor_client::volumes::recovery::PlannedRecovery;
 use raptor_model::NoProgress;
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
 

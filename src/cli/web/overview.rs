@@ -1,11 +1,12 @@
 //! Computes the web UI's overview: a one-sentence summary, and the problems and warnings of
 //! `raptor status`.
 
-use raptor_api::problems::cluster_problems;
-use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth, ServiceReport};
+use raptor_api::{AgentStatus, ModuleHealth};
 use raptor_client::status::plan_lines;
 use raptor_model::Problem;
 use raptor_planner::machines::{BlockReason, FleetPlan};
+use raptor_planner::problems::cluster_problems;
+use raptor_planner::services::status::{AppState, AppStatus, ServiceReport};
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -31,7 +32,7 @@ struct Readiness {
 
 impl Overview {
     pub fn new(status: &AgentStatus, fleet: &FleetPlan, apps: &[AppStatus]) -> Self {
-        let all = cluster_problems(status, Some(fleet), Some(apps));
+        let all = cluster_problems(&status.name, &status.details, Some(fleet), Some(apps));
         let (warnings, problems): (Vec<_>, Vec<_>) = all.into_iter().partition(Problem::is_warning);
         Self {
             summary: match problems.first() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, select, unfold};
 use futures_util::{Stream, StreamExt as _};
-use raptor_api::{AgentStatus, AppStatus, ClientError, WatchRequest, WatchRing, WatchUpdate};
+use raptor_api::{AgentStatus, ClientError, WatchRequest, WatchRing, WatchUpdate};
 use raptor_client::connect::agent::{self, ConnectError, Connection};
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::connect::contexts::read_contexts;
@@ -17,6 +17,7 @@ use raptor_client::journal::operator_name;
 use raptor_model::time::backoff;
 use raptor_model::{Name, RELEASE_VERSION};
 use raptor_planner::machines::FleetPlan;
+use raptor_planner::services::status::AppStatus;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{Notify, watch};

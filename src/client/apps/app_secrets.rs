@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::deploy::{self, SECRET_ID_SIZE};
-use raptor_api::fields;
 use raptor_api::request::GetAppSecrets;
 use raptor_compose::ParsedProject;
 use raptor_gateway::check_certificate;
@@ -20,11 +18,14 @@ use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{
     AppSpec, FieldChange, Name, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
 };
+use raptor_planner::fields;
+use raptor_planner::services::deploy;
 use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::apps::reject_newer_app_records;
+use crate::apps::secret_names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::secrets;
@@ -115,7 +116,7 @@ impl AppSecrets {
             self.stored.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let mut chosen = BTreeMap::new();
         for new in &reading.secrets {
-            let name = deploy::compose_secret_name(&self.key, &new.name, &new.value, &stored);
+            let name = compose_secret_name(&self.key, &new.name, &new.value, &stored);
             self.new.insert(name.clone(), new.value.clone());
             chosen.insert(new.name.clone(), name.to_string());
         }
@@ -246,7 +247,7 @@ impl AppSecrets {
 
     /// Adds a new secret whose name is made of the app's name, `part` and `id`. Returns that name.
     fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
-        let name = deploy::secret_name_with_id(&format!("{}-{part}", self.app), id);
+        let name = secret_name_with_id(&format!("{}-{part}", self.app), id);
         self.new.insert(name.clone(), text);
         name.to_string()
     }

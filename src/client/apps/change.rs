@@ -8,16 +8,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::app_fields::{IntentFields, ObservedFields};
-use raptor_api::deploy::{self, DeployResult};
-use raptor_api::jobs::{trigger_cancellation_changes, trigger_changes};
-use raptor_api::{ApiClient, AppStatus, ServiceReport, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::limits::REPLICAS_MAX;
 use raptor_model::{
     AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
+use raptor_planner::app_fields::{IntentFields, ObservedFields};
+use raptor_planner::services::deploy;
+use raptor_planner::services::deploy::jobs::{trigger_cancellation_changes, trigger_changes};
+use raptor_planner::services::deploy::outcome::DeployResult;
 use raptor_planner::services::desired::min_ready_time;
+use raptor_planner::services::status::{AppStatus, ServiceReport};
 use raptor_planner::services::survey::shared_writes_after_scaling;
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;

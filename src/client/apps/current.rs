@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::deploy::running_spec;
 use raptor_compose::{ReadRequest, find_app_name};
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec};
+use raptor_planner::services::deploy::running_spec;
 
 use crate::apps::deploy::LocalProjectFiles;
 

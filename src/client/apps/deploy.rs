@@ -1,5 +1,5 @@
 //! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for
-//! its effect. The rules are in [`raptor_api::deploy`].
+//! its effect. The rules are in [`raptor_planner::services::deploy`].
 
 mod ports;
 mod write_size;
@@ -9,24 +9,27 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use raptor_api::app_fields::IntentFields;
-use raptor_api::deploy::{self, DeployOutcome, DeployResult};
-use raptor_api::jobs::{ServiceSelection, due_jobs, trigger_changes};
-use raptor_api::volume_history::adoption_changes;
-use raptor_api::{ApiClient, AppState, AppStatus, PlanRequest, ServiceReport, WriteRequest};
+use raptor_api::{ApiClient, PlanRequest, WriteRequest};
 use raptor_compose::{ParsedProject, ProjectFileError, ProjectFiles};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
+use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name,
     NodeId, Progress, Revision, SecretRecords, Status, limits,
 };
+use raptor_planner::app_fields::IntentFields;
+use raptor_planner::services::deploy::jobs::{ServiceSelection, due_jobs, trigger_changes};
+use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
 use raptor_planner::services::exposure::ExposurePlan;
+use raptor_planner::services::history_changes::adoption_changes;
+use raptor_planner::services::status::{AppState, AppStatus, ServiceReport};
 use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
+use raptor_planner::services::{
+    ChangeKind, ServiceChange, Step, changes, changes_with_order, deploy,
+};
 use raptor_planner::workers::Grant;
-use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::read_bounded;
 use raptor_sys::text_file;

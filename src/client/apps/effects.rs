@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::{AppStatus, ServiceKind, TaskReport};
 use raptor_model::Revision;
+use raptor_planner::services::status::{AppStatus, ServiceKind, TaskReport};
 use tokio::time::Instant;
 
 /// The downtime and the possible writes that were observed during a deploy.

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::deploy::running_spec;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::service::PublishedPort;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::exposure::{
     DuplicatePort, ExposurePlan, find_duplicate_port, find_port_conflict, plan_exposure,
 };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::deployed_app_records;
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 

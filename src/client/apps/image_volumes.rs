@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::deploy::running_spec;
 use raptor_api::{ApiClient, ClientError, GetImageVolumes};
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, UnnamedVolume};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::volumes::image_volume_target;
 use raptor_runtime::DockerImages;
 use raptor_sys::wait::announce_if_slow;

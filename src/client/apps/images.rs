@@ -13,10 +13,10 @@ mod push;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join_all;
-use raptor_api::deploy::running_spec;
 use raptor_api::{ApiClient, ImageReport, LocateImage};
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec};
+use raptor_planner::services::deploy::running_spec;
 use raptor_runtime::{DockerImages, Image};
 use raptor_sys::docker::DockerClient;
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{DeployOutcome, DeployResult};
-use raptor_api::{ApiClient, ServiceReport};
+use raptor_api::ApiClient;
 use raptor_model::{AppRecord, JobState, Timestamp};
+use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
+use raptor_planner::services::status::ServiceReport;
 
 use crate::apps::waiting::{WaitOutcome, interrupted_error, wait_while_advancing};
 use crate::error::CommandError;

@@ -5,13 +5,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raptor_api::app_fields::IntentFields;
-use raptor_api::deploy::all_app_records;
-use raptor_api::{ApiClient, AppStatus, TaskReport, TaskStateSummary, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::{AppRecord, FieldChange, Status};
+use raptor_planner::app_fields::IntentFields;
 use raptor_planner::services::copies::{
     VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
 };
+use raptor_planner::services::deploy::all_app_records;
+use raptor_planner::services::status::{AppStatus, TaskReport, TaskStateSummary};
 
 use crate::apps::copies::{accept_missing_snapshots, require_snapshot};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_for_app};

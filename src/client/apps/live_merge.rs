@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::all_app_records;
 use raptor_model::manifest::{Entry, path_in_app_directory, project_paths, subtree_digest};
 use raptor_model::service::paths_overlap;
 use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::survey::{DataPlan, MemberInventory, Survey};
 use raptor_sys::task::spawn_blocking;
 

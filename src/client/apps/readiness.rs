@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::{ApiClient, AppStatus, ServiceReport, TaskReport, TaskStateSummary};
+use raptor_api::ApiClient;
 use raptor_model::{Name, Status, TaskId};
+use raptor_planner::services::status::{AppStatus, ServiceReport, TaskReport, TaskStateSummary};
 use tokio::time::sleep;
 
 use crate::apps::waiting::{WaitOutcome, wait_until};

@@ -1,10 +1,11 @@
 //! Moves a service to another member.
 
-use raptor_api::app_fields::IntentFields;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::PlanMoves;
-use raptor_api::{ApiClient, WriteRequest, fields};
-use raptor_store::document::DRAINED_MEMBERS_SECTION;
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_model::sections::DRAINED_MEMBERS_SECTION;
+use raptor_planner::app_fields::IntentFields;
+use raptor_planner::fields;
 
 use crate::apps::change::{
     AppService, ChangeWording, ServiceChanged, ServiceWrite, qualified_service_name,

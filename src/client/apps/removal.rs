@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{all_app_records, deployed_app_records, removal_changes};
 use raptor_api::request::ListVolumes;
-use raptor_api::{ApiClient, AppStatus, VolumeReport, WriteRequest, fields};
+use raptor_api::{ApiClient, VolumeReport, WriteRequest};
 use raptor_model::{AppRecords, EventKind, FieldChange, Name, Status};
+use raptor_planner::fields;
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
+use raptor_planner::services::deploy::{all_app_records, deployed_app_records, removal_changes};
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -111,8 +113,10 @@ pub async fn plan_removal(
     let copied =
         statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
 
+    let filled = listed.iter().filter(|report| !report.is_missing && !report.is_empty);
+    let filled = filled.map(|report| report.name.clone()).collect();
     let mut changes =
-        removal_changes(&app, &deployed_app_records(&document), &listed, wall_clock());
+        removal_changes(&app, &deployed_app_records(&document), &filled, wall_clock());
     changes.extend(kept_data_mark_changes(&document, &app));
     changes.extend(pending_deletions_change(&all_apps, &app, &deleted, &members));
     for sentence in describe_kept_data(&document, &app, &members) {

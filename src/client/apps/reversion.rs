@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::running_spec;
 use raptor_model::{AppRecord, AppSpec};
 use raptor_planner::services::changes;
 use raptor_planner::services::copies::{VolumeGroup, volume_groups};
+use raptor_planner::services::deploy::running_spec;
 use raptor_planner::services::survey::{missing_data_after_rollback, shared_writes_of_revision};
 
 use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name};

@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_api::deploy::{deployed_app_records, running_spec};
-use raptor_api::{ApiClient, WriteRequest, port_rules};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
+use raptor_planner::port_rules;
 use raptor_planner::services::Step;
 use raptor_planner::services::copies::volume_groups;
+use raptor_planner::services::deploy::{deployed_app_records, running_spec};
 
 use crate::apps::copies::{
     PreDeploySnapshot, needs_snapshot, require_snapshot, update_snapshot_name,

@@ -7,12 +7,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::deployed_app_records;
+use raptor_api::ApiClient;
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
-use raptor_api::{ApiClient, ServiceReport, TaskReport, TaskStateSummary};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{Member, Name, NodeId, Status};
+use raptor_planner::services::deploy::deployed_app_records;
+use raptor_planner::services::status::{ServiceReport, TaskReport, TaskStateSummary};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

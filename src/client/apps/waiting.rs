@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use raptor_api::{ApiClient, AppStatus, ClientError};
+use raptor_api::{ApiClient, ClientError};
 use raptor_planner::services::plan::Pace;
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::wait::announce_if_slow;
 use tokio::sync::watch;
 

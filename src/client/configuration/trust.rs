@@ -6,7 +6,6 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_api::fields;
 use raptor_machines::config::load::{merge, read_accept_section, without_comments_and_nulls};
 use raptor_machines::config::trust::{self, Setting};
 use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
@@ -16,6 +15,7 @@ use raptor_machines::executor::spawned_key_file;
 use raptor_machines::initialise;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, HookEvent, MachineAccess, MachineRecords};
+use raptor_planner::fields;
 use serde_json::{Value, json};
 
 use crate::configuration::{self, DOCUMENT_KEY};

@@ -10,15 +10,14 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raptor_agent::bans::logins;
 use raptor_api::error::format_error_chain;
-use raptor_api::{
-    ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, ServiceReport, member_overview,
-};
+use raptor_api::{AgentStatus, ApiClient, ClientError, find_member};
 use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
 use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::ssh::{HostError, InstallPaths, SshCause};
 use raptor_model::{Member, Name, NodeId};
+use raptor_planner::services::status::{ANY_ADDRESS, AppStatus, ServiceReport};
 use raptor_sys::wait::announce_if_slow;
 use tokio::time::Instant;
 
@@ -99,7 +98,7 @@ impl Connection {
     /// Fails if the members cannot be listed, or unless exactly one member matches.
     pub async fn member(&self, name_or_id: &str) -> Result<Member, CommandError> {
         let members = self.client.members().await?;
-        let found = member_overview::find_member(&members, name_or_id).cloned();
+        let found = find_member(&members, name_or_id).cloned();
         found.map_err(|error| {
             CommandError::user(error.to_string())
                 .with_hint("run `raptor members` to list the members")

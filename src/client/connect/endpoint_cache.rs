@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::fields;
 use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
+use raptor_model::sections::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
+use raptor_planner::fields;
 use raptor_planner::machines::is_existing_host;
-use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
 use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 

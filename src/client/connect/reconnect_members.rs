@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::request::DeliverEviction;
-use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer, fields};
+use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
+use raptor_model::sections::MEMBERS_SECTION;
 use raptor_model::{Member, Status};
-use raptor_store::document::MEMBERS_SECTION;
+use raptor_planner::fields;
 use tokio::time::Instant;
 
 use crate::connect::agent::{self, Connection};

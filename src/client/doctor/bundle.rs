@@ -18,9 +18,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 use raptor_api::request::GetAppSecrets;
-use raptor_api::{AppStatus, deploy};
 use raptor_machines::config::LayerName;
-use raptor_store::document::{BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
+use raptor_model::sections::{BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
+use raptor_planner::services::deploy;
+use raptor_planner::services::status::AppStatus;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

@@ -11,6 +11,7 @@ use raptor_api::{AgentStatus, LinkView, MeshView};
 use raptor_machines::config::Config;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
+use raptor_model::sections::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{
     LinkMode, NatKind, Problem, ProblemKind, RELEASE_VERSION, Reason, SshDestination, Subject,
@@ -18,7 +19,6 @@ use raptor_model::{
 };
 use raptor_planner::services::survey::HostFirewall;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
-use raptor_store::document::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde::Serialize;
 use serde_json::Value;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::request::ListEvents;
-use raptor_api::{AgentStatus, AppStatus, WatchRequest, WatchUpdate};
+use raptor_api::{AgentStatus, WatchRequest, WatchUpdate};
 use raptor_model::{Event, Member, Timestamp};
+use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::{all_app_records, deployed_app_records};
-use raptor_api::fields;
 use raptor_machines::compute::{self, LOCAL_DRIVER, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -16,7 +14,9 @@ use raptor_model::{
     ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
+use raptor_planner::fields;
 use raptor_planner::machines::{ClusterState, DirectCheckResult, KnownMember, is_existing_host};
+use raptor_planner::services::deploy::{all_app_records, deployed_app_records};
 use raptor_planner::services::volumes::{AppVolume, app_volumes, describe_data_by_member};
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;

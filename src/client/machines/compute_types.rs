@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use raptor_api::fields::CLUSTER_SECTION;
 use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -11,7 +10,7 @@ use raptor_machines::executor::{
 };
 use raptor_machines::ssh::SudoAuth;
 use raptor_model::Progress;
-use raptor_store::document::{CONFIG_SECTION, SECRETS_SECTION};
+use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, SECRETS_SECTION};
 use serde::Serialize;
 
 use crate::configuration::{self, trust};

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::fields::{self, Drain};
 use raptor_api::{ApiClient, WriteRequest};
+use raptor_model::sections::DRAINED_MEMBERS_SECTION;
 use raptor_model::{FieldChange, NodeId, Plan};
-use raptor_store::document::DRAINED_MEMBERS_SECTION;
+use raptor_planner::fields;
+use raptor_planner::fields::Drain;
 use raptor_sys::clock::wall_clock;
 
 use crate::journal::operator_name;

@@ -13,9 +13,9 @@ use raptor_api::ApiClient;
 use raptor_machines::compute::Driver;
 use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
+use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_model::{Name, Plan, PlanAction, RequestId};
 use raptor_planner::services::evacuation::{DiskCheck, Loss, OriginalVolumes};
-use raptor_store::document::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use tokio::sync::OnceCell;
 
 use crate::configuration;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::{DrainMember, GetHosts, PlanMoves, VolumeMoveResult};
-use raptor_api::{
-    AgentError, ApiClient, AppStatus, ServiceKind, ServiceReport, TaskReport, TaskStateSummary,
-    WriteRequest,
-};
+use raptor_api::{AgentError, ApiClient, WriteRequest};
 use raptor_model::{Name, NodeId, Status};
+use raptor_planner::services::status::{
+    AppStatus, ServiceKind, ServiceReport, TaskReport, TaskStateSummary,
+};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::sync::watch;

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{CopyHistory, PlanEvacuation, TakeSnapshot};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, Status};
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::evacuation::{
     EvacuationPlan, HistoryCopy, Loss, OrphanedApp, find_orphaned_volumes,
 };

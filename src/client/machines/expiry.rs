@@ -17,8 +17,8 @@ use raptor_machines::executor::{
     MachineOutcome, MachineToAdd, PendingCluster, destroy_instance, driver_settings,
 };
 use raptor_machines::recovery_key;
+use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Timestamp};
-use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, write_atomic};
 use serde::{Deserialize, Serialize};

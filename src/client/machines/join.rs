@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_agent::node::join::{self, InvalidTicket, JoinError, Ticket};
 use raptor_api::error::format_error_chain;
-use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
+use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket};
 use raptor_machines::compute::pool::has_pool_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
@@ -26,6 +26,7 @@ use raptor_model::{
     ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, Role, SshDestination,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::member_overview;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;

@@ -6,18 +6,19 @@ mod guest_image;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raptor_api::fields::{self, settings};
 use raptor_api::request::GetFleetPlan;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::sections::TOMBSTONES_SECTION;
 use raptor_model::{NodeId, Plan, PlanAction, ProblemKind};
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_planner::machines::GuestKind;
 use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Nesting, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
-use raptor_store::document::TOMBSTONES_SECTION;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 

@@ -10,7 +10,6 @@ pub(crate) mod spawn;
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use raptor_api::fields::{self, settings};
 use raptor_api::fleet::{ChangePoolKey, SpareReports, VisitPurpose, VisitSpareHosts};
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::pool::keyring::public_key;
@@ -22,12 +21,14 @@ use raptor_model::pool::{
     NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE, SpareHosts, SpareState, machine_on, spare_host_name,
 };
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
+use raptor_model::sections::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION};
 use raptor_model::{
     ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
     NodeId, Role,
 };
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_planner::machines::spawn::SlaveTarget;
-use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION};
 use raptor_sys::wait::announce_if_slow;
 use serde_json::{Value, json};
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapshot};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
 use raptor_model::{NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_snapshots};
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::wait::announce_if_slow;
 

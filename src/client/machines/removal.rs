@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::error::format_error_chain;
-use raptor_api::fields::{self, settings};
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::{SecretLookup, no_secrets};
@@ -23,6 +22,8 @@ use raptor_model::{
     ClusterId, FieldPath, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId,
     Status, Timestamp,
 };
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_planner::machines::DirectCheckResult;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;

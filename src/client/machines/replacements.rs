@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_api::problems::REPLACEMENT_REMEDY;
 use raptor_api::request::GetFleetPlan;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::LoadedConfig;
@@ -12,6 +11,7 @@ use raptor_machines::needs::modules_of;
 use raptor_model::{MachineCapability, Member, ScalingRule};
 use raptor_planner::machines::fleet::view::SOURCE_CHECK_TIMEOUT;
 use raptor_planner::machines::{BlockReason, FleetPlan, GuestKind};
+use raptor_planner::problems::REPLACEMENT_REMEDY;
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;
 

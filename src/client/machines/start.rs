@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raptor_api::error::format_error_chain;
-use raptor_api::fields::CLUSTER_SECTION;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::{self, ComputeError, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
@@ -17,8 +16,8 @@ use raptor_machines::executor::machine_records::machines;
 use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{HostError, InstallPaths, Script};
+use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION};
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
-use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION};
 use raptor_sys::files::subdirectories;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;

@@ -5,11 +5,12 @@
 //! The throwaway mark is in the document, so that a backup on any member removes it. Without the
 //! mark, the key is kept.
 
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Home;
+use raptor_model::sections::BACKUPS_SECTION;
 use raptor_model::{ClusterId, MachineRecord};
+use raptor_planner::fields;
 use raptor_planner::machines::ClusterState;
-use raptor_store::document::BACKUPS_SECTION;
 use serde_json::Value;
 
 use crate::error::CommandError;

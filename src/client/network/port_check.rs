@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::ServiceReport;
 use raptor_model::exposure::{OpenPorts, Scope, is_public};
+use raptor_planner::services::status::ServiceReport;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 

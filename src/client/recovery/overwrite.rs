@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::deployed_app_records;
 use raptor_machines::config::Config;
 use raptor_model::secret::INTERNAL_SECRETS;
-use raptor_model::{AppIntent, AppRecord, FieldPath, SecretRecord};
-use raptor_store::backup::backend;
-use raptor_store::document::{
+use raptor_model::sections::{
     APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
 };
+use raptor_model::{AppIntent, AppRecord, FieldPath, SecretRecord};
+use raptor_planner::services::deploy::deployed_app_records;
+use raptor_store::backup::backend;
 use serde_json::{Map, Value, json};
 
 use crate::connect::agent::Connection;

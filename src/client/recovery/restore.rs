@@ -7,9 +7,7 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
-use raptor_api::app_fields::IntentFields;
-use raptor_api::deploy::deployed_app_records;
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
@@ -17,13 +15,16 @@ use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::sections::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterId, FieldChangeError, Machine, Member, Name, Status, Timestamp};
+use raptor_planner::app_fields::IntentFields;
+use raptor_planner::fields;
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_store::backup::{
     Archive, ArchiveError, ArchiveHeader, BackupLocation, FoundArchive, backend, catalog,
 };
-use raptor_store::document::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
@@ -907,9 +908,9 @@ fn summary(backup: &Backup) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::jobs::trigger_changes;
     use raptor_model::service::LifecycleCommand;
     use raptor_model::{AppSpec, ServiceSpec};
+    use raptor_planner::services::deploy::jobs::trigger_changes;
 
     use super::*;
 

@@ -14,7 +14,6 @@ use anyhow::anyhow;
 use futures_util::StreamExt;
 use raptor_agent::secrets::Vault;
 use raptor_api::error::format_error_chain;
-use raptor_api::fields::{self, settings};
 use raptor_machines::compute::{Driver, SecretLookup, local};
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
@@ -22,12 +21,13 @@ use raptor_machines::executor::{
 };
 use raptor_machines::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
 use raptor_model::{
-    ClusterId, Machine, MachineAccess, MachineRecord, MachineRecords, NoProgress, NodeId,
-    RequestId, SshDestination,
+    ClusterId, Machine, MachineAccess, MachineRecord, MachineRecords, MemberRecord, NoProgress,
+    NodeId, RequestId, SshDestination,
 };
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
-use raptor_store::document::MemberRecord;
 use raptor_store::secrets::{AgeIdentity, Decryptor};
 use raptor_sys::process::any_has_argument;
 use serde_json::Value;

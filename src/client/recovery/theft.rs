@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raptor_api::deploy::all_app_records;
+use raptor_api::WriteRequest;
 use raptor_api::request::GetAuthorship;
-use raptor_api::{WriteRequest, fields};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation_changes};
@@ -22,14 +21,18 @@ use raptor_model::secret::{
     BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, INTERNAL_SECRETS, POOL_SSH_KEY_SECRET,
     STOLEN_REASON, is_stolen, mark_stolen,
 };
+use raptor_model::sections::{
+    CONFIG_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION,
+    TICKETS_SECTION,
+};
 use raptor_model::{
-    EventKind, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp,
+    EventKind, FieldChange, FieldPath, MemberRecord, Name, NodeId, SecretExposure, SecretRecords,
+    Timestamp,
 };
+use raptor_planner::fields;
+use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::volumes::describe_data_by_member;
-use raptor_store::document::{
-    AuthoredChange, Authorship, CONFIG_SECTION, MEMBERS_SECTION, MemberRecord,
-    RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, TICKETS_SECTION,
-};
+use raptor_store::document::{AuthoredChange, Authorship};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use raptor_agent::secrets::undecryptable_secrets;
-use raptor_api::{WriteRequest, fields};
+use raptor_api::WriteRequest;
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
+use raptor_model::sections::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_model::{Name, SecretRecords, Status};
-use raptor_store::document::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
+use raptor_planner::fields;
 use raptor_store::secrets::Decryptor;
 use serde::Serialize;
 

@@ -1,19 +1,20 @@
 //! Lists, reads, sets, rotates and removes secrets, at the user's request.
 
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::GetAppSecrets;
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::cluster_key::{self, CLUSTER_SSH_KEY_SECRET};
 use raptor_model::route_options::BasicAuth;
 use raptor_model::secret::{INTERNAL_SECRETS, POOL_SSH_KEY_SECRET, SecretAccessError};
+use raptor_model::sections::{
+    APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
     FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Timestamp,
 };
-use raptor_store::document::{
-    APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
-    VOLUME_HISTORIES_SECTION,
-};
+use raptor_planner::fields;
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, as_text};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;

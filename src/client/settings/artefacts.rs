@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use raptor_api::WriteRequest;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
-use raptor_api::fields::settings;
 use raptor_api::transport::file_body;
 use raptor_machines::binary::{self, Binary};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
+use raptor_model::sections::{RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_model::{FieldChange, Name, RELEASE_VERSION, SecretRecord};
-use raptor_store::document::{RECOVERY_KEYS_SECTION, SECRETS_SECTION};
+use raptor_planner::fields::settings;
 use raptor_store::secrets::{AgeIdentity, age};
 use raptor_sys::{clock, files};
 use serde::Serialize;

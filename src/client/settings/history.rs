@@ -2,8 +2,9 @@
 
 use raptor_api::ApiClient;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
+use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{FieldChange, FieldPath};
-use raptor_store::document::{CONFIG_SECTION, HistoryEntry};
+use raptor_store::document::HistoryEntry;
 
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;

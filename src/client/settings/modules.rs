@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raptor_api::fields::settings;
 use raptor_machines::config::module::find_modules;
 use raptor_machines::config::{Home, InlineModule};
 use raptor_model::FieldChange;
+use raptor_planner::fields::settings;
 use raptor_sys::task::spawn_blocking;
 use serde::Serialize;
 use serde_json::{Value, json};

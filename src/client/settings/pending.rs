@@ -2,7 +2,7 @@
 
 use raptor_machines::config::pending::PendingEdit;
 use raptor_model::display::abridged_list;
-use raptor_store::document::CONFIG_SECTION;
+use raptor_model::sections::CONFIG_SECTION;
 
 use crate::change::{PlannedChange, Prepared};
 use crate::configuration::pending_edits;

@@ -1,12 +1,13 @@
 //! Changes the rules that say how many machines the cluster keeps running.
 
-use raptor_api::fields::{self, settings};
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{FieldChange, Name, ScalingRule, ScalingRules};
+use raptor_planner::fields;
+use raptor_planner::fields::settings;
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 

@@ -4,9 +4,8 @@ use std::path::Path;
 
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::ApiClient;
-use raptor_api::fields::CLUSTER_SECTION;
 use raptor_machines::config::LayerName;
-use raptor_store::document::CONFIG_SECTION;
+use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION};
 use serde_json::Value;
 
 use crate::configuration::{self, pending_edits};

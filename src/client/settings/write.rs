@@ -8,12 +8,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use raptor_agent::cluster::configuration_problems;
-use raptor_api::{WriteRequest, fields};
+use raptor_api::WriteRequest;
 use raptor_machines::config::{LayerName, Problem, jsonc};
 use raptor_model::display::abridged_list;
+use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, FieldPath};
-use raptor_store::document::CONFIG_SECTION;
+use raptor_planner::fields;
 use serde::Serialize;
 use serde_json::{Map, Value};
 

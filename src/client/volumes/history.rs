@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{ListBackedUpSnapshots, ListSnapshots};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::quote_for_hint;
@@ -11,6 +10,7 @@ use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, RepositoryId, Snapshot, SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::volumes::{app_volumes, project_volume_name};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;

@@ -1,13 +1,13 @@
 //! Creates and deletes volumes.
 
-use raptor_api::deploy::{all_app_records, deployed_app_records};
 use raptor_api::request::{CreateVolume, ListVolumes};
-use raptor_api::volume_history::{HistoryChangeBuilder, KeptVolume};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
+use raptor_planner::services::deploy::{all_app_records, deployed_app_records};
+use raptor_planner::services::history_changes::{HistoryChangeBuilder, KeptVolume};
 use raptor_planner::services::volumes::{AppVolume, UnusedData, is_internal_volume};
-use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use serde::Serialize;
 
 use crate::apps::reject_newer_app_records;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::all_app_records;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::ListSnapshots;
 use raptor_api::{VolumeDriver, VolumeReport};
@@ -10,6 +9,7 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecords, Member, Name, NodeId};
 use raptor_planner::services::copies::{holders_of_kept_volume, kept_copies};
+use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
 use serde::Serialize;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_agent::ingress::fence_notice::FenceNotice;
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, VolumeRecoveryResult};
 use raptor_api::{ApiClient, AppImage};
@@ -12,6 +11,7 @@ use raptor_model::display::abridged_list;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecord, Member, Name, Status};
 use raptor_planner::services::copies::RecoveryPlan;
+use raptor_planner::services::deploy::deployed_app_records;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announce_if_slow;

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 
 use raptor_api::VolumeDriver;
-use raptor_api::deploy::all_app_records;
-use raptor_api::snapshots::{
-    RestoreMode, RestoreSnapshots, RestoreVolumes, VolumeRestore, VolumeRestoreResult,
-};
-use raptor_api::volume_history::KeptVolume;
+use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::volume_group;
+use raptor_planner::services::deploy::all_app_records;
+use raptor_planner::services::history_changes::KeptVolume;
+use raptor_planner::services::restore::{
+    RestoreMode, RestoreSnapshots, RestoreVolumes, VolumeRestore,
+};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::all_app_records;
 use raptor_api::snapshots::{
     CheckRepository, ForgetSnapshot, GetHosts, RepositoryCheck, TakeSnapshot,
 };
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId, Timestamp};
+use raptor_planner::services::deploy::all_app_records;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;

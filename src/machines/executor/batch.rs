@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::{
     ClusterId, FieldChange, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord,
     MachineRecords, Member, Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination,
     Timestamp, Tombstone,
 };
+use raptor_planner::fields;
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;

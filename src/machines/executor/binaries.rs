@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
+use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
-use raptor_api::{ApiClient, fields};
 use raptor_model::RELEASE_VERSION;
+use raptor_model::sections::{CONFIG_SECTION, UPGRADES_SECTION};
+use raptor_planner::fields;
 use raptor_planner::upgrade::Upgrade;
-use raptor_store::document::{CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_sys::files::{create_directory, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};

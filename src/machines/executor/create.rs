@@ -16,10 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, fields};
+use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo};
 use raptor_model::data_note::DataMarker;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
+use raptor_planner::fields;
 use raptor_planner::host_groups::DriverSite;
 use raptor_sys::files::{OWN_BINARY, rotate_log};
 use raptor_sys::task::spawn_blocking;

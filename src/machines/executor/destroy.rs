@@ -10,14 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::deploy::all_app_records;
 use raptor_api::error::format_error_chain;
 use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RejectData;
-use raptor_api::{
-    AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest, fields,
-};
+use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataMarker;
 use raptor_model::gateway::{GatewayTls, RoutingTablePart};
@@ -27,7 +24,9 @@ use raptor_model::{
     ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
     PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
+use raptor_planner::fields;
 use raptor_planner::machines::GuestKind;
+use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::evacuation::{DiskCheck, OriginalVolumes};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{OnceCell, Semaphore};

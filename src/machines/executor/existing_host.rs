@@ -11,11 +11,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use data_encoding::HEXLOWER;
 use raptor_api::request::OpenRelay;
-use raptor_api::{ApiClient, BootstrapInfo, fields, member_overview};
+use raptor_api::{ApiClient, BootstrapInfo};
 use raptor_model::pool::{LEAVE_POOL_HINT, NO_WORKERS_MESSAGE};
 use raptor_model::{
     Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
 };
+use raptor_planner::{fields, member_overview};
 use raptor_sys::clock;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;

@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use raptor_api::{ApiClient, fields};
+use raptor_api::ApiClient;
 use raptor_model::{FieldChange, MachineRecord, MachineRecords, RemovalMark, RequestId};
+use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 
 use crate::compute::LOCAL_DRIVER;

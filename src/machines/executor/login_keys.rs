@@ -11,9 +11,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_model::sections::SSH_KEYS_SECTION;
 use raptor_model::{FieldChange, MachineAccess};
-use raptor_store::document::SSH_KEYS_SECTION;
+use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 use sha2::Digest;

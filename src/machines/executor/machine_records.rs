@@ -4,13 +4,13 @@
 //! A machine that is added again under another address keeps its single record.
 
 use anyhow::{Result, anyhow};
-use raptor_api::{fields, member_overview};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{
     Challenge, FieldChange, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId,
     Tombstones,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::{fields, member_overview};
 use serde_json::Value;
 
 use crate::executor::WithHint;

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::sections::MEMBERS_SECTION;
 use raptor_model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::document::{Document, Hlc, MEMBERS_SECTION};
+use crate::document::{Document, Hlc};
 
 /// Patterns of the paths that members write routinely, and that give nobody access.
 ///

@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::field_path::describe_json_type;
+use raptor_model::sections::{
+    APPS_SECTION, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::{FieldChange, FieldChangeError, FieldPath, Json, NodeId};
 
 use crate::document::batch::{EMPTY_OBJECT, UnsignedChange};
 use crate::document::clock::Hlc;
 use crate::document::merged_tree::{MergedTree, TreeNode};
-use crate::document::typed_records::{
-    self, APPS_SECTION, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
-    VOLUME_HISTORIES_SECTION,
-};
+use crate::document::typed_records;
 
 /// A mutable copy of the part of the document that a write reads and changes.
 #[derive(Debug, Clone, Default)]

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use raptor_model::{FieldChange, FieldPath, Ipv4Range, NodeId};
+use raptor_model::sections::{CONFIG_SECTION, MEMBERS_SECTION};
+use raptor_model::{FieldChange, FieldPath, Ipv4Range, MemberRecord, NodeId};
 use serde_json::json;
 
-use crate::document::{CONFIG_SECTION, Document, MEMBERS_SECTION, MemberRecord};
+use crate::document::Document;
 
 /// The assignment of the mesh's IPv4 addresses to members, with the changes that repair conflicts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,6 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::sections::{
+    APPS_SECTION, MACHINES_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{FieldChange, FieldPath, NodeId, SecretKey, SecretOwner, Timestamp};
 use serde::Deserialize as _;
@@ -13,9 +16,6 @@ use serde_json::{Map, Value, json};
 
 use crate::document::batch::{Batch, BatchId};
 use crate::document::merged_tree::TreeNode;
-use crate::document::typed_records::{
-    APPS_SECTION, MACHINES_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION,
-};
 use crate::document::{Document, DocumentError};
 
 /// The field of an app that has the time of its latest command.

@@ -8,20 +8,21 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use raptor_model::sections::{
+    APPS_SECTION, CERTIFICATES_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
+    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
-    MachineRecords, NodeId, Revision, SchedulingStamp, SecretRecord, SecretRecords, StoredSpec,
-    Tombstone, Tombstones,
+    MachineRecords, MemberRecord, NodeId, Revision, SchedulingStamp, SecretRecord, SecretRecords,
+    StoredSpec, TicketRecord, Tombstone, Tombstones,
 };
 use serde::de::DeserializeOwned;
 
 use super::merged_tree::MergedTree;
 use super::stamp::RecordStamps;
-use super::{
-    APPS_SECTION, CERTIFICATES_SECTION, ChangedPaths, Document, HOST_KEYS_SECTION,
-    MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
-    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, VOLUME_HISTORIES_SECTION,
-};
+use super::{ChangedPaths, Document};
 
 /// The key in an app's record under which its revisions are stored.
 const REVISIONS: &str = "revisions";

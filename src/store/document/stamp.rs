@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raptor_model::SchedulingStamp;
-use sha2::{Digest as _, Sha256};
-
-use super::merged_tree::{MergedTree, TreeNode};
-use super::{
-    APPS_SECTION, ChangedPaths, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
+use raptor_model::sections::{
+    APPS_SECTION, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
     VOLUME_HISTORIES_SECTION,
 };
+use sha2::{Digest as _, Sha256};
+
+use super::ChangedPaths;
+use super::merged_tree::{MergedTree, TreeNode};
 
 /// The sections that decide which tasks must run.
 const SECTIONS: [&str; 5] = [

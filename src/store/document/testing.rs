@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests report failures by panicking")]
 
+use raptor_model::sections::MEMBERS_SECTION;
 use raptor_model::{FieldChange, FieldPath, Genesis, Json, NodeId, SecretKey, Timestamp};
 use serde_json::Value;
 
@@ -9,7 +10,6 @@ use crate::document::Document;
 use crate::document::batch::{Batch, UnsignedBatch, UnsignedChange};
 use crate::document::batch_sync::{BatchReceiver, encode_batch_frames};
 use crate::document::clock::Hlc;
-use crate::document::typed_records::MEMBERS_SECTION;
 
 pub use raptor_model::identity::testing::key;
 

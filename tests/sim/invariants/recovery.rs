@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raptor_api::deploy::deployed_app_records;
 use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
+use raptor_planner::services::deploy::deployed_app_records;
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use raptor_api::bans::BanFault;
-use raptor_api::problems::SHARE_WEB_PORTS;
 use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
+use raptor_planner::problems::SHARE_WEB_PORTS;
 use raptor_planner::services::forks::unpacking_remedy;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 

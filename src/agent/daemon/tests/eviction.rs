@@ -1,8 +1,9 @@
 //! Evictions of members that are unreachable, or that have data.
 
 use raptor_api::request::{DeliverEviction, Evict};
-use raptor_api::snapshots::{GetDataRejection, RejectData, RestoreMode, RestoreSnapshots};
+use raptor_api::snapshots::{GetDataRejection, RejectData};
 use raptor_model::{RequestId, Timestamp};
+use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots};
 
 use super::*;
 

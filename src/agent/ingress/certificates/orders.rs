@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use raptor_api::error::format_error_chain;
-use raptor_api::{AgentError, WriteRequest, fields};
+use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::private_key_secret_name;
@@ -20,6 +20,7 @@ use raptor_planner::certificates::{
     HttpProbeResult, INTERNAL_ISSUER, MemberAddresses, acme_certificate_id,
     acme_unsupported_reason, is_private_host, next_order_at, reachability_problem,
 };
+use raptor_planner::fields;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep};

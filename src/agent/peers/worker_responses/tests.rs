@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::{GetAppReports, GetDocument, GetMesh, OpenPort, RenewPresence};
-use raptor_api::snapshots::{ListOwnSnapshots, OpenRepository, RestoreMode};
+use raptor_api::snapshots::{ListOwnSnapshots, OpenRepository};
 use raptor_api::usage::{ServiceHistory, UsageHistory, UsageSeries};
 use raptor_api::{ApiClient, ExportImage, MetricKind, Transport};
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{MemberAttributes, Role};
 use raptor_planner::services::TaskState;
+use raptor_planner::services::restore::RestoreMode;
 use raptor_planner::workers::{Grant, WORKER_MARK};
 use serde_json::json;
 

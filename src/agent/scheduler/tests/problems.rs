@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use raptor_api::AppReport;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PullPolicy, Replicas, Runtime, UpdateOrder};
 use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
+use raptor_planner::services::status::AppReport;
 use serde_json::json;
 
 use crate::ingress::fence_notice::FenceNotice;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
-use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, WriteRequest};
+use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::volumes::is_exclusivity_key;
 use tokio::time::timeout;
 

@@ -3,10 +3,11 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
-use raptor_api::snapshots::{SnapshotList, VolumeRestore};
+use raptor_api::snapshots::SnapshotList;
 use raptor_machines::config::ArtefactDirectory;
 use raptor_model::AppRecords;
 use raptor_model::snapshot::RepositoryReport;
+use raptor_planner::services::restore::VolumeRestore;
 use serde_json::{Value, json};
 
 use crate::backups::ancestor_clusters;

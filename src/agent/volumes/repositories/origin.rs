@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use raptor_api::AgentError;
+use raptor_model::sections::MEMBERS_SECTION;
 use raptor_model::snapshot::RepositoryId;
-use raptor_store::document::MEMBERS_SECTION;
 
 use crate::volumes::VolumeContext;
 use crate::volumes::repositories::Repositories;

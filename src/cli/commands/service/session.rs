@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use raptor_api::deploy::deployed_app_records;
 use raptor_api::one_off::{CommandOptions, RunProgress, RunRequest, RunUpdate};
-use raptor_api::{ApiClient, AppStatus, CommandRequest, JsonLines};
+use raptor_api::{ApiClient, CommandRequest, JsonLines};
 use raptor_client::apps::ServiceSelector;
 use raptor_client::apps::current::is_deployed;
 use raptor_client::apps::deploy::LocalProjectFiles;
@@ -19,6 +18,8 @@ use raptor_compose::{ParsedProject, find_app_name, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::EventKind;
 use raptor_model::service::Replicas;
+use raptor_planner::services::deploy::deployed_app_records;
+use raptor_planner::services::status::AppStatus;
 use tokio::time::timeout;
 
 use crate::cli::commands::compose_files::ComposeArguments;

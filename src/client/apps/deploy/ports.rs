@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::{DeployOutcome, DeployResult};
 use raptor_model::{Attempt, Name, Progress};
+use raptor_planner::services::deploy::outcome::{DeployOutcome, DeployResult};
 
 use crate::apps::waiting::{WaitOutcome, wait_for_app};
 use crate::error::CommandError;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, PinImage};
 use raptor_compose::{Build, ParsedProject};
@@ -12,6 +11,7 @@ use raptor_model::image::BuildRecord;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppSpec, ImageReference, ServiceSpec};
 use raptor_planner::services::build_platform::{EligibleMembers, architecture_of};
+use raptor_planner::services::deploy::{deployed_app_records, running_spec};
 use raptor_planner::services::survey::{MemberInventory, Survey};
 use raptor_runtime::Image;
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::deploy::running_spec;
 use raptor_api::{AgentError, ApiClient, ClientError, ImageReport, PinImage, PinnedImage};
 use raptor_model::service::PullPolicy;
 use raptor_model::{AppRecord, ImageReference, ServiceSpec, Timestamp};
+use raptor_planner::services::deploy::running_spec;
 use raptor_runtime::Image;
 
 use crate::apps::images::{find_here, locate};

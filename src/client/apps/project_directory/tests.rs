@@ -56,7 +56,8 @@ impl TestProject {
         );
         let old = self.earlier.specs.last();
         let mut spec =
-            raptor_api::deploy::merge_selected_services(old, &reading.app, only).unwrap();
+            raptor_planner::services::deploy::merge_selected_services(old, &reading.app, only)
+                .unwrap();
         let files = MountedFiles::read(self.directory.path(), &mut spec, only, &self.earlier)?;
         if let Some((digest, bytes)) = &files.upload.manifest {
             let manifest = self.earlier.key.open_manifest(bytes).unwrap();

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::fleet::VisitPurpose;
-use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::executor::batch::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
+use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, RequestId};
+use raptor_planner::fields;
 use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
-use raptor_store::document::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep};
 

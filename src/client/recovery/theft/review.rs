@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::secret::{INTERNAL_SECRETS, is_managed};
+use raptor_model::sections::{
+    APPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
+    RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, TICKETS_SECTION, UPGRADES_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 use raptor_model::volume_history::Generation;
 use raptor_model::{FieldPath, NodeId, SecretOwner, Timestamp};
-use raptor_store::document::{
-    APPS_SECTION, AuthoredChange, Authorship, CERTIFICATES_SECTION, CONFIG_SECTION,
-    MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION,
-    TICKETS_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
-};
+use raptor_store::document::{AuthoredChange, Authorship};
 use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 

@@ -2,9 +2,9 @@
 //! still have.
 
 use data_encoding::HEXLOWER;
-use raptor_api::fields;
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{ClusterId, FieldChange, SecretOwner, SecretRecord, SshKey};
+use raptor_planner::fields;
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use serde_json::Value;

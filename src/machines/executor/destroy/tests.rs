@@ -2,12 +2,13 @@
 
 use std::sync::Mutex;
 
-use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
 use raptor_api::request::{Evict, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{ExecEvent, ExecRequest, Transport};
 use raptor_model::identity::testing::key;
 use raptor_model::{Member, NoProgress, Role, Status};
+use raptor_planner::member_overview;
+use raptor_planner::member_overview::{AdmittedMember, ObservedMember};
 use tokio::sync::watch;
 
 use super::*;

@@ -4,14 +4,14 @@
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::volume_history::{DataOrigin, PendingDeletion};
 use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey, UnnamedVolume};
-use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use serde_json::json;
 
 use super::*;
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields};
-use crate::volume_history::DeletedVolume;
+use crate::services::forks::leftovers;
+use crate::services::history_changes::DeletedVolume;
 
 const APP: &str = "shop";
 const VOLUME: &str = "shop_db";
@@ -100,9 +100,9 @@ fn writes(
         Start => vec![IntentFields(APP).stopped().entry("db").unset()],
         Scale(count) => vec![IntentFields(APP).scale().entry("db").set(&u32::from(count))],
         Remove => {
-            let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
+            let filled = BTreeSet::from([VOLUME.to_owned()]);
             let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
-            let mut changes = removal_changes(APP, &apps, &[volume], now);
+            let mut changes = removal_changes(APP, &apps, &filled, now);
             for name in secrets.keys() {
                 changes
                     .push(FieldChange::Unset { path: format!("secrets.{name}").parse().unwrap() });

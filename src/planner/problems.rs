@@ -1,5 +1,4 @@
 //! Builds the cluster's list of problems, which `raptor status`, `raptor plan` and the web UI show.
-//! This module does no I/O.
 
 mod causes;
 mod jobs;
@@ -9,14 +8,14 @@ use std::fmt::Display;
 
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT, ListenerError};
 use raptor_model::{Name, Problem, Reason, Severity, Subject, SubjectKind};
-use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
-use raptor_planner::services::plan::Pace;
 
+use crate::machines::{BlockReason, BlockedAction, FleetPlan};
 use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::problems::jobs::{has_failed_the_deploy, job_problem};
-use crate::{
-    AgentStatus, AppState, AppStatus, ForwardingFault, ServiceReport, TaskCounts, TaskReport,
-    TaskStateSummary, UnpublishedPort,
+use crate::services::plan::Pace;
+use crate::services::status::{
+    AppState, AppStatus, ForwardingFault, ServiceReport, TaskCounts, TaskReport, TaskStateSummary,
+    UnpublishedPort,
 };
 
 /// The advice for a port that is closed because no user has agreed to open it on a public address.
@@ -32,14 +31,16 @@ const RESUME_HEALING: &str = "config set fleet.paused false";
 
 /// Returns one problem for each root cause, the worst first, followed by the warnings.
 ///
-/// `fleet` and `apps` are `None` if the agent did not send them in time.
+/// `agent_problems` are those that the agent of `member` has found by itself. `fleet` and `apps` are
+/// `None` if that agent did not send them in time.
 pub fn cluster_problems(
-    agent: &AgentStatus,
+    member: &Name,
+    agent_problems: &[Problem],
     fleet: Option<&FleetPlan>,
     apps: Option<&[AppStatus]>,
 ) -> Vec<Problem> {
-    let too_late = format!("{} did not respond in time", agent.name);
-    let mut problems = agent.details.clone();
+    let too_late = format!("{member} did not respond in time");
+    let mut problems = agent_problems.to_vec();
     match fleet {
         Some(fleet) => problems.extend(fleet_problems(fleet)),
         None => problems.push(unknown(Reason::MachinesUnknown, None, "the machines", &too_late)),

@@ -1,35 +1,28 @@
-//! Computes the document changes that deploy or remove an app, and derives a deploy's outcome from
-//! the app's status. This module does no I/O.
+//! Computes the document changes that deploy or remove an app.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod jobs;
+pub mod outcome;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::gateway::ListenerError;
-use raptor_model::limits::{self, ReplicaLimitError};
+use raptor_model::limits::ReplicaLimitError;
+use raptor_model::sections::{APPS_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, Name,
-    NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp,
+    AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, NodeId,
+    Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
 };
-use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::volumes::{data_name, outlives_app};
-use raptor_store::document::{APPS_SECTION, VOLUME_HISTORIES_SECTION};
-use raptor_store::secrets::AppKey;
-use serde::Serialize;
 use serde_json::Value;
 
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, app_record};
-use crate::volume_history::HistoryChangeBuilder;
-use crate::{AppState, AppStatus, UnpublishedPort, VolumeReport, fields};
+use crate::fields;
+use crate::services::history_changes::HistoryChangeBuilder;
+use crate::services::survey::DataPlan;
+use crate::services::volumes::{data_name, outlives_app};
 
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
-
-/// The size in bytes of the id of an encrypted value, and of the id at the end of a secret's name.
-pub const SECRET_ID_SIZE: usize = 8;
-
-/// How many of the 63 characters of a secret's name remain for the part before the id.
-const SECRET_STEM_LENGTH_MAX: usize = 46;
 
 /// Returns the records of the deployed apps in `document`.
 pub fn deployed_app_records(document: &Value) -> AppRecords {
@@ -56,47 +49,6 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
         |name: &Attempt| record.is_some_and(|record| record.observed.failed.contains_key(name));
     let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
     names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
-}
-
-/// Returns `STEM-ID`, the name of a secret that a deploy stores. A long `stem` is truncated.
-pub fn secret_name_with_id(stem: &str, id: &str) -> Name {
-    let stem: String = stem.replace('.', "-").chars().take(SECRET_STEM_LENGTH_MAX).collect();
-    Name::from_hostname(&format!("{stem}-{id}"))
-}
-
-/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored`
-/// maps the names of the app's existing secrets to their values.
-///
-/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different
-/// values to one name, and the revision that wins the merge finds its own values.
-pub fn compose_secret_name(
-    key: &AppKey,
-    stem: &str,
-    value: &str,
-    stored: &BTreeMap<&str, &str>,
-) -> Name {
-    // An unchanged value keeps its name even if the key has changed, so that its tasks keep
-    // running.
-    for (known_name, known_value) in stored {
-        let Some((_, id)) = known_name.rsplit_once('-') else { continue };
-        let name = secret_name_with_id(stem, id);
-        if name.as_str() == *known_name && *known_value == value {
-            return name;
-        }
-    }
-
-    // `secret rotate` may have put another value under the name, and a rollback needs that value.
-    let mut key = key.derive("compose secret");
-    loop {
-        let id = key
-            .derive(secret_name_with_id(stem, "").as_str())
-            .keyed_hash::<SECRET_ID_SIZE>(value.as_bytes());
-        let name = secret_name_with_id(stem, &id);
-        if !stored.contains_key(name.as_str()) {
-            return name;
-        }
-        key = key.derive("next name");
-    }
 }
 
 /// Returns the changes that make `attempt` the app's desired attempt.
@@ -327,12 +279,12 @@ pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -
     changes
 }
 
-/// Returns the changes that remove an app but keep the histories of its volumes. `volumes` lists
-/// the volumes that exist on the members.
+/// Returns the changes that remove an app but keep the histories of its volumes. `filled` names
+/// the volumes that exist on some member and are not known to be empty.
 pub fn removal_changes(
     app: &str,
     apps: &AppRecords,
-    volumes: &[VolumeReport],
+    filled: &BTreeSet<String>,
     now: Timestamp,
 ) -> Vec<FieldChange> {
     let Some(record) = apps.get(app) else { return Vec::new() };
@@ -342,8 +294,7 @@ pub fn removal_changes(
     changes.extend(history.preserve_unnamed_volumes());
 
     for key in record.ownership.volumes.keys() {
-        let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));
-        let is_empty = reports.all(|report| report.is_missing || report.is_empty);
+        let is_empty = !filled.contains(&data_name(app, key));
         if !outlives_app(apps, app, key, is_empty) {
             changes.extend(history.end_ownership(key));
         }
@@ -461,128 +412,6 @@ pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> 
     changes
 }
 
-/// The result of a deploy command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DeployResult {
-    /// All tasks are ready.
-    Deployed,
-    /// The revision was already deployed before this command.
-    AlreadyDeployed,
-    /// The new revision did not become ready, and the previous revision runs again.
-    RolledBack,
-    /// The first revision did not become ready.
-    NotReady,
-    /// The app is unchanged, and a job that the user named has not succeeded.
-    JobFailed,
-    /// All tasks are ready, but a published port is open on no member, or may belong to an
-    /// unprivileged process.
-    PortTaken,
-    /// The revision is deployed, but a service that was down before the deploy is still down.
-    ServiceDown,
-    /// Someone deployed another revision or removed the app in the meantime.
-    Superseded,
-    /// The deploy has started, and the command did not wait for it to finish.
-    Started,
-}
-
-impl DeployResult {
-    /// Returns whether the coordinator has given up on the revision because it did not become
-    /// ready. The coordinator has then recorded that in the journal.
-    pub fn is_given_up(self) -> bool {
-        matches!(self, Self::NotReady | Self::RolledBack)
-    }
-
-    /// Returns whether the deploy command counts as successful.
-    pub fn is_success(self) -> bool {
-        matches!(self, Self::Deployed | Self::AlreadyDeployed | Self::Started)
-    }
-}
-
-/// The result of a finished deploy, with the app's final status.
-#[derive(Debug, Clone)]
-pub struct DeployOutcome {
-    /// Whether the deploy succeeded, and if not, how it failed.
-    pub result: DeployResult,
-    /// The last known status of the app, or `None` if there is none, as after the app's removal.
-    pub status: Option<AppStatus>,
-    /// Why the deploy failed or the app is not ready.
-    pub error: Option<String>,
-}
-
-impl DeployOutcome {
-    /// Derives the outcome of `attempt` from the app's `status`. Returns `None` while the deploy is
-    /// in progress.
-    pub fn of(status: Option<&AppStatus>, attempt: &Attempt) -> Option<Self> {
-        let Some(status) = status.filter(|status| status.state != AppState::Removing) else {
-            let error = Some("the app was removed meanwhile".to_owned());
-            return Some(Self { result: DeployResult::Superseded, status: None, error });
-        };
-
-        if status.desired != *attempt {
-            let by = status.by.as_deref().unwrap_or("somebody");
-            let error = Some(format!("superseded by {} of {by}", status.desired.revision()));
-            return Some(Self {
-                result: DeployResult::Superseded,
-                status: Some(status.clone()),
-                error,
-            });
-        }
-
-        let mut ports = status.services.iter().flat_map(|service| &service.unpublished);
-        let result = match status.state {
-            AppState::Ready | AppState::Degraded if ports.any(|port| port.awaits_old_task) => {
-                return None;
-            }
-            AppState::Ready => DeployResult::Deployed,
-            // A service that the deploy did not change is still failing, as it was before the
-            // deploy.
-            AppState::Degraded if status.is_settled => DeployResult::Deployed,
-            AppState::RolledBack => DeployResult::RolledBack,
-            AppState::Failed => DeployResult::NotReady,
-            _ => return None,
-        };
-        Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
-    }
-
-    /// Turns a successful outcome into [`DeployResult::ServiceDown`] if a service has no ready task.
-    /// Only the services in `only` count, unless it is empty.
-    pub fn fail_if_service_down(self, only: &[String]) -> Self {
-        if self.result != DeployResult::Deployed {
-            return self;
-        }
-        match self.status.as_ref().and_then(|status| status.describe_down_services(only)) {
-            Some(error) => Self { result: DeployResult::ServiceDown, error: Some(error), ..self },
-            None => self,
-        }
-    }
-
-    /// Turns a successful outcome into [`DeployResult::PortTaken`] in two cases. Either no member
-    /// could open a service's ports, or another process has taken a port from 1024 up. In the
-    /// second case, any user of that member could respond to the app's visitors.
-    pub fn fail_if_port_taken(self) -> Self {
-        if self.error.is_some() {
-            return self;
-        }
-
-        let is_unprivileged_and_taken = |port: &UnpublishedPort| {
-            matches!(port.cause, ListenerError::Taken { port: 1024.., .. })
-        };
-        let mut services = self.status.iter().flat_map(|status| &status.services);
-        let Some(service) = services.find(|service| {
-            // A missing forwarding is only a warning, because the gateway has opened its own port.
-            let mut closed = service.unpublished.iter().filter(|port| port.forwarding.is_none());
-            closed.any(|port| service.published.is_empty() || is_unprivileged_and_taken(port))
-        }) else {
-            return self;
-        };
-
-        let causes: Vec<&str> = service.unpublished.iter().map(|port| &*port.message).collect();
-        let error = Some(format!("{}: {}", service.service, causes.join("; ")));
-        Self { result: DeployResult::PortTaken, error, ..self }
-    }
-}
-
 #[cfg(test)]
 mod merge_tests;
 
@@ -627,88 +456,6 @@ mod tests {
             .entry("/srv/a.b")
             .set_all(&HostPathRecord::default());
         assert_eq!(data_location_changes("shop", &record, &plan(false)), [cleared]);
-    }
-
-    #[test]
-    fn deploy_waits_for_old_tasks_only_while_they_may_have_its_port() {
-        for (awaits, desired, expected) in [
-            (true, "b", None),
-            (true, "c", Some(DeployResult::Superseded)),
-            (false, "b", Some(DeployResult::PortTaken)),
-        ] {
-            let port =
-                json!({"message": "", "cause": {"taken": {"port": 80}}, "awaits_old_task": awaits});
-            let service = json!({
-                "service": "web", "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
-                "unpublished": [port], "tasks": [],
-            });
-            let status = json!({
-                "app": "shop", "revision": "b", "desired": desired, "state": "ready", "nodes": [],
-                "log": [], "services": [service],
-            });
-            let status = serde_json::from_value(status).unwrap();
-            let outcome = DeployOutcome::of(Some(&status), &"b".into());
-            let result = outcome.map(|outcome| outcome.fail_if_port_taken().result);
-            assert_eq!(result, expected, "{awaits} {desired}");
-        }
-    }
-
-    #[test]
-    fn deploy_fails_if_a_service_that_it_covers_stays_down() {
-        for (ready, replicas, only, expected) in [
-            (0, 1, None, DeployResult::ServiceDown),
-            (0, 1, Some("db"), DeployResult::ServiceDown),
-            (0, 1, Some("web"), DeployResult::Deployed),
-            (1, 2, None, DeployResult::Deployed),
-            (0, 0, None, DeployResult::Deployed),
-        ] {
-            let service = json!({
-                "service": "db", "ready": ready, "replicas": replicas, "kind": "free", "published": [],
-                "note": "its data is on a", "unpublished": [], "tasks": [],
-            });
-            let status = json!({
-                "app": "shop", "revision": "b", "desired": "b", "state": "degraded", "is_settled": true,
-                "nodes": [], "log": [], "services": [service],
-            });
-            let status = serde_json::from_value(status).unwrap();
-            let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
-            let only = Vec::from_iter(only.map(str::to_owned));
-            assert_eq!(outcome.fail_if_service_down(&only).result, expected, "{ready} {only:?}");
-        }
-    }
-
-    #[test]
-    fn deploy_fails_if_any_user_of_one_member_may_have_its_port() {
-        for (port, expected) in [(80, DeployResult::Deployed), (1024, DeployResult::PortTaken)] {
-            let service = json!({
-                "service": "web", "ready": 1, "replicas": 1, "kind": "free", "published": ["a"], "note": "",
-                "unpublished": [{"message": "", "cause": {"taken": {"port": port}}}], "tasks": [],
-            });
-            let status = json!({
-                "app": "shop", "revision": "b", "desired": "b", "state": "ready", "nodes": [],
-                "log": [], "services": [service],
-            });
-            let status = serde_json::from_value(status).unwrap();
-            let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
-            assert_eq!(outcome.fail_if_port_taken().result, expected);
-        }
-    }
-
-    #[test]
-    fn compose_secret_keeps_its_name_exactly_as_long_as_its_value() {
-        let old_key = AppKey::new(b"old", "shop");
-        let new_key = AppKey::new(b"new", "shop");
-        for stem in ["shop-password".to_owned(), "x".repeat(63)] {
-            let first = compose_secret_name(&old_key, &stem, "one", &BTreeMap::new());
-            assert_ne!(compose_secret_name(&old_key, &stem, "two", &BTreeMap::new()), first);
-
-            let stored = BTreeMap::from([(first.as_str(), "one")]);
-            assert_eq!(compose_secret_name(&new_key, &stem, "one", &stored), first);
-            assert_ne!(compose_secret_name(&old_key, "shop", "one", &stored), first);
-
-            let rotated = BTreeMap::from([(first.as_str(), "two")]);
-            assert_ne!(compose_secret_name(&old_key, &stem, "one", &rotated), first);
-        }
     }
 
     #[test]

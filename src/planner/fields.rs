@@ -10,36 +10,26 @@ use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use raptor_model::sections::{
+    BACKUPS_SECTION, CERTIFICATES_SECTION, CLUSTER_SECTION, CONFIG_SECTION,
+    DRAINED_MEMBERS_SECTION, MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION,
+    RECOVERY_SAVED_SECTION, RESTORING_SECTION, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
+    SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
+    UPGRADES_SECTION,
+};
 use raptor_model::{
     CertificateRecord, ClusterId, EncryptedValue, FieldChange, FieldPath, Labels, MachineAccess,
-    MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
-    SecretOwner, SecretRecord, Selector, Timestamp, Tombstones,
-};
-use raptor_planner::docker_user::PortRules;
-use raptor_planner::host_groups::GUESTS_KEY;
-use raptor_planner::services::volumes::MODULE_DATA_KEY;
-use raptor_planner::upgrade::Upgrade;
-use raptor_store::document::{
-    BACKUPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION, DRAINED_MEMBERS_SECTION,
-    MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION, RESTORING_SECTION,
-    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION,
-    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, UPGRADES_SECTION,
+    MachineRecord, MachineRecords, MemberRecord, Name, NodeId, RemovalMark, RequestId, Role,
+    SecretExposure, SecretOwner, SecretRecord, Selector, TicketRecord, Timestamp, Tombstones,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::member_overview::REVOKED_AT;
-
-/// The document's top-level key for the cluster's identity.
-pub const CLUSTER_SECTION: &str = "cluster";
-
-/// The document's top-level key for the public recovery key of which the operator has confirmed a
-/// saved copy.
-///
-/// The confirmation is not in the key's own record, because a late write there would bring a
-/// replaced key back.
-pub const RECOVERY_SAVED_SECTION: &str = "recovery_saved";
+use crate::docker_user::PortRules;
+use crate::host_groups::GUESTS_KEY;
+use crate::services::volumes::MODULE_DATA_KEY;
+use crate::upgrade::Upgrade;
 
 /// The key of [`Field::port_rules`] in a member's record.
 pub const PORT_RULES_KEY: &str = "port_rules";
@@ -460,6 +450,9 @@ pub mod settings {
         compute_type(POOL_COMPUTE_TYPE).join("hosts")
     }
 }
+
+/// The key in a ticket's record that stores when the ticket was revoked.
+pub(crate) const REVOKED_AT: &str = "revoked_at";
 
 #[cfg(test)]
 mod tests {

@@ -6,15 +6,17 @@
 use std::collections::BTreeSet;
 
 use raptor_model::exposure::Scope;
+use raptor_model::sections::{FORMER_PORT_RULES_SECTION, MEMBERS_SECTION};
 use raptor_model::service::PublishedPort;
-use raptor_model::{AppRecords, FieldChange, FieldPath, Name, Problem, Reason, Subject};
-use raptor_planner::docker_user::{PortRules, is_meant_for_all_members};
-use raptor_store::document::{FORMER_PORT_RULES_SECTION, MEMBERS_SECTION, MemberRecord};
+use raptor_model::{
+    AppRecords, FieldChange, FieldPath, MemberRecord, Name, Problem, Reason, Subject,
+};
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
-use crate::deploy::running_spec;
+use crate::docker_user::{PortRules, is_meant_for_all_members};
 use crate::fields::{FILTERED_SERVICES_KEY, PORT_RULES_KEY};
+use crate::services::deploy::running_spec;
 
 /// The sections of the document that [`former_rules`] reads.
 pub const SECTIONS: [&str; 2] = [MEMBERS_SECTION, FORMER_PORT_RULES_SECTION];

@@ -1,13 +1,12 @@
-//! Decides which jobs a deploy runs, and builds the document changes that trigger them. This module
-//! does no I/O.
+//! Decides which jobs a deploy runs, and builds the document changes that trigger them.
 
 use std::collections::BTreeSet;
 
 use raptor_model::{AppRecord, AppSpec, Attempt, FieldChange, JobTrigger, Revision, Timestamp};
-use raptor_planner::services::desired::{is_pre_start, job_kind, with_pre_start_jobs};
-use raptor_planner::services::plan::JobKind;
 
 use crate::app_fields::IntentFields;
+use crate::services::desired::{is_pre_start, job_kind, with_pre_start_jobs};
+use crate::services::plan::JobKind;
 
 /// The services that a user has selected for a deploy.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,5 @@
 //! Builds the list of members that users see, from the document and from what gossip and the mesh
-//! have observed. Also finds members by name and reports missing members as problems. This module
-//! does no I/O.
+//! have observed. Also finds members by name and reports missing members as problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -8,12 +7,11 @@ use std::time::Duration;
 
 use raptor_model::display::{join_with_and, printable_prefix};
 use raptor_model::{
-    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem, Reason,
-    Role, Selectable, Status, Subject, Timestamp,
+    Facts, Labels, MachineRecord, MachineRecords, Member, MemberRecord, Name, NatKind, NodeId,
+    Problem, Reason, Role, Status, Subject, TicketRecord, Timestamp,
 };
-use raptor_store::document::{MemberRecord, TicketRecord};
 
-use crate::AgentError;
+use crate::fields::REVOKED_AT;
 
 /// What the document records about a member.
 #[derive(Debug, Clone, PartialEq)]
@@ -93,43 +91,6 @@ pub fn build_member_row(
         is_rootless: false,
     }
 }
-
-/// Finds the member that has `word` as its name, its address, its id, or a unique prefix of its id.
-///
-/// # Errors
-///
-/// Fails with [`AgentError::Conflict`] if several members match. Fails with
-/// [`AgentError::NotFound`] if none matches; the message then suggests a similar name.
-pub fn find_member<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
-    if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
-        return Ok(member);
-    }
-
-    let matching: Vec<&Member> = members
-        .iter()
-        .filter(|member| {
-            !word.is_empty()
-                && (member.address.to_string() == word
-                    || member.ipv4.is_some_and(|address| address.to_string() == word)
-                    || member.attribute("id").is_some_and(|id| id.starts_with(word)))
-        })
-        .collect();
-
-    match matching.as_slice() {
-        [member] => Ok(member),
-        [] => Err(AgentError::NotFound(unknown_member_message(members, word))),
-        several => {
-            let names: Vec<&str> = several.iter().map(|member| member.name.as_str()).collect();
-            Err(AgentError::Conflict(format!(
-                "{word:?} matches several members: {}",
-                names.join(", ")
-            )))
-        }
-    }
-}
-
-/// The key in a ticket's record that stores when the ticket was revoked.
-pub(crate) const REVOKED_AT: &str = "revoked_at";
 
 /// Returns why a join ticket cannot be used at `now`, or `None` if the ticket is valid.
 pub fn ticket_rejection_reason(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
@@ -308,24 +269,6 @@ pub fn evicted_machine_warnings<'a>(
     })
 }
 
-/// Returns the error message for a `word` that matches no member. The message suggests the most
-/// similar name.
-fn unknown_member_message(members: &[Member], word: &str) -> String {
-    /// The minimum Jaro-Winkler similarity of a suggested name.
-    const SIMILARITY_MIN: f64 = 0.75;
-    let nearest = members
-        .iter()
-        .map(|member| (strsim::jaro_winkler(member.name.as_str(), word), member))
-        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
-        .max_by(|left, right| left.0.total_cmp(&right.0));
-    match nearest {
-        Some((_, member)) => {
-            format!("no member {word:?}; did you mean {:?}?", member.name.as_str())
-        }
-        None => format!("no member {word:?}"),
-    }
-}
-
 /// Renames members that have the same name, which happens when two members admit machines
 /// concurrently.
 ///
@@ -349,14 +292,6 @@ pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
         taken.insert(admission.name.clone());
     }
 }
-
-/// Truncates a text from a member's facts, and removes characters that could control a terminal.
-fn sanitise(text: &str) -> String {
-    printable_prefix(text, SHOWN_LENGTH_MAX)
-}
-
-/// The maximum number of characters that are shown of a text from a member's facts.
-const SHOWN_LENGTH_MAX: usize = 100;
 
 /// Returns the first of `wanted`, `wanted-2`, `wanted-3` and so on for which `taken` returns false.
 pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
@@ -392,52 +327,20 @@ fn numbered_name(wanted: &Name, number: u32) -> Option<Name> {
     format!("{}-{number}", base.trim_end_matches('-')).parse().ok()
 }
 
+/// Truncates a text from a member's facts, and removes characters that could control a terminal.
+fn sanitise(text: &str) -> String {
+    printable_prefix(text, SHOWN_LENGTH_MAX)
+}
+
+/// The maximum number of characters that are shown of a text from a member's facts.
+const SHOWN_LENGTH_MAX: usize = 100;
+
 #[cfg(test)]
 mod tests {
     use raptor_model::Role;
     use raptor_model::identity::testing::key;
 
     use super::*;
-
-    fn members(names: &[&str]) -> Vec<Member> {
-        let dc: Name = "default".parse().unwrap();
-        names
-            .iter()
-            .zip(0..)
-            .map(|(name, number)| {
-                let admitted = AdmittedMember {
-                    role: Role::Full,
-                    name: name.parse().unwrap(),
-                    endpoints: Vec::new(),
-                    added_at: Timestamp::default(),
-                };
-                build_member_row(
-                    key(number).node_id(),
-                    &dc,
-                    &admitted,
-                    &ObservedMember::default(),
-                    &BTreeMap::new(),
-                )
-            })
-            .collect()
-    }
-
-    #[test]
-    fn members_are_found_by_name_id_prefix_and_address() {
-        let members = members(&["web-1", "web-2"]);
-        for word in [
-            "web-1".to_owned(),
-            members[0].id.to_string(),
-            members[0].id.to_string()[..20].to_owned(),
-            members[0].address.to_string(),
-        ] {
-            assert_eq!(find_member(&members, &word).unwrap().name.as_str(), "web-1", "{word}");
-        }
-        let error = find_member(&members, "wbe-1").unwrap_err();
-        assert!(error.to_string().contains("did you mean"), "{error}");
-        assert_eq!(find_member(&members, "xyz").unwrap_err().to_string(), "no member \"xyz\"");
-        assert!(find_member(&members, "").is_err());
-    }
 
     #[test]
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {
@@ -520,12 +423,6 @@ mod tests {
     }
 
     #[test]
-    fn terminal_control_characters_are_removed_from_shown_text() {
-        assert_eq!(sanitise("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
-        assert_eq!(sanitise(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
-    }
-
-    #[test]
     fn member_that_announced_a_restart_has_left_and_not_failed() {
         let dc: Name = "default".parse().unwrap();
         let node = key(1).node_id();
@@ -553,5 +450,11 @@ mod tests {
     #[test]
     fn member_that_nobody_has_seen_yet_is_booting() {
         assert_eq!(members(&["a"])[0].status, Status::Booting);
+    }
+
+    #[test]
+    fn terminal_control_characters_are_removed_from_shown_text() {
+        assert_eq!(sanitise("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
+        assert_eq!(sanitise(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
     }
 }

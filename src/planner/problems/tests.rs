@@ -1,22 +1,13 @@
 //! Tests which problems and remedies are reported for a given state of the cluster.
 
-use raptor_model::Genesis;
-use raptor_model::identity::testing::key;
 use serde_json::{Value, json};
 
 use super::*;
 
 const NONE: [&str; 0] = [];
 
-fn agent() -> AgentStatus {
-    let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name: "lab".parse().unwrap() };
-    let status = json!({
-        "node": genesis.founder, "name": "a", "cluster": genesis.name,
-        "cluster_id": genesis.cluster_id(), "genesis": genesis, "build": "0.0.9", "protocol": 1,
-        "pid": 1, "started_at": "2026-11-21T07:30:00Z", "endpoints": [], "document_updates": 1,
-        "links": [], "problems": [],
-    });
-    serde_json::from_value(status).unwrap()
+fn member() -> Name {
+    "a".parse().unwrap()
 }
 
 fn task(state: &str) -> Value {
@@ -46,13 +37,13 @@ fn kinds(problems: &[Problem]) -> Vec<String> {
 }
 
 fn of_apps(apps: &[AppStatus]) -> Vec<Problem> {
-    cluster_problems(&agent(), Some(&FleetPlan::default()), Some(apps))
+    cluster_problems(&member(), &[], Some(&FleetPlan::default()), Some(apps))
 }
 
 #[test]
 fn what_was_not_checked_is_a_problem() {
     assert_eq!(kinds(&of_apps(&[app("ready", &json!({}))])), NONE);
-    assert_eq!(kinds(&cluster_problems(&agent(), None, None)), ["Problem Unknown"; 2]);
+    assert_eq!(kinds(&cluster_problems(&member(), &[], None, None)), ["Problem Unknown"; 2]);
     assert_eq!(kinds(&of_apps(&[app("unreachable", &json!({}))])), ["Problem Unknown"]);
 }
 
@@ -163,7 +154,7 @@ fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker is not responding on c", "tasks": [task("unknown")],
-        "engine_problems": [crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap())],
+        "engine_problems": [crate::services::member_report::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
@@ -182,7 +173,8 @@ fn silent_engine_is_named_once_and_before_its_services() {
 
 #[test]
 fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
-    let engine = crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap());
+    let engine = crate::services::member_report::RuntimeProblem::Hangs
+        .to_engine_problem(&"c".parse().unwrap());
     let problems = vec![engine.clone().into_warning()];
     let blog = AppStatus { app: "blog".to_owned(), problems, ..app("ready", &json!({})) };
     assert_eq!(kinds(&of_apps(std::slice::from_ref(&blog))), ["Warning Engine"]);
@@ -193,7 +185,8 @@ fn warning_of_an_engine_is_left_out_if_a_service_has_that_problem() {
 
 #[test]
 fn service_behind_a_hung_engine_is_down_only_if_no_container_was_running() {
-    let engine = crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap());
+    let engine = crate::services::member_report::RuntimeProblem::Hangs
+        .to_engine_problem(&"c".parse().unwrap());
     let started_at = json!("2026-11-21T07:30:00Z");
 
     for (state, started_at, expected) in [
@@ -214,8 +207,7 @@ fn service_behind_a_hung_engine_is_down_only_if_no_container_was_running() {
 /// its volume on `c`, and `api` depends on `db`.
 fn problems_in_an_outage(volume_problems: Vec<Problem>, others: &[AppStatus]) -> Vec<Problem> {
     let members = ["b", "c"].map(Subject::member);
-    let mut agent = agent();
-    agent.set_problems(vec![Problem::new(
+    let agent_problems = Vec::from([Problem::new(
         Reason::MemberFailed,
         members,
         "b and c are unreachable",
@@ -231,7 +223,7 @@ fn problems_in_an_outage(volume_problems: Vec<Problem>, others: &[AppStatus]) ->
     let rule = json!({"rule": "default", "alive": 1, "coming": 0, "min": 3, "note": "", "unreachable": ["b", "c"]});
     let fleet =
         serde_json::from_value(json!({"rules": [rule], "actions": [], "waits": []})).unwrap();
-    cluster_problems(&agent, Some(&fleet), Some(&[&[shop], others].concat()))
+    cluster_problems(&member(), &agent_problems, Some(&fleet), Some(&[&[shop], others].concat()))
 }
 
 #[test]

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
+use raptor_model::sections::APPS_SECTION;
 use raptor_model::{
     AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
     DeployRecord, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns,
     Revision, RevisionAcceptance, StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
-use raptor_store::document::APPS_SECTION;
 use serde_json::json;
 
 use crate::fields::{Field, section};
@@ -95,7 +95,7 @@ impl ObservedFields<'_> {
 
 /// The document fields that record which members store or protect the data of the named app.
 ///
-/// To change the owner of a volume, use [`crate::volume_history`].
+/// To change the owner of a volume, use [`crate::services::history_changes`].
 #[derive(Debug, Clone, Copy)]
 pub struct OwnershipFields<'a>(pub &'a str);
 

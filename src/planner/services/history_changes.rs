@@ -1,8 +1,9 @@
 //! Computes the document changes that record which member owns a volume, and where that member's
-//! data came from. This module does no I/O.
+//! data came from.
 
 use std::collections::BTreeMap;
 
+use raptor_model::sections::VOLUME_HISTORIES_SECTION;
 use raptor_model::snapshot::{Snapshot, SnapshotKind};
 use raptor_model::volume_history::{
     DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, RestoredFork, VolumeHistory,
@@ -10,16 +11,16 @@ use raptor_model::volume_history::{
 use raptor_model::{
     AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
 };
-use raptor_planner::services::copies::{snapshot_origin, volume_group};
-use raptor_planner::services::forks::leftovers;
-use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};
-use raptor_store::document::VOLUME_HISTORIES_SECTION;
 use serde_json::{Value, json};
 
 use crate::app_fields::OwnershipFields;
-use crate::snapshots::{RestoreMode, RestoreVolumes};
-use crate::{deploy, fields};
+use crate::fields;
+use crate::services::copies::{snapshot_origin, volume_group};
+use crate::services::deploy;
+use crate::services::forks::leftovers;
+use crate::services::restore::{RestoreMode, RestoreVolumes};
+use crate::services::survey::DataPlan;
+use crate::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key`
 /// is a key of [`raptor_model::DataOwnership::volumes`].

@@ -2,7 +2,7 @@
 
 use raptor_model::{JobState, Name, Problem, Reason, Subject};
 
-use crate::{AppState, AppStatus, JobReport, ServiceReport};
+use crate::services::status::{AppState, AppStatus, JobReport, ServiceReport};
 
 /// Returns whether the last run of `service` belongs to a deploy that was rolled back because that
 /// run failed.
