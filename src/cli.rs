@@ -26,6 +26,7 @@ mod clone3_fallback;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod commands;
 pub mod embedded;
+mod firewall_rules;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod global_options;
 pub mod help;

@@ -3,8 +3,6 @@
 //! The event loop publishes a `ClusterView` after each write that reaches the disk. Features read
 //! that view without waiting, and send their own writes through `Cluster`.
 
-pub(crate) mod backups;
-pub mod configuration_problems;
 pub(crate) mod controller_driver;
 pub(crate) mod document;
 pub(crate) mod facts;

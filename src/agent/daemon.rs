@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::alerts::AlertController;
-use crate::backups::scheduler::BackupScheduler;
+use crate::backups::BackupScheduler;
 use crate::blobs::artefact_fetcher::ArtefactFetcher;
 use crate::blobs::images::ImageCleaner;
 use crate::blobs::images::keeper::ImageKeeper;

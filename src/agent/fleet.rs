@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::{AgentError, ApiClient};
+use raptor_machines::compute::secret_lookup;
+use raptor_machines::config::problem_wording::{is_of_absent_module, to_cluster_problem};
 use raptor_machines::config::{Home, LoadedConfig, load};
 use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
@@ -24,12 +26,12 @@ use raptor_machines::ssh::SudoAuth;
 use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Role};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use raptor_sys::task::spawn;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cluster::Cluster;
-use crate::cluster::configuration_problems::{is_of_absent_module, to_cluster_problem};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::Fact;
@@ -44,7 +46,6 @@ use crate::fleet::step_events::StepEvents;
 use crate::fleet::step_runner::{StepResult, StepRunner};
 use crate::hooks::HookQueue;
 use crate::journal::JournalHandle;
-use crate::secrets::Vault;
 
 /// The interval between two planning rounds while steps are running or changes are pending.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -285,7 +286,7 @@ impl FleetController {
             cluster: self.context.cluster.genesis().name.clone(),
             config,
             modules,
-            secrets: self.context.vault.secret_lookup(),
+            secrets: secret_lookup(&self.context.vault),
             settings,
             progress: Arc::new(NoProgress),
             interrupt: self.interrupt.subscribe(),

@@ -1,4 +1,4 @@
-//! Runs the hooks of this agent. [`crate::process::hooks`] runs a single hook.
+//! Runs the hooks of this agent. [`raptor_machines::hooks`] runs a single hook.
 //!
 //! Most events wait in a single [`HookQueue`], so their hooks run one after the other. Two kinds of
 //! events bypass that queue and call the [`HookRunner`] directly. User events wait in the journal,
@@ -10,13 +10,13 @@ use std::sync::Arc;
 use raptor_api::AgentError;
 use raptor_machines::config::{Home, load};
 use raptor_machines::executor::create::home_for_new_machines;
+use raptor_machines::hooks::run_all;
 use raptor_model::{HookEvent, Hooks};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::cluster::Cluster;
-use crate::process::hooks::run_all;
 
 /// The capacity of the queue, which fleet events and app events share.
 const QUEUE_CAPACITY: usize = 128;

@@ -23,6 +23,7 @@ use raptor_api::AgentError;
 use raptor_api::notify::DeliveryError;
 use raptor_machines::config::Home;
 use raptor_machines::infrastructure::Infrastructure;
+use raptor_machines::program::ProcessEvent;
 use raptor_mesh::Endpoint;
 use raptor_mesh::interfaces::{InterfacesError, LocalEndpoints};
 use raptor_mesh::socket::data_socket::DataSocket;
@@ -37,7 +38,6 @@ use tokio::sync::mpsc;
 use crate::host::copier::{CopierHandler, CopierJob};
 use crate::host::gateway::Gateway;
 use crate::host::webhook::WebhookRequest;
-use crate::process::program::ProcessEvent;
 
 /// The operating system services that an agent uses, and that the simulation replaces.
 #[async_trait]

@@ -19,7 +19,7 @@
 //! | Purpose | Modules |
 //! |---|---|
 //! | Running apps | `scheduler` places tasks, [`tasks`] runs them, `blobs` fetches their images and files |
-//! | Data | [`volumes`], [`backups`], [`secrets`] |
+//! | Data | [`volumes`], `backups`, [`secrets`] |
 //! | Networking | [`net`] (interface and DNS), [`ingress`] (routes and certificates), [`bans`], `ring` |
 //! | Machines | `fleet` creates and destroys machines, [`upgrade`] replaces the agent's binary |
 //! | Observability | `journal`, `alerts`, `usage`, [`monitors`] |
@@ -31,7 +31,7 @@
 //! loop, print for users, or make decisions that the planner can make without I/O.
 
 mod alerts;
-pub mod backups;
+mod backups;
 pub mod bans;
 mod blobs;
 pub mod cluster;
@@ -54,5 +54,3 @@ pub mod tasks;
 pub mod upgrade;
 mod usage;
 pub mod volumes;
-
-pub use blobs::images::never_pulled_images;

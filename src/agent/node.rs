@@ -17,7 +17,6 @@ mod host_groups;
 mod initial_sync;
 mod introduction;
 mod ipv4;
-pub mod join;
 mod journal;
 pub(crate) mod membership;
 mod migration;
@@ -41,6 +40,7 @@ use std::time::Duration;
 
 use raptor_api::{AgentError, EchoReport};
 use raptor_machines::config::Home;
+use raptor_machines::join::JoinResponse;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::Gossip;
 use raptor_mesh::{
@@ -52,6 +52,7 @@ use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -74,14 +75,12 @@ use crate::node::document::{PendingWrite, UnsentUpdates};
 use crate::node::endpoints::EndpointTracker;
 use crate::node::initial_sync::InitialSync;
 use crate::node::introduction::{Introduced, VerifiedProofs};
-use crate::node::join::JoinResponse;
 use crate::node::membership::{AgentInstance, LeaveState};
 use crate::node::storage::{Storage, StorageError};
 use crate::node::succession::OwnEngine;
 use crate::node::suspension::{ClockReading, SuspensionDetector};
 use crate::peers::client::{PeerClient, SyncResult};
 use crate::peers::table::PeerTable;
-use crate::secrets::Vault;
 use crate::tasks::handle::TasksHandle;
 
 /// How often the document is compared with a random member's, in case a pushed update was lost.

@@ -8,7 +8,8 @@
 pub(crate) mod boot_marker;
 pub(crate) mod data_directories;
 pub(crate) mod data_guard;
-pub mod fencing;
+#[cfg(test)]
+mod fencing_tests;
 mod fetches;
 pub(crate) mod foreign_containers;
 pub(crate) mod gate;
@@ -33,19 +34,3 @@ mod runtime_watch;
 pub(crate) mod takeover;
 pub mod task_directories;
 pub(crate) mod task_spec;
-
-use raptor_machines::config::Home;
-use raptor_model::NodeId;
-use raptor_runtime::DockerRuntimeSettings;
-
-use crate::host::Host;
-
-/// Returns the settings with which the member `me` opens the Docker runtime.
-pub(crate) fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
-    DockerRuntimeSettings {
-        cli_binary: host.docker_binary().to_owned(),
-        node: me,
-        home: home.root().to_owned(),
-        network_lock: home.gateway_directory().join("docker-networks.lock"),
-    }
-}

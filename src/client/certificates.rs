@@ -1,7 +1,7 @@
 //! Reads the cluster's root certificate, and renews the certificates of services.
 
-use raptor_agent::ingress::certificates::ROOT_CA_SECRET;
 use raptor_api::{ApiClient, CertificateStatus, WriteRequest};
+use raptor_model::secret::ROOT_CA_SECRET;
 use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 

@@ -414,7 +414,7 @@ pub(crate) fn to_user_error(error: &dyn std::error::Error) -> CommandError {
 mod tests {
     use std::path::PathBuf;
 
-    use raptor_agent::process::supervisor::EXIT_NO_RESTART;
+    use raptor_machines::provision::EXIT_NO_RESTART;
     use raptor_machines::provision::service::{InitSystem, service};
     use raptor_machines::ssh::InstallPaths;
 

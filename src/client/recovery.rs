@@ -6,5 +6,6 @@ pub mod lockout;
 pub(crate) mod overwrite;
 mod overwrite_data;
 pub mod restore;
+pub(crate) mod restore_changes;
 mod survivors;
 pub mod theft;

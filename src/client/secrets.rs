@@ -2,12 +2,12 @@
 //! directory, and finds the apps and settings that need them.
 
 pub mod recovery;
+mod rekey;
 pub mod values;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raptor_agent::secrets::{Vault, recovery_key_changes};
 use raptor_api::{AgentStatus, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
@@ -22,13 +22,14 @@ use raptor_planner::fields;
 use raptor_planner::fields::RecoveryKeyRecord;
 use raptor_planner::machines::RecipientCandidate;
 use raptor_planner::services::deploy;
-use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, seal};
+use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, Vault, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::Value;
 
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, ErrorKind};
 use crate::journal::{self, AuditEvent};
+use crate::secrets::rekey::recovery_key_changes;
 use crate::session::Session;
 
 /// Encrypts the value that `text` returns, and returns the change that stores it as the only value
@@ -237,7 +238,7 @@ pub(crate) fn decryptor(
     document: &Value,
     cluster: ClusterId,
 ) -> Result<SecretLookup, CommandError> {
-    Ok(open_vault(session, document, cluster)?.secret_lookup())
+    Ok(raptor_machines::compute::secret_lookup(&open_vault(session, document, cluster)?))
 }
 
 /// Returns the secrets of `document` in a vault that has the member key and the recovery key from

@@ -25,7 +25,7 @@ use async_trait::async_trait;
 use raptor_model::data_note::DataMarker;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
-use raptor_store::secrets::SecretReadError;
+use raptor_store::secrets::{SecretReadError, Vault};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
@@ -583,6 +583,12 @@ impl ComputeCause {
 
 #[cfg(test)]
 pub(crate) mod fake;
+
+/// Returns a function with which compute drivers look up and decrypt the secrets in `vault`.
+pub fn secret_lookup(vault: &Arc<Vault>) -> SecretLookup {
+    let vault = Arc::clone(vault);
+    Arc::new(move |name| Ok(vault.decrypt(name)?))
+}
 
 #[cfg(test)]
 mod tests {

@@ -11,6 +11,7 @@ pub mod jsonc;
 pub mod load;
 pub mod module;
 pub mod pending;
+pub mod problem_wording;
 pub mod schema;
 pub mod trust;
 pub mod usable;

@@ -28,19 +28,29 @@
 //! - [`binary`] inspects raptor binaries, and [`release`] downloads the binary for another
 //!   architecture.
 //! - [`cluster_key`] and [`recovery_key`] manage the cluster's SSH key and its recovery key.
+//! - [`join`] lets a machine join with a ticket, and [`fencing`] stops the tasks of a member that
+//!   has missed a [`fence_notice`].
+//! - [`program`] and [`hooks`] run the user's commands, and [`backups`] creates archives.
 //! - [`machine_facts`] describes the local machine, and [`data_notes`] records which data it holds.
 
+pub mod backups;
 pub mod binary;
 pub mod cluster_key;
 pub mod compute;
 pub mod config;
 pub mod data_notes;
 pub mod executor;
+pub mod fence_notice;
+pub mod fencing;
+pub mod hooks;
 pub mod infrastructure;
 pub mod initialise;
+pub mod join;
 pub mod machine_facts;
 pub mod machine_file;
 pub mod needs;
+pub mod operator_logins;
+pub mod program;
 pub mod provision;
 pub mod recovery_key;
 pub mod release;

@@ -304,5 +304,9 @@ fn join_problems(problems: &[HostProblem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
+/// The exit status of an agent that must not be restarted, because another agent is running or the
+/// machine was evicted. This is `EX_CONFIG` of sysexits.h.
+pub const EXIT_NO_RESTART: i32 = 78;
+
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,7 @@
 //!
 //! Nothing here performs I/O or reads a clock.
 
+pub mod app_files;
 pub mod build_platform;
 pub mod changes;
 pub mod copies;
@@ -11,6 +12,7 @@ pub mod desired;
 pub mod evacuation;
 pub mod exposure;
 pub mod forks;
+pub mod gateway_ownership;
 pub mod history_changes;
 pub mod lease;
 pub mod member_report;

@@ -19,6 +19,7 @@ mod health;
 mod oom;
 pub mod process;
 pub mod restart;
+pub mod saved_listing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -10,6 +10,7 @@
 pub mod age;
 mod app_key;
 mod backup_mac;
+mod vault;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +28,7 @@ use crate::secrets::age::SeededBytes;
 
 pub use app_key::{AppKey, FileCipher};
 pub use backup_mac::{BACKUP_MAC_KEY_SECRET, BackupMacKey, MAC_SIZE};
+pub use vault::{AppSecretError, Vault};
 
 /// Why a named secret of the cluster cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

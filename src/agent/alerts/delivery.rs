@@ -11,6 +11,7 @@ use raptor_machines::config::NotifyTarget;
 use raptor_model::notification::Notification;
 use raptor_model::{NodeId, Role, Status};
 use raptor_planner::alerts::{MessageSender, test_notification};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::random_id;
 use raptor_sys::sync::lock;
 
@@ -22,7 +23,6 @@ use crate::host::Host;
 use crate::host::webhook::{RESPONSE_TIMEOUT, WebhookRequest};
 use crate::peers::api::MemberApi;
 use crate::scheduler::membership::elect_coordinator;
-use crate::secrets::Vault;
 
 /// How many members try to reach the target in one attempt.
 const MEMBERS_PER_ATTEMPT: usize = 3;

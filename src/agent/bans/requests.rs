@@ -10,6 +10,7 @@ use raptor_api::bans::{
     AddBans, BanChange, BanCheck, BanFault, BanOverview, BanRow, CheckBans, CompareBans, ListBans,
     PushBans, RemoveBans,
 };
+use raptor_machines::operator_logins;
 use raptor_model::{Name, Role, Status};
 use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
 use raptor_sys::clock::wall_clock;
@@ -81,7 +82,7 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
         check_disk(bans, &view)?;
     }
     if let Some(login) = login {
-        logins::record_operator_login(&bans.home, login);
+        operator_logins::record_operator_login(&bans.home, login);
     }
 
     // Members share their logins while the list is in use, so a flood of automatic bans need not

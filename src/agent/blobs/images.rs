@@ -39,11 +39,13 @@ use raptor_model::{
     Timestamp,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::services::app_files::never_pulled_images;
 use raptor_planner::services::build_platform::architecture_of;
 use raptor_runtime::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest,
     ImageSource, NamedLocks, ProgressCallback,
 };
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::{SystemError, mentions_full_disk};
@@ -62,7 +64,6 @@ use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
 use crate::host::disk_space;
 use crate::peers::client::PeerClient;
-use crate::secrets::Vault;
 
 /// The name prefix of the temporary directories into which images are exported.
 const UNPACK_PREFIX: &str = ".save-";
@@ -789,24 +790,6 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
     Some(app_images(apps, true).into_keys().collect())
 }
 
-/// Returns the images in use that are never pulled from a registry.
-pub fn never_pulled_images(apps: &AppRecords) -> BTreeSet<String> {
-    never_pulled_by(apps.values().flat_map(|record| record.active_specs()))
-}
-
-/// Returns the images that are never pulled from a registry, and that only a rollback would need.
-pub(crate) fn rollback_images(apps: &AppRecords) -> BTreeSet<String> {
-    let all = never_pulled_by(apps.values().flat_map(|record| record.all_specs()));
-    &all - &never_pulled_images(apps)
-}
-
-fn never_pulled_by<'a>(specs: impl IntoIterator<Item = &'a AppSpec>) -> BTreeSet<String> {
-    let services = specs.into_iter().flat_map(|spec| spec.services.values());
-    let images = services.flat_map(ServiceSpec::images_with_policy);
-    let local = images.filter(|(_, policy)| *policy == PullPolicy::Never);
-    local.map(|(image, _)| image.to_owned()).collect()
-}
-
 /// Returns the pull policy of the first service that uses `image`, or the default policy if no
 /// service uses it. The current revisions come first.
 fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
@@ -1275,6 +1258,7 @@ impl Images {
 mod tests {
     use raptor_model::AppIntent;
     use raptor_model::service::Runtime;
+    use raptor_planner::services::app_files::rollback_images;
 
     use super::*;
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use raptor_api::blobs::BlobKind;
 use raptor_machines::config::ArtefactDirectory;
+use raptor_model::Timestamp;
 use raptor_model::manifest::MANIFEST_BYTES_MAX;
-use raptor_model::{AppRecords, Timestamp};
+use raptor_planner::services::app_files::kept_manifest_digests;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde::Deserialize;
@@ -155,9 +156,4 @@ impl ProjectFetcher {
             Err(source) => Err(ProjectFileError::Fetch { digest: blob.digest.to_owned(), source }),
         }
     }
-}
-
-/// Returns the digests of the manifests of all kept revisions.
-pub(crate) fn kept_manifest_digests(apps: &AppRecords) -> BTreeSet<String> {
-    apps.values().flat_map(|app| app.all_specs()).filter_map(|spec| spec.manifest.clone()).collect()
 }

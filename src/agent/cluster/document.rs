@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use raptor_machines::backups::schedule::BackupState;
 use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
@@ -26,7 +27,6 @@ use raptor_planner::{member_overview, port_rules};
 use raptor_store::document::{ChangedPaths, Document, Ipv4Assignments, Records};
 use serde_json::{Value, json};
 
-use crate::cluster::backups::BackupState;
 use crate::cluster::faults::Fault;
 
 /// The key of the configuration that holds the user's own values.

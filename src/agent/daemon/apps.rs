@@ -8,6 +8,7 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{Runtimes, TaskError};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerClient;
 use raptor_sys::os::has_cap_net_admin;
@@ -18,9 +19,7 @@ use crate::hooks::HookQueue;
 use crate::ingress::docker_user::DockerUserMonitor;
 use crate::ingress::service_names::ServiceNames;
 use crate::scheduler::coordinator::Coordinator;
-use crate::secrets::Vault;
 use crate::server::context::AgentContext;
-use crate::tasks::docker_settings;
 use crate::tasks::handle::{LocalTasks, TasksHandle};
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
 use crate::tasks::manager::{ManagerParts, TaskManager};
@@ -164,8 +163,10 @@ impl AppController {
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
         let host = self.context.host();
         let process = host.open_process_runtime(&self.home)?;
-        let docker =
-            self.context.images().docker_runtime(&docker_settings(host, &self.home, self.me));
+        let docker = self
+            .context
+            .images()
+            .docker_runtime(&self.home.docker_settings(host.docker_binary(), self.me));
         Ok(Runtimes { process, docker: Arc::new(docker) })
     }
 }

@@ -14,6 +14,8 @@ use raptor_api::AgentError;
 use raptor_api::notify::DeliveryError;
 use raptor_machines::config::Home;
 use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
+use raptor_machines::program;
+use raptor_machines::program::{ProcessEvent, is_systemd_unit};
 use raptor_mesh::Endpoint;
 use raptor_mesh::interfaces::{self, AddressWatch, InterfacesError, LocalEndpoints};
 use raptor_mesh::socket::data_socket::DataSocket;
@@ -34,7 +36,6 @@ use crate::host::gateway::Gateway;
 use crate::host::webhook::{self, WebhookRequest};
 use crate::host::{Host, HostEvent, HostSubscription, Socket};
 use crate::ingress::gateway::LocalGateway;
-use crate::process::program::{self, ProcessEvent, is_systemd_unit};
 use crate::volumes::failover::fence;
 use crate::volumes::{self, survey};
 

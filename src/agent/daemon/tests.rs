@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raptor_api::request::{GetDocumentLog, GetSshInfo, WatchApps};
 use raptor_api::{AdmitRequest, AgentError, ApiClient, TicketRequest, WriteRequest};
+use raptor_machines::join::{Ticket, check_ticket, join_with_ticket};
 use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use raptor_model::identity::testing::key;
 use raptor_model::{FieldChange, NodeId, Role, Status};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, timeout};
 use super::*;
 use crate::cluster::handle::Command;
 use crate::daemon::system::SystemHost;
-use crate::node::join::{Ticket, check_ticket, join_with_ticket};
 use crate::server::routes;
 
 mod eviction;

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_machines::hooks;
 use raptor_model::{HookEvent, MachineRecord, Moment, NodeId, RequestId, Status};
 use raptor_planner::machines::SeenMember;
 use serde_json::json;
 
 use crate::fleet::step_runner::StepRunner;
-use crate::process::hooks;
 
 /// How long the membership must be stable before a change is reported, so that a burst of changes
 /// causes one event.

@@ -30,6 +30,7 @@ use raptor_model::{
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
 use raptor_planner::services::status::AppStatus;
+use raptor_store::secrets::{SecretReadError, Vault};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
@@ -38,7 +39,6 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::document::DocumentView;
 use crate::cluster::view::ViewReader;
-use crate::secrets::{SecretReadError, Vault};
 
 pub use raptor_model::secret::ROOT_CA_SECRET;
 

@@ -21,6 +21,8 @@ use async_trait::async_trait;
 use raptor_api::error::format_error_chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
+use raptor_machines::fence_notice::FenceNotice;
+use raptor_machines::program::is_systemd_unit;
 use raptor_model::gateway::{GatewayStatus, Listener, ListenerReport, RoutingTablePart};
 use raptor_model::version::is_newer;
 use raptor_model::{ClusterId, NodeId, RELEASE_VERSION, TaskId};
@@ -33,9 +35,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::gateway::{Gateway, GatewayTable};
-use crate::ingress::fence_notice::FenceNotice;
 use crate::ingress::url_check::UrlChecks;
-use crate::process::program::is_systemd_unit;
 use crate::process::supervisor;
 
 /// How long to wait for a newly started gateway to respond.

@@ -8,10 +8,10 @@ use raptor_model::service::PublishedPort;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppSpec, Name, Problem, Reason, SecretRecord, Subject};
 use raptor_planner::services::deploy::running_spec;
+use raptor_store::secrets::{SecretReadError, Vault};
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
 use crate::cluster::faults::abridged_names;
-use crate::secrets::{SecretReadError, Vault};
 
 /// Adds the digests of the allowed logins to each route with `basic_auth`.
 /// If the secret cannot be read, the route has no digests and rejects every client.

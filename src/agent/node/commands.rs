@@ -10,6 +10,8 @@ use raptor_api::{
     AgentError, AgentStatus, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo, TICKET_USES_MAX,
     TicketRequest, TicketRow, WriteRequest, find_member,
 };
+use raptor_machines::join::Ticket;
+use raptor_machines::program::PARTIAL_SANDBOX_VARIABLE;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
     FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
@@ -30,9 +32,7 @@ use crate::cluster::facts::Fact;
 use crate::cluster::handle::{Command, ReplySender};
 use crate::cluster::not_synced_error;
 use crate::node::endpoints::BOOTSTRAP_PEERS_MAX;
-use crate::node::join::Ticket;
 use crate::node::{Core, StopReason};
-use crate::process::program::PARTIAL_SANDBOX_VARIABLE;
 
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 

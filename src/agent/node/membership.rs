@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
+use raptor_machines::join::{JoinRejection, JoinRequest, JoinResponse, TicketCheck};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
@@ -32,7 +33,6 @@ use crate::node::fleet::is_restarting;
 use crate::node::introduction::{
     ADMISSION_PROOF_FIELD, Introduced, own_introduction, sign_admission,
 };
-use crate::node::join::{JoinRejection, JoinRequest, JoinResponse, TicketCheck};
 use crate::node::{Core, CoreEvent, StopReason};
 
 /// How long members keep talking to a member after its eviction. In that time, the evicted member

@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use raptor_api::error::format_error_chain;
+use raptor_machines::program::is_systemd_unit;
 use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::task::{spawn, spawn_blocking};
 use serde::de::DeserializeOwned;
@@ -17,7 +18,6 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use crate::process::job::{JobError, JobEvent, JobProcess, JobRequest};
-use crate::process::program::is_systemd_unit;
 
 /// The timeout of a file job whose duration grows with the amount of data.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);

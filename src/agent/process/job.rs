@@ -15,6 +15,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raptor_machines::program::{ChildGroup, exit_code};
 use raptor_model::display::printable_prefix;
 use raptor_sys::process::{last_bytes, last_lines};
 use raptor_sys::sync::lock;
@@ -28,8 +29,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::process::program::{ChildGroup, exit_code};
 
 /// The maximum length in bytes of the JSON line of one message from a child.
 const LINE_BYTES_MAX: u64 = 16 << 20;

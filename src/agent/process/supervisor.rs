@@ -6,16 +6,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raptor_api::error::format_error_chain;
+use raptor_machines::provision::EXIT_NO_RESTART;
 use raptor_sys::files::{OWN_BINARY, copy_and_truncate_log};
 use raptor_sys::retry::{Backoff, retry_forever};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
-
-/// The exit status of an agent that must not be restarted, because another agent is running or the
-/// machine was evicted. This is `EX_CONFIG` of sysexits.h.
-pub const EXIT_NO_RESTART: i32 = 78;
 
 /// The exit status with which an agent asks its supervisor to restart itself from the current
 /// binary. This is `EX_TEMPFAIL` of sysexits.h.

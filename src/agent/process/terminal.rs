@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use raptor_machines::config::Home;
+use raptor_machines::program;
+use raptor_machines::program::{
+    ChildGroup, UnitStdio, exit_code, raptor_variable_names, read_output,
+};
 use raptor_sys::files::{OWN_BINARY, OWN_HOME_PLACEHOLDER};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
@@ -13,10 +17,6 @@ use tokio::io::{
 use tokio::process::ChildStdin;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
-
-use crate::process::program::{
-    self, ChildGroup, UnitStdio, exit_code, raptor_variable_names, read_output,
-};
 
 /// The most bytes that are read from the command at once.
 const CHUNK_SIZE: usize = 8 * 1024;

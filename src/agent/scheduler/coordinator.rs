@@ -32,6 +32,7 @@ use raptor_planner::services::plan::round::{
 use raptor_planner::services::status::{AppReport, AppReports};
 use raptor_planner::services::{AppView, ServicePlan, Step};
 use raptor_planner::workers::Grant;
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use serde_json::json;
 use tokio::task::AbortHandle;
@@ -59,7 +60,6 @@ use crate::scheduler::term::{
     DeployFailure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
 };
 use crate::scheduler::{jobs, worker_reports};
-use crate::secrets::Vault;
 
 /// The longest time between two planning rounds while something is changing.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);

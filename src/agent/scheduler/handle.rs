@@ -14,13 +14,13 @@ use raptor_planner::services::plan::{
 };
 use raptor_planner::services::status::AppReports;
 use raptor_planner::services::{AppView, Step, dry_run};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
 use crate::cluster::observations::FleetObservation;
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::membership::Membership;
-use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
 /// The error message that users see while [`AppReports::is_outdated`] is true.

@@ -18,6 +18,7 @@ use raptor_planner::services::plan::round::{
 };
 use raptor_planner::services::plan::{MemberViews, ProgressClocks, members_with_load};
 use raptor_planner::services::{AppView, Step};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -34,7 +35,6 @@ use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membersh
 use crate::scheduler::spare_images::SpareImages;
 use crate::scheduler::stamps::MemberStamps;
 use crate::scheduler::worker_reports::WorkerTasks;
-use crate::secrets::Vault;
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::Serials;
 

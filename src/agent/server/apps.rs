@@ -41,6 +41,7 @@ use crate::ingress::certificates::add_problems_to_notes;
 use crate::peers::caller::Caller;
 use crate::scheduler::handle::{OUTDATED_REPORTS_MESSAGE, check_reports_current};
 use crate::scheduler::membership::elect_coordinator;
+use crate::secrets::stored_secrets_of_app;
 use crate::server::app_logs;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
@@ -82,9 +83,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(plan_without)
         .json(command)
         .json(|agent, GetAppSecrets { app }| async move {
-            agent
-                .vault()
-                .stored_secrets_of_app(&app)
+            stored_secrets_of_app(agent.vault(), &app)
                 .await
                 .map_err(|error| AgentError::Unavailable(error.to_string()))
         })

@@ -17,7 +17,7 @@ use raptor_model::{AppRecord, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
-use raptor_store::secrets::Decryptor;
+use raptor_store::secrets::{Decryptor, Vault};
 use tokio::sync::watch;
 
 use crate::alerts::delivery::{FailureByTarget, Notifier};
@@ -41,7 +41,6 @@ use crate::ring::{RingContext, RingState};
 use crate::scheduler::forecast::{ForecastContext, forecast};
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::{AgentLink, MemberLink};
-use crate::secrets::Vault;
 use crate::server::peer_limit::PeerLimit;
 use crate::server::presence::PresenceTable;
 use crate::server::routes::dispatch_in_process;

@@ -9,6 +9,8 @@ use data_encoding::BASE64;
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::request::{CommandEvent, RunCommand};
 use raptor_api::{AgentError, ApiClient, ClientError, ExecEvent, ExecRequest, find_member};
+use raptor_machines::program;
+use raptor_machines::program::ProcessEvent;
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_sys::task::spawn;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -16,7 +18,6 @@ use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::peers::api::error_without_member_name;
-use crate::process::program::{self, ProcessEvent};
 use crate::server::context::AgentContext;
 use crate::server::routes::{Routes, stream_of};
 

@@ -11,6 +11,7 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use raptor_machines::program::is_systemd_unit;
 use raptor_model::TaskSpec;
 use raptor_model::service::{RestartCondition, Runtime};
 use raptor_runtime::{BOOT_MARKER, BOOT_MARKER_PREFIX};
@@ -20,7 +21,6 @@ use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::FileJob;
-use crate::process::program::is_systemd_unit;
 
 /// Returns the `docker create` option that mounts the boot marker. Returns `None` if the container
 /// may start at boot, or if the marker cannot be created.

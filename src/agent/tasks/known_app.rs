@@ -6,8 +6,7 @@ use std::sync::{Arc, OnceLock};
 use raptor_model::{AppRecord, AppRecords, AppSpec, Fingerprint, Revision};
 use raptor_planner::services::member_report::FetchOrder;
 use raptor_planner::services::{ServiceTarget, desired};
-
-use crate::secrets::Vault;
+use raptor_store::secrets::Vault;
 
 /// The parsed apps of the document, keyed by app name.
 pub(crate) type KnownApps = BTreeMap<String, Arc<KnownApp>>;

@@ -26,10 +26,12 @@ use raptor_planner::docker_user::PortRules;
 use raptor_planner::nearby_workers::NearbyWorkers;
 use raptor_planner::port_rules::FormerRules;
 use raptor_planner::services::member_report::{BlockedPort, FetchOrder, TaskAction};
-use raptor_planner::services::{DrainState, TaskState};
+use raptor_planner::services::{DrainState, TaskState, gateway_ownership};
 use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
 use raptor_runtime::process::enabled_plugins;
+use raptor_runtime::saved_listing::listing_file;
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::{random_bytes, wall_clock};
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
@@ -47,14 +49,12 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::logins::add_basic_auth_digests;
-use crate::ingress::ownership;
 use crate::ingress::protected_paths::ProtectedPaths;
 use crate::ingress::publish::{
     RouteBuilder, RoutedTask, listeners, merge_listeners, release_task_ports,
 };
 use crate::ingress::published_ports::{PublishedPorts, ports_of_workers};
 use crate::ingress::service_names::ServiceNames;
-use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::fetches::{FETCH_SERIAL, Fetches};
 use crate::tasks::handle::{LocalTasks, Orders, TasksHandle};
@@ -66,9 +66,7 @@ use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::one_off::OneOffOrder;
 use crate::tasks::runner::PostStart;
 use crate::tasks::runner::{RunnerContext, TaskRunner};
-use crate::tasks::runtime_watch::{
-    IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
-};
+use crate::tasks::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch, watch_plugins};
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::TaskPreparer;
 
@@ -864,14 +862,14 @@ impl TaskManager {
         let mut facts = Ownership { evicted, ..Ownership::default() };
         for app in self.known.values() {
             if let Some(spec) = app.target_spec() {
-                ownership::add_app(&mut facts, &app.record, spec);
+                gateway_ownership::add_app(&mut facts, &app.record, spec);
             }
         }
         for (id, task) in &self.tasks {
             if let Some(app) = self.known.get(id.app())
                 && let Some(spec) = task.known.borrow().app()
             {
-                ownership::add_task(&mut facts, &app.record, spec, id, self.me);
+                gateway_ownership::add_task(&mut facts, &app.record, spec, id, self.me);
             }
         }
         facts

@@ -11,15 +11,16 @@ use futures_util::future::join_all;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
+use raptor_runtime::saved_listing::listing_file;
 use raptor_runtime::{DEFAULT_STOP_GRACE, DockerRuntime, RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
 use crate::host::Host;
 use crate::host::gateway::GatewayTable;
+use crate::tasks::nested_mounts;
 use crate::tasks::nested_mounts::claims::MountClaims;
-use crate::tasks::runtime_watch::{had_tasks, listing_file};
-use crate::tasks::{docker_settings, nested_mounts};
+use crate::tasks::runtime_watch::had_tasks;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,7 +54,7 @@ pub(crate) async fn retire_tasks(
         tracing::warn!(error = %format_error_chain(&error), "the published ports could not be closed");
     }
 
-    let docker = DockerRuntime::new(&docker_settings(host, home, me));
+    let docker = DockerRuntime::new(&home.docker_settings(host.docker_binary(), me));
     let (processes, containers) = tokio::join!(
         async {
             remove_all_tasks(&*host.open_process_runtime(home)?, RuntimeKind::Process, &services)

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::format_error_chain;
+use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, Mount, Replicas, RestartCondition, Runtime};
@@ -34,7 +35,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::view::ViewReader;
 use crate::ingress::cloud_metadata::MetadataGuard;
-use crate::ingress::fence_notice::FenceNotice;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
 use crate::tasks::data_guard::{DataGuard, mounted_volumes};
 use crate::tasks::gate::{StartGates, lease_path};

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,8 +12,8 @@ use raptor_api::error::format_error_chain;
 use raptor_model::{ErrorWithAdvice, Health, Name, TaskId, TaskStatus};
 use raptor_planner::services::member_report::RuntimeProblem;
 use raptor_runtime::process::enabled_plugins;
-use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
-use raptor_sys::files::create_private;
+use raptor_runtime::saved_listing::{load_listing, read_listing, save_listing};
+use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -301,11 +300,6 @@ impl RuntimeWatch {
     }
 }
 
-/// Returns the file in the `services` directory that stores a runtime's last listing.
-pub(super) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
-    services.join(format!("listing-{kind:?}.json").to_lowercase())
-}
-
 /// Keeps `plugins` equal to the runtime plug-ins in `home`, and wakes the manager after a change.
 pub(super) async fn watch_plugins(
     home: PathBuf,
@@ -329,37 +323,6 @@ pub(super) fn had_tasks(file: &Path) -> bool {
     !load_listing(file).is_empty()
 }
 
-/// Reads the tasks that the previous agent saw. After a reboot they still hold their ids and
-/// volumes, but they are not known to be ready, and the runtime may have given their addresses to
-/// other tasks.
-pub(super) fn load_listing(file: &Path) -> Vec<TaskStatus> {
-    read_listing(file).1
-}
-
-/// Returns the id of the boot during which the listing was saved, and [`load_listing`]'s result.
-fn read_listing(file: &Path) -> (String, Vec<TaskStatus>) {
-    let (boot, mut tasks): (String, Vec<TaskStatus>) =
-        serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
-    if boot != boot_id() {
-        for task in &mut tasks {
-            task.health = Health::Starting;
-            task.addresses.clear();
-        }
-    }
-    (boot, tasks)
-}
-
-/// Saves a listing for the next agent. The file is not synced, because no task survives a power
-/// failure anyway. It is private, because process tasks can reach its directory.
-fn save_listing(file: &Path, tasks: &[TaskStatus]) {
-    let staging = file.with_extension("new");
-    let content = serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default();
-    let written = create_private(&staging).and_then(|mut staged| staged.write_all(&content));
-    if let Err(error) = written.and_then(|()| fs::rename(&staging, file)) {
-        tracing::debug!(%error, "the next agent must wait for the runtime to know its tasks");
-    }
-}
-
 /// Formats a runtime error with its causes and its hint.
 pub(super) fn format_runtime_error(error: &TaskError) -> String {
     failure(error).to_string()
@@ -374,7 +337,6 @@ fn failure(error: &TaskError) -> ErrorWithAdvice {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
 
     use raptor_model::TaskPhase;
 

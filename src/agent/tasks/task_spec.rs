@@ -12,7 +12,7 @@ use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::{TaskDirectory, assign_default_user};
-use raptor_store::secrets::as_text;
+use raptor_store::secrets::{AppSecretError, Vault, as_text};
 use raptor_sys::files::{FileError, create_directory, write_atomic};
 use raptor_sys::memory_directory;
 use raptor_sys::sync::lock;
@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::blobs::images::RegistryLogin;
 use crate::process::file_job::{FileJob, FileJobError};
-use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::{KnownTask, architecture};
 use crate::tasks::marker::TaskMarker;

@@ -18,6 +18,7 @@ use raptor_planner::services::volumes::{
     AppVolume, app_volumes, is_internal_volume, restore_marker_name,
 };
 use raptor_snapshots::size_without_holes;
+use raptor_store::secrets::Vault;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::create_directory;
@@ -27,7 +28,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::host::Host;
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
-use crate::secrets::Vault;
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
 };

@@ -16,12 +16,12 @@ use std::time::Duration;
 use raptor_api::relayed_target::RelayedTarget;
 use raptor_api::snapshots::{BackUpVolumes, VolumeBackupResult};
 use raptor_api::{AgentError, WriteRequest};
+use raptor_machines::backups::schedule::{BackupState, LastBackup, volumes_record_key};
 use raptor_model::display::abridged_list;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
 
-use crate::backups::scheduler::backup_member;
-use crate::cluster::backups::{BackupState, LastBackup, volumes_record_key};
+use crate::backups::backup_member;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ClusterView;

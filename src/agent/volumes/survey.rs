@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::request::SurveyMember;
 use raptor_api::{AgentError, VolumeDriver};
+use raptor_machines::program;
+use raptor_machines::program::ProgramOutput;
 use raptor_model::manifest::path_in_app_directory;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
@@ -24,7 +26,6 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::host::Host;
-use crate::process::program::{self, ProgramOutput};
 use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;

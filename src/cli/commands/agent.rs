@@ -7,11 +7,8 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raptor_agent::bans::logins;
 use raptor_agent::daemon::file_jobs::serve_file_work;
 use raptor_agent::daemon::system::SystemHost;
-use raptor_agent::ingress::fence_notice::FenceNotice;
-use raptor_agent::tasks::fencing::fence;
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_pause_guard;
@@ -23,12 +20,15 @@ use raptor_client::display::{format_duration, printable};
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::machines::expiry;
 use raptor_client::machines::stop::{
-    STOP_INTERVAL, STOP_TIMEOUT, remove_firewall_rules, stop_connected_agent, stop_session_agent,
+    STOP_INTERVAL, STOP_TIMEOUT, stop_connected_agent, stop_session_agent,
 };
 use raptor_machines::compute::local;
 use raptor_machines::config::{Home, LayerName};
+use raptor_machines::fence_notice::FenceNotice;
+use raptor_machines::fencing::fence;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::AgentInitRequest;
+use raptor_machines::operator_logins;
 use raptor_model::Timestamp;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
@@ -45,6 +45,7 @@ use crate::cli::commands::agent_logs::AgentLogsArguments;
 use crate::cli::commands::ssh::bridge_stdio;
 use crate::cli::commands::start::StartArguments;
 use crate::cli::commands::status;
+use crate::cli::firewall_rules::remove_firewall_rules;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::internal::agent_process;
 use crate::cli::internal::copy_archive::{ReceiveArguments, SymlinkPolicy, expand_home, pack};
@@ -265,7 +266,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             let reply = initialise::initialise(&home, &request);
             // Operators run `init` and `connect` over SSH. Record the client's address, so that it
             // is never banned.
-            logins::record_client(&home);
+            operator_logins::record_client(&home);
             Ok(AlwaysJson(reply.map_err(|error| home_error(&error))?).into())
         }
         AgentCommand::Adopt(arguments) => {
@@ -305,12 +306,12 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         }
         AgentCommand::Fence => {
             let notice: FenceNotice = read_input()?;
-            let result = fence(&SystemHost, &home, &notice).await;
+            let result = fence(&home, &notice).await;
             result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
         AgentCommand::Connect => {
-            logins::record_client(&home);
+            operator_logins::record_client(&home);
             let path = globals.agent_socket();
             let failed = |error| CommandError::file_operation("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;

@@ -4,6 +4,7 @@ use clap::Args;
 use raptor_client::machines::clean::{self, Cleanup};
 use raptor_machines::ssh::InstallPaths;
 
+use crate::cli::firewall_rules::remove_firewall_rules;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, ReportText};
@@ -38,5 +39,6 @@ impl Report for Cleanup {
 }
 
 pub fn run(globals: &GlobalOptions, arguments: CleanArguments) -> CommandResult<'_> {
-    Ok(clean::plan(globals, arguments.delete_recovery_keys, InstallPaths::default())?.into())
+    let layout = InstallPaths::default();
+    Ok(clean::plan(globals, arguments.delete_recovery_keys, layout, remove_firewall_rules)?.into())
 }

@@ -3,10 +3,10 @@
 use std::io::{IsTerminal, Read};
 
 use clap::{Args, Subcommand};
-use raptor_agent::process::hooks::{HookOutcome, HookRun};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::settings::hooks::{self, PlannedHook};
 use raptor_client::settings::modules::{self, ModuleRow};
+use raptor_machines::hooks::{HookOutcome, HookRun};
 use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;

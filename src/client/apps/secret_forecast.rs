@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use raptor_agent::secrets::Vault;
 use raptor_model::service::SECRET_REFERENCE;
 use raptor_model::{AppSpec, Member, SecretRecords};
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
-use raptor_store::secrets::as_text;
+use raptor_store::secrets::{Vault, as_text};
 
 /// What a deploy knows of the secrets that its tasks need.
 pub(crate) struct SecretForecast<'a> {

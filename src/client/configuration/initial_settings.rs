@@ -1,7 +1,6 @@
 //! Copies the settings in this host's `mutable_config.json` into a new cluster, except for the
 //! settings that only apply to this host.
 
-use raptor_agent::backups::initial_configuration_changes;
 use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::LayerName;
@@ -13,6 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::configuration::baseline::record_first_settings;
 use crate::configuration::{self, DOCUMENT_KEY, trust};
 use crate::error::CommandError;
+use crate::recovery::restore_changes::initial_configuration_changes;
 use crate::session::Session;
 
 /// Keys that the document stores elsewhere or does not need.

@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use raptor_agent::bans::logins;
 use raptor_api::error::format_error_chain;
 use raptor_api::{AgentStatus, ApiClient, ClientError, find_member};
 use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
-use raptor_machines::initialise;
 use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::ssh::{HostError, InstallPaths, SshCause};
+use raptor_machines::{initialise, operator_logins};
 use raptor_model::{Member, Name, NodeId};
 use raptor_planner::services::status::{ANY_ADDRESS, AppStatus, ServiceReport};
 use raptor_sys::wait::announce_if_slow;
@@ -161,7 +160,7 @@ fn removed_current_cluster(session: &Session) -> Option<Name> {
 /// none.
 pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>, CommandError> {
     // Whoever uses raptor on a member through SSH is an operator, and is never banned.
-    logins::record_session(&Home::new(&session.home));
+    operator_logins::record_session(&Home::new(&session.home));
 
     let mut contexts = read_contexts(session)?;
     let wanted = session.cluster.clone().or_else(|| contexts.current.clone());

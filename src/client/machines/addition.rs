@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use raptor_agent::process::hooks::{self, HookOutcome};
 use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::check_platform;
@@ -20,6 +19,8 @@ use raptor_machines::executor::batch::{self, MachineToAdd, machine_jobs};
 use raptor_machines::executor::{
     BatchReport, ExecutorSettings, MachineExecutor, MachineOutcome, PendingCluster,
 };
+use raptor_machines::hooks;
+use raptor_machines::hooks::HookOutcome;
 use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::provision::repair::{RepairOutcome, repair_agent};
 use raptor_model::{

@@ -22,7 +22,7 @@ use crate::confirm::confirm;
 use crate::connect::contexts::Contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind};
-use crate::machines::stop::{remove_firewall_rules, stop_agent_in_home};
+use crate::machines::stop::stop_agent_in_home;
 use crate::recovery::overwrite::SAFETY_BACKUPS_DIRECTORY;
 use crate::session::Session;
 use crate::ui::MessageKind;
@@ -87,6 +87,9 @@ impl Cleanup {
     }
 }
 
+/// Removes the firewall rules of the agent in the session's home. Only the agent's crate knows them.
+pub type RemoveFirewallRules = fn(&Session) -> Result<(), CommandError>;
+
 /// Plans to stop the agents of the session's home and to delete their files. If that home belongs
 /// to the installation at `layout`, the installation is removed too.
 ///
@@ -97,6 +100,7 @@ pub fn plan(
     session: &Session,
     delete_recovery_keys: bool,
     layout: InstallPaths,
+    remove_firewall_rules: RemoveFirewallRules,
 ) -> Result<Prepared<'_, Cleanup, Cleanup>, CommandError> {
     let home = &session.home;
     if let Some(named) = &session.cluster
@@ -172,7 +176,7 @@ pub fn plan(
         session.ui.message(kind, done.lines().trim_end());
         let question = format!("remove these {} entries", done.remove.len());
         confirm(session, &add_data_loss_to_prompt(question, &data)).await?;
-        perform(session, &work, &layout).await?;
+        perform(session, &work, &layout, remove_firewall_rules).await?;
         Ok(done)
     })))
 }
@@ -181,6 +185,7 @@ async fn perform(
     session: &Session,
     work: &CleanupPlan,
     layout: &InstallPaths,
+    remove_firewall_rules: RemoveFirewallRules,
 ) -> Result<(), CommandError> {
     let home = &session.home;
     stop_agents(&work.stop).await?;
@@ -336,12 +341,19 @@ mod tests {
     /// Runs the operation as `raptor --yes clean` does.
     async fn clean(home: &Path, delete_recovery_keys: bool, layout: &InstallPaths) {
         let session = Session { yes: true, ..Session::new(home) };
-        plan(&session, delete_recovery_keys, layout.clone()).unwrap().perform().await.unwrap();
+        plan(&session, delete_recovery_keys, layout.clone(), |_| Ok(()))
+            .unwrap()
+            .perform()
+            .await
+            .unwrap();
     }
 
     fn dry_run(home: &Path, layout: &InstallPaths) {
         drop(
-            plan(&Session { dry_run: true, ..Session::new(home) }, false, layout.clone()).unwrap(),
+            plan(&Session { dry_run: true, ..Session::new(home) }, false, layout.clone(), |_| {
+                Ok(())
+            })
+            .unwrap(),
         );
     }
 

@@ -1,9 +1,9 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
-use raptor_agent::ingress::fence_notice::FenceNotice;
 use raptor_api::SshInfo;
 use raptor_api::request::{Evict, EvictSelf, GetSshInfo};
 use raptor_api::snapshots::PlanEvacuation;
+use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::{EventKind, Member, Name};
 use raptor_planner::fields;
 use raptor_planner::services::evacuation::OrphanedApp;

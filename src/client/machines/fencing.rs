@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use raptor_agent::daemon::system::SystemHost;
-use raptor_agent::ingress::fence_notice::FenceNotice;
-use raptor_agent::tasks::fencing::fence;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
+use raptor_machines::fence_notice::FenceNotice;
+use raptor_machines::fencing::fence;
 use raptor_machines::ssh::shell::quote;
 use raptor_model::{Member, Status};
 use raptor_sys::wait::announce_if_slow;
@@ -64,7 +63,7 @@ impl UnreachableHost {
         if let Some(Endpoint::Unix(socket)) = &self.0.endpoint
             && let Some(home) = socket.ancestors().nth(2)
         {
-            let fenced = fence(&SystemHost, &Home::new(home), &notice).await;
+            let fenced = fence(&Home::new(home), &notice).await;
             return fenced.map_err(|error| format_error_chain(&error));
         }
 

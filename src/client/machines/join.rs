@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::node::join::{self, InvalidTicket, JoinError, Ticket};
 use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket};
 use raptor_machines::compute::pool::has_pool_key;
@@ -15,6 +14,8 @@ use raptor_machines::executor::{
     AgentLocation, MachineExecutor, create, open_agent, wait_until_alive,
 };
 use raptor_machines::initialise::{self, HomeError};
+use raptor_machines::join;
+use raptor_machines::join::{InvalidTicket, JoinError, Ticket};
 use raptor_machines::machine_file::{AgentInitRequest, MachineDescription};
 use raptor_machines::provision::{
     AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Provisioned, Requirements,

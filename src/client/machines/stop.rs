@@ -1,9 +1,7 @@
-//! Stops agents, and removes their firewall rules.
+//! Stops agents.
 
 use std::time::Duration;
 
-use raptor_agent::bans;
-use raptor_agent::daemon::{AgentFailure, boot_firewall};
 use raptor_api::request::StopAgent;
 use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_machines::compute::{SupervisorRecord, local};
@@ -120,28 +118,6 @@ pub(crate) async fn stop_agent_in_home(home: &Home, leave: bool) -> Result<(), C
     tokio::time::timeout(STOP_TIMEOUT, announce_if_slow("the agent to stop", gone))
         .await
         .map_err(|_| still_runs())
-}
-
-/// Removes this machine's firewall rules: the bans, and the block on the members' addresses. If the
-/// block must stay, tells the user why. Does nothing for a home directory without a machine.
-///
-/// # Errors
-///
-/// Fails if the firewall cannot be changed.
-pub fn remove_firewall_rules(session: &Session) -> Result<(), CommandError> {
-    let home = Home::new(&session.home);
-    bans::remove_rules(&home);
-    match boot_firewall::release_firewall(&home) {
-        Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
-        Ok(open) => {
-            session.note(&format!(
-                "processes on this machine still have connections to members ({open}). The members' \
-                 addresses stay blocked until you reboot, so that nothing reaches them unencrypted"
-            ));
-            Ok(())
-        }
-        Err(error) => Err(CommandError::from_error_chain(ErrorKind::User, &error)),
-    }
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use raptor_agent::bans::logins;
 use raptor_api::ApiClient;
 use raptor_api::bans::{AddBans, BanChange, RemoveBans};
+use raptor_machines::operator_logins;
 use raptor_model::EventKind;
 
 use crate::display::format_duration;
@@ -38,7 +38,7 @@ pub async fn add(
     bans: NewBans,
 ) -> Result<BanChange, CommandError> {
     let NewBans { addresses, ttl, reason, source } = bans;
-    if source.is_none() && logins::is_ssh_client_hidden() {
+    if source.is_none() && operator_logins::is_ssh_client_hidden() {
         let error =
             "cannot determine which address you are logged in from, so this ban could lock you out";
         let hint = "use `sudo --preserve-env=SSH_CONNECTION`, or run raptor on your own computer";
@@ -51,7 +51,7 @@ pub async fn add(
         reason,
         operator: journal::operator_name(),
         // A tool inherits `SSH_CONNECTION` from whoever started it, perhaps long ago.
-        login: if source.is_none() { logins::ssh_client_address() } else { None },
+        login: if source.is_none() { operator_logins::ssh_client_address() } else { None },
         source,
         dry_run: session.dry_run,
     };

@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 
 use futures_util::StreamExt;
-use raptor_agent::backups;
 use raptor_api::error::format_error_chain;
 use raptor_api::relayed_target::VOLUMES_DIRECTORY;
 use raptor_api::{AgentStatus, ApiClient, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
-use raptor_machines::recovery_key;
+use raptor_machines::{backups, recovery_key};
 use raptor_model::FieldChange;
 use raptor_planner::fields;
 use raptor_store::backup::{BackupLocation, BackupTargetAccess, Credentials, backend, catalog};

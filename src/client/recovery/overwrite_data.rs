@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use raptor_agent::never_pulled_images;
 use raptor_api::request::ListImages;
 use raptor_api::{ApiClient, AppImage};
 use raptor_model::AppRecord;
+use raptor_planner::services::app_files::never_pulled_images;
 use raptor_planner::services::copies::is_kept_with_copies;
 use raptor_planner::services::deploy::{all_app_records, deployed_app_records, running_spec};
 use raptor_planner::services::volumes::{AppVolume, app_data_locations};

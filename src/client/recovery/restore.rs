@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use data_encoding::BASE64;
 use futures_util::StreamExt;
-use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
-use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
+use raptor_machines::{backups, recovery_key};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::sections::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_model::shell::quote_for_hint;
@@ -45,6 +44,9 @@ use crate::machines::pool::with_quarantined_pool;
 use crate::recovery::app_data::recover_apps;
 use crate::recovery::backup::{read_credentials, target_access_settings};
 use crate::recovery::overwrite_data::{reversions, write_with_data};
+use crate::recovery::restore_changes::{
+    RestoreTarget, UnfinishedRestore, install_modules, restore_changes,
+};
 use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
 use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
@@ -431,7 +433,7 @@ async fn write(
         None
     };
     let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
-    let target = backups::RestoreTarget { writer, members, ancestors };
+    let target = RestoreTarget { writer, members, ancestors };
 
     let saved = &backup.archive.content.document;
     let document = if is_new_cluster {
@@ -439,7 +441,7 @@ async fn write(
     } else {
         overwrite::restorable_part(saved, &connection.client.document().await?)
     };
-    let mut restored = backups::restore_changes(&document, &backup.key, &target, now)
+    let mut restored = restore_changes(&document, &backup.key, &target, now)
         .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     if is_new_cluster && let Some(last) = restored.batches.last_mut() {
         last.push(

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::StreamExt;
-use raptor_agent::secrets::Vault;
 use raptor_api::error::format_error_chain;
-use raptor_machines::compute::{Driver, SecretLookup, local};
+use raptor_machines::compute::{Driver, SecretLookup, local, secret_lookup};
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, SshTunnel, spawned_key_file,
@@ -28,7 +27,7 @@ use raptor_planner::fields;
 use raptor_planner::fields::settings;
 use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
-use raptor_store::secrets::{AgeIdentity, Decryptor};
+use raptor_store::secrets::{AgeIdentity, Decryptor, Vault};
 use raptor_sys::process::any_has_argument;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -94,7 +93,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
     vault.replace(Arc::new(secrets::records(document)));
     let records = trust::trusted_machine_records(session, document);
-    let secrets = vault.secret_lookup();
+    let secrets = secret_lookup(&vault);
     let listings = list_with_all_drivers(session, &config, &secrets, cluster).await;
     let login = BackupLogin::new(session, &config, secrets, cluster);
     let needs_check = |(request_id, record): &(&RequestId, &MachineRecord)| {

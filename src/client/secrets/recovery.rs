@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use raptor_agent::secrets::undecryptable_secrets;
 use raptor_api::WriteRequest;
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
@@ -16,6 +15,7 @@ use crate::change::PlannedChange;
 use crate::connect::agent::Connection;
 use crate::connect::contexts::read_contexts;
 use crate::error::{CommandError, ErrorKind};
+use crate::secrets::rekey::undecryptable_secrets;
 use crate::secrets::values::SecretChanged;
 use crate::secrets::{self, public_recovery_keys};
 use crate::session::Session;

@@ -1,8 +1,9 @@
 //! Runs hooks on this host, at the user's request.
 
-use raptor_agent::process::hooks::{self, HookRun};
 use raptor_machines::config::Home;
 use raptor_machines::config::error::most_similar_name;
+use raptor_machines::hooks;
+use raptor_machines::hooks::HookRun;
 use raptor_model::{Hook, HookEvent};
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use raptor_agent::cluster::configuration_problems;
 use raptor_api::ApiClient;
-use raptor_machines::config::LayerName;
+use raptor_machines::config::{LayerName, problem_wording};
 use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION};
 use serde_json::Value;
 
@@ -102,10 +101,7 @@ pub async fn export(session: &Session) -> Result<Value, CommandError> {
 
     let (layer, problems) = configuration::layer_without_invalid_values(session, document)?;
     for problem in &problems {
-        session.note(&format!(
-            "corrected in the output: {}",
-            configuration_problems::to_text(problem)
-        ));
+        session.note(&format!("corrected in the output: {}", problem_wording::to_text(problem)));
     }
     Ok(layer)
 }

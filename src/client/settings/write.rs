@@ -7,9 +7,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use raptor_agent::cluster::configuration_problems;
 use raptor_api::WriteRequest;
-use raptor_machines::config::{LayerName, Problem, jsonc};
+use raptor_machines::config::{LayerName, Problem, jsonc, problem_wording};
 use raptor_model::display::abridged_list;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::shell::quote_for_hint;
@@ -150,8 +149,7 @@ pub(crate) fn plan_with_source(
             for problem in
                 configuration::validation_problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS)
             {
-                session
-                    .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
+                session.note(&format!("still invalid: {}", problem_wording::to_text(problem)));
             }
             warn_if_still_in_file(session, &requested)?;
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use raptor_agent::volumes::offsite::download::have_own_files;
 use raptor_api::ApiClient;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{
@@ -14,6 +13,7 @@ use raptor_machines::config::usable::config_from_sections;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Member, Name, NodeId};
+use raptor_planner::services::app_files::have_own_files;
 use raptor_planner::services::copies::{VolumeGroup, copy_exclusions_by_name, volume_groups};
 use raptor_planner::services::deploy::{deployed_app_records, running_spec};
 use raptor_store::backup::BackupLocation;

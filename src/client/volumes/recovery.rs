@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::ingress::fence_notice::FenceNotice;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, VolumeRecoveryResult};
 use raptor_api::{ApiClient, AppImage};
+use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecord, Member, Name, Status};

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raptor_model::{ClusterId, Name, RequestId};
+use raptor_model::{ClusterId, Name, NodeId, RequestId};
+use raptor_runtime::DockerRuntimeSettings;
 use raptor_sys::files::{outermost_home, subdirectories};
 
 /// raptor's home directory for a user or a machine. Each machine of the compute type `local` has
@@ -152,6 +153,16 @@ impl Home {
     /// Returns the home directory of the `local` machine `name` in `cluster`.
     pub fn local_machine_home(&self, cluster: &Name, name: &Name) -> Self {
         Self::new(self.machines_directory().join(cluster.as_str()).join(name.as_str()))
+    }
+
+    /// Returns the settings with which the member `node` of this home opens the Docker runtime.
+    pub fn docker_settings(&self, cli_binary: &str, node: NodeId) -> DockerRuntimeSettings {
+        DockerRuntimeSettings {
+            cli_binary: cli_binary.to_owned(),
+            node,
+            home: self.root().to_owned(),
+            network_lock: self.gateway_directory().join("docker-networks.lock"),
+        }
     }
 
     /// Returns the directory of the host's gateway. `local` machines share it with the home that

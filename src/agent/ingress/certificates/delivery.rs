@@ -12,6 +12,7 @@ use raptor_machines::config::Home;
 use raptor_model::NodeId;
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
+use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::Retryable as _;
 use tokio::sync::watch;
@@ -27,7 +28,6 @@ use crate::ingress::certificates::{
     BATCH_DELAY, CertificateInput, CertificateSources, open_own_certificate, stored_certificate,
 };
 use crate::ingress::gateway::start_gateway;
-use crate::secrets::Vault;
 
 /// How often to check that the gateway still has the certificates, which it loses when it crashes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);

@@ -13,13 +13,11 @@ use raptor_machines::config::Home;
 use raptor_model::gateway::TlsCertificate;
 use raptor_model::{NodeId, Timestamp};
 use raptor_planner::certificates::Validity;
-use raptor_store::secrets::seal;
+use raptor_store::secrets::{Vault, seal};
 use raptor_sys::clock::random_bytes;
 use raptor_sys::files::{read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use zeroize::Zeroizing;
-
-use crate::secrets::Vault;
 
 /// The maximum size of the file that is read, in bytes.
 const FILE_SIZE_MAX: u64 = 64 * 1024 * 1024;

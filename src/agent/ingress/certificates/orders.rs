@@ -11,7 +11,7 @@ use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::secret::{
-    BACKUP_MAC_KEY_SECRET, TLS_SECRET_PREFIX, is_stolen, is_unmanaged_value,
+    BACKUP_MAC_KEY_SECRET, ROOT_CA_SECRET, TLS_SECRET_PREFIX, is_stolen, is_unmanaged_value,
 };
 use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
@@ -22,6 +22,7 @@ use raptor_planner::certificates::{
 };
 use raptor_planner::fields;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
+use raptor_store::secrets::{SecretReadError, Vault};
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
@@ -33,10 +34,10 @@ use crate::ingress::certificates::acme::{self, ACME_ACCOUNT_SECRET, AcmeError, R
 use crate::ingress::certificates::probe::{LookupError, send_test_challenge};
 use crate::ingress::certificates::renewal_info::RenewalAdvisor;
 use crate::ingress::certificates::{
-    BATCH_DELAY, CertificateInput, CertificateSources, IssuedCertificate, ROOT_CA_SECRET,
-    authority, stored_certificate,
+    BATCH_DELAY, CertificateInput, CertificateSources, IssuedCertificate, authority,
+    stored_certificate,
 };
-use crate::secrets::{self, SecretReadError, Vault};
+use crate::secrets;
 
 /// The reason why a certificate could not be obtained or stored.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{fs, io};
 
+use raptor_machines::program;
+use raptor_machines::program::ProgramOutput;
 use raptor_mesh::interfaces::docker_bridges;
 use raptor_model::address_set::AddressSet;
 use raptor_netlink::Netlink;
@@ -13,8 +15,6 @@ use raptor_netlink::nftables::{Family, Nftables, TableId};
 use raptor_netlink::route::{self, AddressFamily, Network, RouteType};
 use raptor_planner::docker_user::{CHAIN, HostNetwork, HostRoute, Listing, PortRules};
 use tokio::time::Instant;
-
-use crate::process::program::{self, ProgramOutput};
 
 /// A script that lists the rules with the tool `$1-$2`, or else with `$1`. One rule that was written
 /// with `nft` can make a whole table unreadable, although Docker's chain is still readable.

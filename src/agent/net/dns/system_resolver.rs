@@ -20,13 +20,13 @@ use std::process::Stdio;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use raptor_machines::program::is_systemd_unit;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::net::dns::answer::{DOMAIN, REVERSE_DOMAIN};
 use crate::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
-use crate::process::program::is_systemd_unit;
 
 /// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service
 /// stops.

@@ -2,14 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
+use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PullPolicy, Replicas, Runtime, UpdateOrder};
 use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
+use raptor_planner::services::gateway_ownership::volume_owners;
 use raptor_planner::services::status::AppReport;
 use serde_json::json;
 
-use crate::ingress::fence_notice::FenceNotice;
-use crate::ingress::ownership::volume_owners;
 use crate::scheduler::jobs::skips_two_runs;
 use crate::scheduler::testing::{Call, Cluster, exited, pass};
 use crate::scheduler::tests::{NONE, db, running, web};

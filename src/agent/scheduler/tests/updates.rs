@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{Mount, MountSource};
+use raptor_store::secrets::Vault;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::scheduler::member_link::fetch_on;
 use crate::scheduler::testing::{Call, Member, pass};
 use crate::scheduler::tests::{db, running, web};
-use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
 const OLD_TASK: [&str; 1] = ["shop.main.1.1 ready"];

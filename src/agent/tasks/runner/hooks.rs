@@ -3,11 +3,12 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use raptor_machines::program;
+use raptor_machines::program::ProgramOutput;
 use raptor_model::TaskPhase;
 use raptor_model::service::LifecycleCommand;
 use tokio::time::timeout;
 
-use crate::process::program::{self, ProgramOutput};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::marker::TaskMarker;
 use crate::tasks::runner::TaskRunner;

@@ -14,6 +14,7 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::{fs, io};
 
+use raptor_machines::program::is_systemd_unit;
 use raptor_runtime::LEASE_MARKER;
 use raptor_runtime::process::leased_processes;
 use raptor_sys::clock::random_id;
@@ -27,7 +28,6 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
-use crate::process::program::is_systemd_unit;
 use crate::volumes::guard::signal_processes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

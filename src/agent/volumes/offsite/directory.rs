@@ -9,7 +9,7 @@ use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::random_bytes;
 use zeroize::Zeroizing;
 
-use crate::backups::scheduler::open_target;
+use crate::backups::open_target;
 use crate::volumes::offsite::catalog::Catalog;
 use crate::volumes::offsite::relay;
 use crate::volumes::repositories::rekey::password_prefix;

@@ -4,15 +4,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_api::snapshots::SnapshotList;
+use raptor_machines::backups::ancestor_clusters;
 use raptor_machines::config::ArtefactDirectory;
-use raptor_model::AppRecords;
 use raptor_model::snapshot::RepositoryReport;
+use raptor_planner::services::app_files::{
+    kept_manifest_digests, never_pulled_images, rollback_images,
+};
 use raptor_planner::services::restore::VolumeRestore;
 use serde_json::{Value, json};
 
-use crate::backups::ancestor_clusters;
-use crate::blobs::images::{never_pulled_images, rollback_images};
-use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
+use crate::blobs::project_fetcher::PackList;
 use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::volumes::offsite::directory::BackupDirectory;
@@ -124,11 +125,6 @@ impl CopierHandler for BackedUpRepository {
             _ => Err(AgentError::Bug("a restore cannot write to a backup target".to_owned())),
         }
     }
-}
-
-/// Returns whether `apps` need project files or images that only a cluster or its backup target has.
-pub fn have_own_files(apps: &AppRecords) -> bool {
-    !kept_manifest_digests(apps).is_empty() || !never_pulled_images(apps).is_empty()
 }
 
 /// Downloads the apps' project files, and the locally built images that no member has, from the

@@ -14,6 +14,9 @@ use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::recovery_key::recipients;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{AppRecords, EventKind, Timestamp};
+use raptor_planner::services::app_files::{
+    kept_manifest_digests, never_pulled_images, rollback_images,
+};
 use raptor_planner::services::copies::{KeptCopyState, kept_copies, volume_groups};
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
@@ -23,8 +26,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
-use crate::blobs::images::{never_pulled_images, rollback_images};
-use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
+use crate::blobs::project_fetcher::PackList;
 use crate::volumes::offsite::catalog::{
     Catalog, Mirror, MirrorFile, file_name, password_file_name,
 };

@@ -1,15 +1,16 @@
 //! Derives from the document what the gateway needs to know about the owners of data, so that one
-//! address never leads to two diverging copies of a volume. This module does no I/O.
+//! address never leads to two diverging copies of a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::{Ownership, VolumeOwner};
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec, NodeId, TaskId};
-use raptor_planner::services::volumes::data_keys;
+
+use crate::services::volumes::data_keys;
 
 /// Returns the owner of each volume of an app, as in [`Ownership::volumes`].
-pub(crate) fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
+pub fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
     let mut owners = BTreeMap::new();
     for (key, member) in &record.ownership.volumes {
         let Some(generation) = record.volume_generation(key) else { continue };
@@ -25,7 +26,7 @@ pub(crate) fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, V
 }
 
 /// Records the owner of each volume of an app, and the former owners of each service in `spec`.
-pub(crate) fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppSpec) {
+pub fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppSpec) {
     let app = &spec.name;
     ownership.volumes.extend(volume_owners(app, record));
 
@@ -40,7 +41,7 @@ pub(crate) fn add_app(ownership: &mut Ownership, record: &AppRecord, spec: &AppS
 /// Records the volumes of a task on the member `me`. `spec` is the revision that the task runs.
 ///
 /// Only volumes that `me` owns or has owned count. The task has no outdated copy of any other.
-pub(crate) fn add_task(
+pub fn add_task(
     ownership: &mut Ownership,
     record: &AppRecord,
     spec: &AppSpec,

@@ -6,15 +6,13 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use raptor_machines::config::Home;
 use raptor_runtime::process::stop_tasks;
+use raptor_runtime::saved_listing::{listing_file, load_listing};
 use raptor_runtime::{DockerRuntime, RuntimeKind, TaskError, TaskRuntime};
 use tokio::time::{sleep, timeout};
 
-use crate::host::Host;
-use crate::ingress::fence_notice::{FenceError, FenceNotice};
-use crate::tasks::docker_settings;
-use crate::tasks::runtime_watch::{listing_file, load_listing};
+use crate::config::Home;
+use crate::fence_notice::{FenceError, FenceNotice};
 
 /// How long a task may take to exit. Whatever it still writes is lost, so this is short.
 const GRACE: Duration = Duration::from_secs(3);
@@ -43,7 +41,7 @@ pub enum FencingError {
 /// # Errors
 ///
 /// Fails if a covered task may still run or come back. The other steps are still attempted.
-pub async fn fence(host: &dyn Host, home: &Home, notice: &FenceNotice) -> Result<(), FencingError> {
+pub async fn fence(home: &Home, notice: &FenceNotice) -> Result<(), FencingError> {
     // The stored notice comes first, because it keeps a running agent from replacing the tasks.
     let delivered = notice.clone().deliver(home).await;
 
@@ -63,7 +61,7 @@ pub async fn fence(host: &dyn Host, home: &Home, notice: &FenceNotice) -> Result
         }
 
         let has_containers = load_listing(&listing).iter().any(|task| notice.covers(&task.id));
-        let docker = DockerRuntime::new(&docker_settings(host, home, notice.member));
+        let docker = DockerRuntime::new(&home.docker_settings("docker", notice.member));
         remove_containers(&docker, notice, has_containers).await
     };
 
@@ -74,7 +72,11 @@ pub async fn fence(host: &dyn Host, home: &Home, notice: &FenceNotice) -> Result
 
 /// Removes the containers that `notice` covers. The engine or the agent would restart a container
 /// that was only stopped. `has_containers` tells whether the agent last saw such a container.
-async fn remove_containers(
+///
+/// # Errors
+///
+/// Fails if such a container is known, and the engine does not remove it in time.
+pub async fn remove_containers(
     docker: &dyn TaskRuntime,
     notice: &FenceNotice,
     mut has_containers: bool,
@@ -102,36 +104,4 @@ async fn remove_containers(
     let result = timeout(TIMEOUT, remove_all).await;
     let result = result.unwrap_or(Err(FencingError::Timeout(RuntimeKind::Docker)));
     if has_containers { result } else { Ok(()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_model::identity::testing::key;
-    use raptor_model::{ClusterId, TaskPhase, TaskStatus};
-    use serde_json::json;
-
-    use super::*;
-    use crate::scheduler::testing::{Call, FakeRuntime};
-    use crate::tasks::known_task::tests::status;
-
-    #[tokio::test(start_paused = true)]
-    async fn fence_fails_until_the_engine_has_removed_the_covered_containers() {
-        let cluster = ClusterId::derive(1, &"test".parse().unwrap());
-        let notice =
-            json!({"cluster": cluster, "member": key(1).node_id(), "services": ["shop/db"]});
-        let notice: FenceNotice = serde_json::from_value(notice).unwrap();
-        let docker = FakeRuntime::default();
-        for id in ["shop.db.1.1", "shop.web.1.1", "blog.db.1.1"] {
-            let task = TaskStatus { id: id.parse().unwrap(), ..status(0, TaskPhase::Running) };
-            docker.change_tasks(|tasks| drop(tasks.insert(task.id.clone(), task)));
-        }
-
-        docker.hang(&Call::ALL);
-        let result = remove_containers(&docker, &notice, true).await;
-        assert!(matches!(result, Err(FencingError::Timeout(_))));
-
-        docker.hang(&[]);
-        remove_containers(&docker, &notice, true).await.unwrap();
-        assert_eq!(docker.tasks(), ["blog.db.1.1", "shop.web.1.1"]);
-    }
 }

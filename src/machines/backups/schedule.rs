@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_machines::config::BackupConfig;
-use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use raptor_planner::fields;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+use crate::config::BackupConfig;
+use crate::config::artefact_directory::digest_of;
 
 /// The delay before a failed backup of the cluster is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,7 +65,7 @@ pub struct LastBackup {
 impl LastBackup {
     /// Returns the change that makes the backup to `target` due at once, or `None` if the last
     /// attempt has not failed.
-    pub(crate) fn retry_change(&self, target: &str) -> Option<FieldChange> {
+    pub fn retry_change(&self, target: &str) -> Option<FieldChange> {
         self.error.as_ref()?;
         Some(FieldChange::Unset { path: fields::last_backup(target).path().join("tried_at") })
     }
@@ -73,7 +74,7 @@ impl LastBackup {
     /// `self`.
     ///
     /// The document merges objects, so fields and volumes that are gone must be unset explicitly.
-    pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
+    pub fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
         let field = fields::last_backup(name);
         let new_value = json!(self);
         let old_value = json!(before);
@@ -100,18 +101,19 @@ impl LastBackup {
 ///
 /// Volumes have a separate record, because their upload may take hours and must not delay the
 /// archives. The times in that record are the start times of the attempts.
-pub(crate) fn volumes_record_key(target: &str) -> String {
+pub fn volumes_record_key(target: &str) -> String {
     format!("{target}:volumes")
 }
 
 impl BackupState {
-    pub(crate) fn last_backup(&self, name: &str) -> LastBackup {
+    /// Returns the record `name`, or an empty record if there is none.
+    pub fn last_backup(&self, name: &str) -> LastBackup {
         self.records.get(name).cloned().unwrap_or_default()
     }
 
     /// Returns a digest of the target's URL and the recovery keys, which together determine the
     /// directory that volumes are uploaded to. Returns `None` if there is no such target.
-    pub(crate) fn volumes_location_digest(&self, target: &str) -> Option<String> {
+    pub fn volumes_location_digest(&self, target: &str) -> Option<String> {
         Some(digest_of(
             json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
         ))
@@ -119,7 +121,7 @@ impl BackupState {
 
     /// Returns the result of the last upload of volumes to `target`. A result for an earlier URL or
     /// recovery key is ignored.
-    pub(crate) fn last_volume_backup(&self, target: &str) -> LastBackup {
+    pub fn last_volume_backup(&self, target: &str) -> LastBackup {
         let record = self.last_backup(&volumes_record_key(target));
         if record.name == self.volumes_location_digest(target) {
             record
@@ -128,7 +130,8 @@ impl BackupState {
         }
     }
 
-    pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
+    /// Returns the names of the targets that get volumes.
+    pub fn volume_targets(&self) -> impl Iterator<Item = &String> {
         self.config.targets.iter().filter(|(_, it)| it.volumes == Some(true)).map(|(name, _)| name)
     }
 
@@ -137,7 +140,7 @@ impl BackupState {
     ///
     /// An upload follows each archive, because the archive lists the volumes that the upload must
     /// contain.
-    pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
+    pub fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
             return None;
@@ -158,10 +161,7 @@ impl BackupState {
 
     /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by
     /// target name. See [`raptor_model::snapshot::VolumeProtectionStatus::backups`].
-    pub(crate) fn backup_times_of_volume(
-        &self,
-        volume: &str,
-    ) -> BTreeMap<String, Option<Timestamp>> {
+    pub fn backup_times_of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
         let at = |name: &str| self.last_volume_backup(name).volumes.get(volume).copied();
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
@@ -189,7 +189,7 @@ impl BackupState {
 
     /// Returns when the next backup to the target `name` is due, or `None` if automatic backups are
     /// off.
-    pub(crate) fn due_at(&self, name: &str) -> Option<Timestamp> {
+    pub fn due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
             return None;
@@ -204,7 +204,7 @@ impl BackupState {
 
     /// Returns a problem for each target whose owner has not said whether it gets volumes. It gets
     /// none unasked, because the uploads may cost money.
-    pub(crate) fn undecided_targets(&self) -> impl Iterator<Item = Problem> {
+    pub fn undecided_targets(&self) -> impl Iterator<Item = Problem> {
         let undecided = self.config.targets.iter().filter(|(_, target)| target.volumes.is_none());
         undecided.map(|(name, _)| {
             Problem::with_command(
@@ -220,6 +220,7 @@ impl BackupState {
         })
     }
 
+    /// Returns the problems of failed and late backups.
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
@@ -284,9 +285,8 @@ impl BackupProblemWording {
 
 #[cfg(test)]
 mod tests {
-    use raptor_machines::config::BackupTarget;
-
     use super::*;
+    use crate::config::BackupTarget;
 
     #[test]
     fn backup_is_due_after_its_interval_and_sooner_after_a_failure() {

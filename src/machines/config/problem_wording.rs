@@ -1,8 +1,9 @@
 //! Describes problems of the document's configuration for users.
 
-use raptor_machines::config::{Problem, Severity};
-use raptor_machines::ssh::shell::quote;
 use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
+
+use crate::config::{Problem, Severity};
+use crate::ssh::shell::quote;
 
 /// Describes a configuration problem in one line, with its effect and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
@@ -12,7 +13,7 @@ pub fn to_text(problem: &Problem) -> String {
 }
 
 /// Converts a configuration problem into the form that `raptor status` lists.
-pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
+pub fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
     let command = problem.fix.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
     let subjects = [Subject::new(SubjectKind::Setting, &problem.path)];
     raptor_model::Problem::with_command(
@@ -37,7 +38,7 @@ fn message(problem: &Problem) -> String {
 
 /// Returns whether the problem only says that variables are set for a module that this member does
 /// not have. That is harmless: a module may exist only on the host of the user who adds machines.
-pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
+pub fn is_of_absent_module(problem: &Problem) -> bool {
     let is_variables = matches!(problem.path.keys(), [provision, variables, _module]
         if provision == "provision" && variables == "variables");
     is_variables && problem.severity == Severity::Dangling
@@ -63,11 +64,11 @@ fn arguments(change: &FieldChange) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_machines::config::Home;
-    use raptor_machines::config::load::load;
     use serde_json::json;
 
     use super::*;
+    use crate::config::Home;
+    use crate::config::load::load;
 
     #[test]
     fn variables_of_a_module_on_another_computer_are_no_problem() {

@@ -3,22 +3,22 @@
 //! The operator's command delivers the notice to the member's host, over SSH. The gateway learns of
 //! it at once, even if the agent is dead. The notice also stays on disk, because an agent that is
 //! cut off would otherwise restore the old routes and tasks. A notice does no harm once the
-//! document has caught up, because newer knowledge always wins. [`crate::tasks::fencing`] stops the
+//! document has caught up, because newer knowledge always wins. [`crate::fencing`] stops the
 //! tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
-use raptor_machines::config::Home;
 use raptor_model::gateway::{Ownership, RoutingTablePart, VolumeOwner};
 use raptor_model::{AppRecord, ClusterId, NodeId, TaskId, Timestamp};
 use raptor_planner::services::copies::formerly_owned_volumes;
 use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::gateway_ownership::volume_owners;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 
-use crate::ingress::ownership::volume_owners;
+use crate::config::Home;
 
 const FILE_SIZE_MAX: u64 = 1024 * 1024;
 
@@ -30,7 +30,7 @@ const PART_OWNER: &str = "operator";
 pub struct FenceNotice {
     cluster: ClusterId,
     /// The member that the notice is for.
-    pub(crate) member: NodeId,
+    pub member: NodeId,
     /// When the member was admitted, if that admission has ended. The eviction has no effect once
     /// the member has been admitted again.
     #[serde(default)]
@@ -81,7 +81,7 @@ impl FenceNotice {
     }
 
     /// Returns whether `task` must stop, according to a notice that has just been issued.
-    pub(crate) fn covers(&self, task: &TaskId) -> bool {
+    pub fn covers(&self, task: &TaskId) -> bool {
         self.ended_admission.is_some() || self.covers_service_of(task)
     }
 
@@ -90,13 +90,13 @@ impl FenceNotice {
     }
 
     /// Returns whether the member's admission at `added_at` has ended.
-    pub(crate) fn ends_admission(&self, added_at: Option<Timestamp>) -> bool {
+    pub fn ends_admission(&self, added_at: Option<Timestamp>) -> bool {
         added_at.is_some() && added_at <= self.ended_admission
     }
 
     /// Returns whether `task` would use data that the member has lost, although its own `record` of
     /// the app does not say so yet.
-    pub(crate) fn reveals_lost_data(&self, task: &TaskId, record: &AppRecord) -> bool {
+    pub fn reveals_lost_data(&self, task: &TaskId, record: &AppRecord) -> bool {
         let is_lost = |(volume, known): (&String, &VolumeOwner)| {
             let noticed = self.volumes.get(volume);
             known.member == self.member
@@ -110,7 +110,7 @@ impl FenceNotice {
     /// # Errors
     ///
     /// Fails if either step fails. The other step is still attempted.
-    pub(crate) async fn deliver(mut self, home: &Home) -> Result<(), FenceError> {
+    pub async fn deliver(mut self, home: &Home) -> Result<(), FenceError> {
         // A member that has never run or published anything has no routes.
         if !home.services_directory().exists() {
             return Ok(());
@@ -139,7 +139,7 @@ impl FenceNotice {
     }
 
     /// Returns the notice that is stored in `home`, if it is for this member of this cluster.
-    pub(crate) fn load(home: &Home, cluster: ClusterId, member: NodeId) -> Option<Self> {
+    pub fn load(home: &Home, cluster: ClusterId, member: NodeId) -> Option<Self> {
         let bytes = read_bounded(&path(home), FILE_SIZE_MAX).ok()?;
         let notice: Self = serde_json::from_slice(&bytes).ok()?;
         if notice.cluster == cluster && notice.member == member { Some(notice) } else { None }
@@ -147,7 +147,7 @@ impl FenceNotice {
 
     /// Adds the notice to what the member itself knows. `added_at` is the time of its admission,
     /// according to its own document.
-    pub(crate) fn add_to(self, ownership: &mut Ownership, added_at: Option<Timestamp>) {
+    pub fn add_to(self, ownership: &mut Ownership, added_at: Option<Timestamp>) {
         if self.ends_admission(added_at) {
             ownership.evicted.insert(self.member);
         }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use raptor_machines::config::Home;
 use raptor_model::{Hook, HookEvent, Hooks, MachineRecord, RequestId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::process::program::{self, ProgramError, ProgramOutput};
+use crate::config::Home;
+use crate::program::{self, ProgramError, ProgramOutput};
 
 /// The most bytes of a hook's output that are kept. The rest is dropped.
 const OUTPUT_LENGTH_MAX: usize = 64 * 1024;

@@ -25,9 +25,12 @@ use zeroize::Zeroizing;
 /// A machine's join request. It is sent under the ticket's key and also proves the machine's own
 /// key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct JoinRequest {
+pub struct JoinRequest {
+    /// The key of the machine.
     pub node: NodeId,
+    /// The name that the machine would like to have.
     pub name: Name,
+    /// The UDP endpoints at which the machine is reachable.
     pub endpoints: Vec<SocketAddr>,
     /// The machine's signature over the cluster and the ticket (base32).
     proof: String,
@@ -36,7 +39,8 @@ pub(crate) struct JoinRequest {
 /// The reason why a member rejects a join request. It is serialised as a sentence, so that a
 /// version that does not know the reason can still print it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum JoinRejection {
+pub enum JoinRejection {
+    /// The request cannot be decoded.
     #[error("the join request is not valid")]
     #[serde(rename = "the join request is not valid")]
     Malformed,
@@ -44,6 +48,7 @@ pub(crate) enum JoinRejection {
     #[error("the join request is not signed with the machine's key")]
     #[serde(rename = "the join request is not signed with the machine's key")]
     Forged,
+    /// Any other reason, as a sentence.
     #[error("{0}")]
     #[serde(untagged)]
     Other(String),
@@ -53,18 +58,21 @@ pub(crate) enum JoinRejection {
 /// does not use up the ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct TicketCheck {
+pub struct TicketCheck {
     /// The new machine's key, if it has one. A machine can join again with a ticket that it used
     /// up.
     pub newcomer: Option<NodeId>,
 }
 
+/// The response to a [`JoinRequest`] or a [`TicketCheck`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum JoinResponse {
+pub enum JoinResponse {
+    /// The machine is now a member.
     Admitted(BootstrapInfo),
     /// The ticket in a [`TicketCheck`] is valid.
     Holds,
+    /// The member rejects the request.
     Refused(JoinRejection),
 }
 
@@ -81,12 +89,17 @@ impl JoinRequest {
         Self { node: key.node_id(), name, endpoints, proof: proof.to_text() }
     }
 
+    /// Returns the bytes that are sent.
     pub fn encode(&self) -> Vec<u8> {
         // Encoding cannot fail, and an empty request would be rejected.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a request and checks its signature.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is malformed, or if its signature is wrong.
     pub fn decode(
         bytes: &[u8],
         cluster: &ClusterId,
@@ -103,20 +116,24 @@ impl JoinRequest {
 }
 
 impl TicketCheck {
+    /// Returns the bytes that are sent.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
+    /// Returns `None` if `bytes` are not such a message.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
 impl JoinResponse {
+    /// Returns the bytes that are sent.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
+    /// Returns `None` if `bytes` are not such a message.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }

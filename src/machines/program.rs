@@ -14,8 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use raptor_api::ExecStream;
-use raptor_machines::config::Home;
-use raptor_machines::ssh::InstallPaths;
 use raptor_sys::clock;
 use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::process::{ProcessGroup, is_installed};
@@ -28,12 +26,15 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::Home;
+use crate::ssh::InstallPaths;
+
 /// The most bytes of output in one event.
 const CHUNK_SIZE: usize = 16 * 1024;
 
 /// The capacity of a queue of [`ProcessEvent`]s. When a slow reader fills the queue, the command
 /// has to wait.
-pub(crate) const EVENT_QUEUE_CAPACITY: usize = 32;
+pub const EVENT_QUEUE_CAPACITY: usize = 32;
 
 /// How long a process has to exit after SIGTERM, before it gets SIGKILL.
 const KILL_GRACE: Duration = Duration::from_secs(2);
@@ -54,28 +55,39 @@ pub enum ProcessEvent {
 
 /// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProgramError {
+pub enum ProgramError {
+    /// The command line is empty.
     #[error("no command was given")]
     NoProgram,
+    /// The standard input cannot be prepared.
     #[error("cannot write its standard input: {0}")]
     Input(std::io::Error),
+    /// The program is missing or cannot be executed.
     #[error("{program}: {error}")]
-    NotStarted { program: String, error: std::io::Error },
+    NotStarted {
+        /// The name of the program.
+        program: String,
+        /// The error of the operating system.
+        error: std::io::Error,
+    },
+    /// Waiting for the process has failed.
     #[error("cannot wait for it: {0}")]
     Wait(std::io::Error),
+    /// Nobody receives the output any more.
     #[error("the caller is gone")]
     CallerGone,
+    /// The command was still running after this time.
     #[error("did not finish within {} and was stopped", humantime::format_duration(*.0))]
     TimedOut(Duration),
 }
 
 /// The exit status and the output of a command that has exited.
-pub(crate) struct ProgramOutput {
+pub struct ProgramOutput {
     /// The exit status, or 128 + N after signal N.
-    pub(crate) status: i32,
+    pub status: i32,
     /// The beginning of the command's standard output and standard error, interleaved in the order
     /// of arrival.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 /// How long to wait for more output after a command has exited, if a background process still holds
@@ -87,7 +99,7 @@ const OUTPUT_LINGER: Duration = Duration::from_millis(500);
 /// this future is dropped.
 ///
 /// A `raptor` command that `argv` runs uses the member in `home`.
-pub(crate) async fn run(
+pub async fn run(
     home: &Home,
     argv: &[String],
     input: &[u8],
@@ -107,7 +119,11 @@ pub(crate) async fn run(
 
 /// Returns a standard input that provides `bytes`. It is an in-memory file rather than a pipe, so a
 /// command that ignores its input blocks nobody.
-pub(crate) fn stdin_from(bytes: &[u8]) -> std::io::Result<Stdio> {
+///
+/// # Errors
+///
+/// Fails if the file cannot be created or written.
+pub fn stdin_from(bytes: &[u8]) -> std::io::Result<Stdio> {
     if bytes.is_empty() {
         return Ok(Stdio::null());
     }
@@ -149,7 +165,7 @@ async fn run_with(
 /// # Errors
 ///
 /// Fails if the command cannot be started, or does not exit within `limit`.
-pub(crate) async fn run_and_capture(
+pub async fn run_and_capture(
     argv: &[String],
     input: Stdio,
     limit: Duration,
@@ -218,7 +234,7 @@ async fn forward(
 
 /// Reads output into `buffer`, and returns its length. Returns `None` at the end of the output, or
 /// if the command has exited and its background processes write nothing for [`OUTPUT_LINGER`].
-pub(super) async fn read_output(
+pub async fn read_output(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
     exited: &CancellationToken,
@@ -236,8 +252,9 @@ pub(super) async fn read_output(
 
 /// A child process and everything that it starts. Dropping this kills the whole process group.
 #[derive(Debug)]
-pub(crate) struct ChildGroup {
-    pub(crate) child: Child,
+pub struct ChildGroup {
+    /// The leader of the group.
+    pub child: Child,
     /// The process group, or `None` once the group has been released.
     id: Option<ProcessGroup>,
     /// The name of the command's systemd unit, or `None` if the command is a direct child of the
@@ -248,10 +265,11 @@ pub(crate) struct ChildGroup {
 impl ChildGroup {
     /// Starts `argv` as the leader of a new process group, without the agent's `RAPTOR_*`
     /// environment variables. `configure` sets up the pipes.
-    pub(crate) fn spawn(
-        argv: &[String],
-        configure: impl FnOnce(&mut Command),
-    ) -> std::io::Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be started.
+    pub fn spawn(argv: &[String], configure: impl FnOnce(&mut Command)) -> std::io::Result<Self> {
         let launch = command_outside_sandbox(argv, UnitStdio::Pipes)?;
         let (program, arguments) =
             launch.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
@@ -265,7 +283,8 @@ impl ChildGroup {
         Ok(Self::new(child, launch.unit))
     }
 
-    pub(crate) fn new(child: Child, unit: Option<String>) -> Self {
+    /// Takes over `child`, which must lead a process group, and its systemd unit if it has one.
+    pub fn new(child: Child, unit: Option<String>) -> Self {
         let id = ProcessGroup::of(&child);
         Self { child, id, unit }
     }
@@ -283,7 +302,7 @@ impl ChildGroup {
     }
 
     /// Terminates the whole process group, first with SIGTERM and then with SIGKILL.
-    pub(super) async fn terminate(mut self) {
+    pub async fn terminate(mut self) {
         self.signal(Signal::TERM);
         let _ = timeout(KILL_GRACE, self.child.wait()).await;
         // Send SIGKILL even if the leader has exited, because other processes may remain in its
@@ -295,7 +314,7 @@ impl ChildGroup {
 
     /// Gives up the process group without killing it, so that the command's background processes
     /// keep running.
-    pub(crate) fn detach(mut self) {
+    pub fn detach(mut self) {
         self.id = None;
     }
 }
@@ -308,7 +327,7 @@ impl Drop for ChildGroup {
 
 /// Returns the names of the agent's `RAPTOR_*` environment variables. They belong to the user who
 /// started the agent, so commands must not inherit them.
-pub(super) fn raptor_variable_names() -> impl Iterator<Item = OsString> {
+pub fn raptor_variable_names() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_str().is_some_and(|name| name.starts_with("RAPTOR_")))
 }
@@ -317,7 +336,7 @@ type Variables = Vec<(&'static str, OsString)>;
 
 /// Returns the environment variables with which a `raptor` command finds the member in `home`. An
 /// installed member needs none, and they would mislead the commands of other users there.
-pub(super) fn member_variables(home: &Home) -> Variables {
+pub fn member_variables(home: &Home) -> Variables {
     if home.root() == Path::new(&InstallPaths::default().home()) {
         return Variables::new();
     }
@@ -331,7 +350,7 @@ pub(super) fn member_variables(home: &Home) -> Variables {
 
 /// Returns `PATH` with the directory of this binary appended, which is needed after `cargo run`.
 /// Returns `None` if `PATH` has raptor already, or if everybody may write to that directory.
-pub(super) fn path_with_raptor() -> Option<OsString> {
+pub fn path_with_raptor() -> Option<OsString> {
     let binary = installed_binary(Path::new(OWN_BINARY)).ok()?;
     let directory = binary.parent()?;
     if is_installed("raptor") || directory.metadata().ok()?.mode() & 0o002 != 0 {
@@ -344,7 +363,7 @@ pub(super) fn path_with_raptor() -> Option<OsString> {
 
 /// Converts an exit status to the number that a shell reports: the exit code, or 128 + N after
 /// signal N.
-pub(crate) fn exit_code(status: ExitStatus) -> i32 {
+pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
 }
 
@@ -353,14 +372,15 @@ pub(crate) fn exit_code(status: ExitStatus) -> i32 {
 const RUN_THROUGH_VARIABLE: &str = "RAPTOR_RUN_THROUGH";
 
 /// The environment variable that is set if systemd could set up only a part of the agent's sandbox.
-pub(crate) const PARTIAL_SANDBOX_VARIABLE: &str = "RAPTOR_CONFINED";
+pub const PARTIAL_SANDBOX_VARIABLE: &str = "RAPTOR_CONFINED";
 
 /// The value of [`RUN_THROUGH_VARIABLE`] if user commands run in systemd units.
 const SYSTEMD: &str = "systemd";
 
 /// How a command in a systemd unit is connected to its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UnitStdio<'a> {
+pub enum UnitStdio<'a> {
+    /// Standard input, output and error are pipes.
     Pipes,
     /// A terminal, with the caller's `TERM`.
     Terminal(&'a str),
@@ -372,22 +392,27 @@ const EXIT_STATUS_WRAPPER: &str = r#"{ (exec 2>&3 3>&-; exec "$@"); exit $?; } 3
 
 /// The command line that starts a user's command, wrapped in `systemd-run` if necessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LaunchCommand {
-    pub(crate) argv: Vec<String>,
+pub struct LaunchCommand {
+    /// The program and its arguments.
+    pub argv: Vec<String>,
     /// The name of the transient unit, or `None` if the command runs as a direct child of the
     /// agent.
-    pub(crate) unit: Option<String>,
+    pub unit: Option<String>,
 }
 
 /// Returns whether this agent runs as a systemd unit, which sandboxes it and restarts it after a
 /// crash.
-pub(crate) fn is_systemd_unit() -> bool {
+pub fn is_systemd_unit() -> bool {
     std::env::var_os(RUN_THROUGH_VARIABLE).is_some_and(|through| through == SYSTEMD)
 }
 
 /// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this
 /// is `argv` itself.
-pub(super) fn command_outside_sandbox(
+///
+/// # Errors
+///
+/// Fails if the program is not installed.
+pub fn command_outside_sandbox(
     argv: &[String],
     channel: UnitStdio<'_>,
 ) -> std::io::Result<LaunchCommand> {
