@@ -17,7 +17,7 @@ use raptor_api::notify::{DeliveryError, DeliveryResult};
 use raptor_api::request::{GetFleetPlan, ListApps};
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::{Notification, NotifyFormat};
-use raptor_model::{AppRecords, NewEvent};
+use raptor_model::{AppRecords, NewEvent, Purpose};
 use raptor_planner::alerts::{ObservedProblems, Outbox, ProblemTracker, Recipient};
 use raptor_planner::problems::cluster_problems;
 use raptor_planner::services::status::{AppState, AppStatus};
@@ -157,7 +157,7 @@ impl AlertController {
         let apps = apps.ok().map(|apps| without_new_services(apps, &cluster.apps()));
 
         let members = cluster.members().await?;
-        let workers = members.iter().filter(|member| member.role.is_worker());
+        let workers = members.iter().filter(|member| !member.role.may(Purpose::AdviseOperator));
         let workers = workers.map(|worker| worker.name.to_string()).collect();
 
         Ok(ObservedProblems {

@@ -11,7 +11,7 @@ use raptor_machines::backups::schedule::BackupState;
 use raptor_machines::backups::{BackupError, create_encrypted_archive};
 use raptor_machines::config::{BackupTarget, Home};
 use raptor_machines::executor::create::home_for_new_machines;
-use raptor_model::{NodeId, Role, Status, Timestamp};
+use raptor_model::{NodeId, Purpose, Status, Timestamp};
 use raptor_store::backup::{
     ArchiveHeader, BackupLocation, BackupReceipt, BackupTargetAccess, BackupTargetError,
     Credentials, backend, catalog,
@@ -38,10 +38,9 @@ pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
         return None;
     }
 
-    let alive = fleet
-        .members
-        .iter()
-        .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
+    let alive = fleet.members.iter().filter(|(_, member)| {
+        member.role.may(Purpose::HoldClusterKeys) && member.status == Status::Alive
+    });
     alive.map(|(node, _)| *node).filter(|node| fleet.accept_config_of(*node).commands).min()
 }
 

@@ -104,6 +104,17 @@ impl Cluster {
         self.event_loop.ask(Command::Members).await
     }
 
+    /// Returns the members that qualify for `purpose`, whether or not they are alive.
+    ///
+    /// # Errors
+    ///
+    /// Fails until this member has received the document.
+    pub(crate) async fn members_for(&self, purpose: Purpose) -> Result<Vec<Member>, AgentError> {
+        let mut members = self.members().await?;
+        members.retain(|member| member.role.may(purpose));
+        Ok(members)
+    }
+
     pub(crate) async fn agent_status(&self) -> Result<AgentStatus, AgentError> {
         self.event_loop.ask(Command::Status).await
     }

@@ -23,7 +23,7 @@ use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
-use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Role};
+use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Purpose, Role};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_store::secrets::Vault;
@@ -188,7 +188,7 @@ impl FleetController {
                 IDLE_INTERVAL
             };
         }
-        if view.members.get(&view.me).is_some_and(|me| me.role.is_worker()) {
+        if view.members.get(&view.me).is_some_and(|me| !me.role.may(Purpose::ManageMachines)) {
             return IDLE_INTERVAL;
         }
 

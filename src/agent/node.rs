@@ -443,7 +443,7 @@ impl Core {
         }
         if self.parts.gossip.poll_timeout().is_some_and(|due| due <= now) {
             // A worker could advertise a link to a dead member, and so delay its failover.
-            let is_trusted = |address| !self.parts.peer_table.is_worker_at(address);
+            let is_trusted = |address| self.parts.peer_table.may_vouch_from(address);
             let link_health = |address| self.parts.mesh.link_health(address, is_trusted);
             self.parts.gossip.handle_timeout(now, link_health);
         }

@@ -20,7 +20,7 @@ use raptor_mesh::token_ring::{
     HOP_TIMEOUT, HeldToken, MonitorStep, Ring, RingMember, Tick, TokenChallenge, TokenError,
     TokenRingNode,
 };
-use raptor_model::{HookEvent, Hooks, Moment, NodeId, Role, SecretKey, Status};
+use raptor_model::{HookEvent, Hooks, Moment, NodeId, Purpose, SecretKey, Status};
 use raptor_sys::clock::{self, Clock, wall_clock};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -108,7 +108,7 @@ impl RingState {
 /// other members nor cause commands to run there.
 async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
     let members = agent.cluster.observe_fleet().await?.members;
-    let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
+    let full = members.into_iter().filter(|(_, seen)| seen.role.may(Purpose::CommandMembers));
     let members = full.map(|(id, seen)| {
         let is_alive = matches!(seen.status, Status::Alive | Status::Suspect);
         RingMember { id, name: seen.name, is_alive }

@@ -20,6 +20,7 @@ use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactDirectory, Home, load};
 use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::provision::install::release_name;
+use raptor_model::Purpose;
 use raptor_planner::fields;
 use raptor_planner::upgrade::{
     BinaryFile, REASON_UPGRADES_DISABLED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
@@ -162,7 +163,7 @@ impl Upgrader {
         let failure = observation.view.failure_for(me.role);
         if let Some(failure) = &failure
             && upgrade.stopped.is_none()
-            && !me.role.is_worker()
+            && me.role.may(Purpose::WriteDocument)
         {
             self.record_failure(upgrade, failure).await;
         }

@@ -2,6 +2,7 @@
 
 use raptor_api::request::RevokeTicket;
 use raptor_api::{ApiClient, IssuedTicket, TicketRequest};
+use raptor_model::Purpose;
 
 use crate::error::CommandError;
 use crate::machines::first_remote;
@@ -18,7 +19,7 @@ pub async fn create(
     request: &TicketRequest,
 ) -> Result<IssuedTicket, CommandError> {
     let ticket = client.call(request).await?;
-    if !request.role.is_worker() {
+    if request.role.may(Purpose::CommandMembers) {
         first_remote::warn_if_first_remote(session, &client.members().await.unwrap_or_default());
     }
     Ok(ticket)

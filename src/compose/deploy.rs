@@ -251,7 +251,7 @@ fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> 
                     return None;
                 }
             };
-            let role = if role.is_worker() == negated { Role::Full } else { Role::Worker };
+            let role = if (role == Role::Worker) == negated { Role::Full } else { Role::Worker };
             return Some(Constraint {
                 subject: ConstraintSubject::Role,
                 negated: false,

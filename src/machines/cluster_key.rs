@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use raptor_model::{
-    EncryptedValue, FieldChange, NodeId, Role, SecretOwner, SecretRecord, SshKey, Timestamp,
+    EncryptedValue, FieldChange, NodeId, Purpose, SecretOwner, SecretRecord, SshKey, Timestamp,
 };
 use raptor_planner::fields;
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
@@ -131,7 +131,7 @@ pub fn full_members(document: &Value) -> Vec<NodeId> {
     let mut nodes = fields::members().keys(document);
     nodes.retain(|node| {
         let member = fields::member(*node);
-        member.role().get(document).unwrap_or_default() == Role::Full
+        member.role().get(document).unwrap_or_default().may(Purpose::HoldClusterKeys)
             && !member.evicted().is_true(document)
     });
     nodes

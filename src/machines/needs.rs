@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{ClusterId, MachineCapabilities, MachineCapability, MachineRecord, ScalingRule};
+use raptor_model::{
+    ClusterId, MachineCapabilities, MachineCapability, MachineRecord, Purpose, ScalingRule,
+};
 use raptor_planner::machines::{GuestKind, SourceSettings, is_existing_host};
 use raptor_sys::files::{create_directory, open_or_create};
 
@@ -169,8 +171,8 @@ impl MachineExecutor {
         }
 
         let rule = record.lifecycle.rule.as_ref().and_then(|name| self.config().rules.get(name));
-        let is_allowed =
-            !record.role.is_worker() && rule.is_some_and(ScalingRule::allows_privileged);
+        let is_allowed = record.role.may(Purpose::RunPrivileged)
+            && rule.is_some_and(ScalingRule::allows_privileged);
         if rights.contains(&MachineCapability::Nesting) && !is_allowed {
             self.check_nesting_consent(cluster)?;
         }

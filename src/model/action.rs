@@ -116,7 +116,7 @@ impl fmt::Display for PlanAction {
                 }
             }
             Self::Slave { name, destination, via, server_type, role, provision, join, .. } => {
-                let joins = if role.is_worker() { "join as a worker" } else { "join" };
+                let joins = if *role == Role::Worker { "join as a worker" } else { "join" };
                 let mut machine = match (name, destination) {
                     (Some(name), Some(destination)) => format!("{destination} as {name}"),
                     (Some(name), None) => name.to_string(),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::address_set::AddressSet;
 use crate::machine::{MachineAccess, MachineRecords};
 use crate::member::{Member, MemberAttributes};
+use crate::purpose::Purpose;
 use crate::service::{PublishedPort, ServiceSpec};
 
 /// The set of clients that may connect to a port. Each scope includes the scopes before it.
@@ -94,7 +95,7 @@ impl MemberNetwork {
             is_local: member.compute_type == "local",
             addresses: endpoints.chain(ssh).collect(),
             mesh: [member.address.into()].into_iter().chain(member.ipv4.map(IpAddr::V4)).collect(),
-            worker: member.role.is_worker().then(|| member.into()),
+            worker: if member.role.may(Purpose::PublishPorts) { None } else { Some(member.into()) },
         }
     }
 

@@ -78,6 +78,7 @@ pub mod platform;
 pub mod pool;
 pub mod problem;
 pub mod progress;
+mod purpose;
 pub mod root_cause;
 pub mod route_options;
 pub mod scaling_rule;
@@ -126,6 +127,7 @@ pub use problem::{
     ErrorWithAdvice, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
 };
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
+pub use purpose::Purpose;
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_KEYS};
 pub use schedule::Schedule;
 pub use secret::{EncryptedValue, SecretExposure, SecretOwner, SecretRecord, SecretRecords};

@@ -47,7 +47,7 @@ impl fmt::Display for Status {
     }
 }
 
-/// The privileges of a member. Only full members write the document and run commands on other members.
+/// The privileges of a member. [`crate::Purpose`] lists what a worker may do.
 #[derive(
     Debug,
     Clone,
@@ -71,16 +71,12 @@ pub enum Role {
     Worker,
 }
 
-impl Role {
-    /// Returns whether this is the restricted role [`Self::Worker`].
-    pub fn is_worker(self) -> bool {
-        self == Self::Worker
-    }
-}
-
 impl fmt::Display for Role {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.pad(if self.is_worker() { "worker" } else { "full" })
+        formatter.pad(match self {
+            Self::Full => "full",
+            Self::Worker => "worker",
+        })
     }
 }
 

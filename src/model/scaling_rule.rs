@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::label::{Labels, Selectable, Selector};
 use crate::member::Role;
 use crate::pool::POOL_COMPUTE_TYPE;
+use crate::purpose::Purpose;
 use crate::service::is_default;
 use crate::time::Timestamp;
 
@@ -147,7 +148,7 @@ impl ScalingRule {
     /// Returns whether the rule may create privileged containers. This is never true for workers, because a worker
     /// in a privileged container would be root on the full member that hosts it.
     pub fn allows_privileged(&self) -> bool {
-        self.privileged == Some(true) && !self.role.is_worker()
+        self.privileged == Some(true) && self.role.may(Purpose::RunPrivileged)
     }
 }
 

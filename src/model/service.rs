@@ -24,6 +24,7 @@ use crate::label::Selector;
 use crate::member::MemberAttributes;
 use crate::migration::{ListedFiles, RemovedKey};
 use crate::name::Name;
+use crate::purpose::Purpose;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotPolicy;
@@ -249,7 +250,7 @@ impl Placement {
         };
         (self.members.is_empty() || self.members.contains(member.name.as_str()))
             && self.constraints.iter().all(is_met)
-            && (!member.role.is_worker() || self.may_run_on_worker(member))
+            && member.role.may_with_grant(Purpose::RunTasks, || self.may_run_on_worker(member))
     }
 
     /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the
@@ -376,9 +377,10 @@ impl ServiceSpec {
         }
 
         let ingress_workers = self.placement.ingress_workers.as_ref();
-        !member.role.is_worker()
-            || self.placement.allows(member, "")
-            || ingress_workers.is_some_and(|selector| selector.matches(member))
+        member.role.may_with_grant(Purpose::PublishPorts, || {
+            self.placement.allows(member, "")
+                || ingress_workers.is_some_and(|selector| selector.matches(member))
+        })
     }
 
     /// Returns the names of the secrets that the service's tasks get, as files or as environment

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::{
-    EncryptedValue, Member, Moment, Name, NodeId, Role, SecretRecord, SecretRecords, Selector,
+    EncryptedValue, Member, Moment, Name, NodeId, Purpose, Role, SecretRecord, SecretRecords,
+    Selector,
 };
 
 /// The reason that is recorded when an evicted member loses access to a secret.
@@ -38,9 +39,8 @@ impl RecipientCandidate<'_> {
     /// Returns whether the member may read the secret `name`, whose selector is `select`. Returns
     /// `None` if that depends on attributes that the member has not reported yet.
     pub fn may_read(&self, name: &Name, select: &Selector) -> Option<bool> {
-        if self.role.is_worker()
-            && !self.granted.is_some_and(|granted| granted.contains(name.as_str()))
-        {
+        let is_granted = || self.granted.is_some_and(|granted| granted.contains(name.as_str()));
+        if !self.role.may_with_grant(Purpose::ReadSecrets, is_granted) {
             return Some(false);
         }
         if select.is_empty() { Some(true) } else { self.seen.map(|member| select.matches(member)) }
@@ -201,7 +201,7 @@ pub fn choose_rewrap_writer(
     living: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
     let is_full = |node: &&NodeId| {
-        recipients.members.get(node).is_some_and(|member| member.role == Role::Full)
+        recipients.members.get(node).is_some_and(|member| member.role.may(Purpose::WriteDocument))
     };
     let mut full = living.iter().filter(is_full).copied();
     let decryptor = full.clone().find(|node| value.keys.contains_key(node));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::abridged_list;
 use raptor_model::version::is_newer;
-use raptor_model::{Name, NodeId, Problem, Reason, Role, Status, Subject, Timestamp};
+use raptor_model::{Name, NodeId, Problem, Purpose, Reason, Role, Status, Subject, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -228,8 +228,11 @@ pub fn split_into_batches(
 
     let mut seen = BTreeSet::new();
     let mut batches = Vec::new();
-    for is_worker in [false, true] {
-        let group = able.iter().copied().filter(|member| member.role.is_worker() == is_worker);
+    for may_delay in [true, false] {
+        let group = able
+            .iter()
+            .copied()
+            .filter(|member| member.role.may(Purpose::DelayDecisions) == may_delay);
         let (first, rest): (Vec<_>, Vec<_>) =
             group.partition(|member| seen.insert(&member.architecture));
         batches.extend(first.chunks(1).chain(rest.chunks(size)).map(ids));
@@ -246,7 +249,9 @@ impl UpgradeView {
     /// Returns the members whose progress can delay a member with this role. A worker delays only
     /// other workers.
     fn members_that_count_for(&self, role: Role) -> impl Iterator<Item = &UpgradeMember> {
-        self.members.iter().filter(move |member| role.is_worker() || !member.role.is_worker())
+        self.members.iter().filter(move |member| {
+            !role.may(Purpose::DelayDecisions) || member.role.may(Purpose::DelayDecisions)
+        })
     }
 
     /// Returns why the upgrade has stopped, for all members or only for the workers. Returns `None`
@@ -302,14 +307,13 @@ impl UpgradeView {
     /// member is in a batch.
     fn is_proven(&self, upgrade: &Upgrade) -> bool {
         let is_done = |member: &&UpgradeMember| upgrade.phase_of(member) == UpgradePhase::Done;
-        let has_full_member = self
-            .members
-            .iter()
-            .any(|member| !member.role.is_worker() && upgrade.batch_of(member.id).is_some());
+        let has_full_member = self.members.iter().any(|member| {
+            member.role.may(Purpose::ReportVersion) && upgrade.batch_of(member.id).is_some()
+        });
         self.members
             .iter()
             .filter(is_done)
-            .any(|member| !member.role.is_worker() || !has_full_member)
+            .any(|member| member.role.may(Purpose::ReportVersion) || !has_full_member)
     }
 
     /// Returns the problems with the upgrade and with mixed versions. All are warnings, because
@@ -333,7 +337,7 @@ impl UpgradeView {
         let full = self
             .members
             .iter()
-            .filter(|member| !member.role.is_worker() && !member.build.is_empty());
+            .filter(|member| member.role.may(Purpose::ReportVersion) && !member.build.is_empty());
         let newest =
             full.reduce(|one, other| if is_newer(&other.build, &one.build) { other } else { one });
         let mut older = BTreeMap::<&str, Vec<&UpgradeMember>>::new();

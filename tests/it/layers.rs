@@ -1,6 +1,6 @@
 //! Checks the rules of `ARCHITECTURE.md` that the compiler cannot check inside a crate.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::source::{self, Source};
 
@@ -92,6 +92,29 @@ fn grouped_imports_are_found() {
         imported_modules("use crate::{bans, ring}; crate::node::run();"),
         ["bans", "ring", "node"]
     );
+}
+
+/// What a role permits is decided in `src/model/purpose.rs`. These files only name or show a role.
+const FILES_THAT_COMPARE_ROLES: [&str; 9] = [
+    "src/agent/node/membership.rs",
+    "src/agent/node/nearby_workers.rs",
+    "src/cli/commands/ticket.rs",
+    "src/cli/output/members.rs",
+    "src/compose/deploy.rs",
+    "src/machines/executor/ssh_ready.rs",
+    "src/model/action.rs",
+    "src/planner/machines/fleet/view.rs",
+    "src/planner/machines/keep.rs",
+];
+
+#[test]
+fn code_asks_for_members_by_purpose_and_not_by_role() {
+    for (path, code) in shipped_code("src") {
+        let comparisons = ["== Role::", "!= Role::", "== Some(Role::", "!= Some(Role::"];
+        let compares = comparisons.iter().any(|comparison| code.contains(comparison));
+        let is_listed = FILES_THAT_COMPARE_ROLES.iter().any(|file| path == Path::new(file));
+        assert!(is_listed || !compares, "{} must use `Role::may`", path.display());
+    }
 }
 
 #[test]

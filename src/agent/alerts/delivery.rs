@@ -9,7 +9,7 @@ use raptor_api::AgentError;
 use raptor_api::notify::{CallTarget, DeliveryError, DeliveryResult, TestTarget};
 use raptor_machines::config::NotifyTarget;
 use raptor_model::notification::Notification;
-use raptor_model::{NodeId, Role, Status};
+use raptor_model::{NodeId, Purpose, Status};
 use raptor_planner::alerts::{MessageSender, test_notification};
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::random_id;
@@ -136,7 +136,7 @@ impl Notifier {
         // accepts no commands.
         let mut members = Vec::new();
         for (&node, member) in &observation.members {
-            if member.role == Role::Full
+            if member.role.may(Purpose::HoldClusterKeys)
                 && member.status == Status::Alive
                 && observation.accept_config_of(node).commands
             {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::AgentError;
 use raptor_api::bans::{CompareBans, PushBans};
-use raptor_model::{NodeId, Status};
+use raptor_model::{NodeId, Purpose, Status};
 use raptor_store::bans::BanEntry;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, timeout};
@@ -35,7 +35,7 @@ pub(super) async fn run(agent: &BanContext) {
     loop {
         agent.bans.has_unsent.notified().await;
         let Ok(view) = agent.cluster.event_loop().ask(Command::BanView).await else { continue };
-        if !agent.bans.list().is_in_use() || view.role.is_worker() {
+        if !agent.bans.list().is_in_use() || !view.role.may(Purpose::ChangeBans) {
             continue;
         }
 

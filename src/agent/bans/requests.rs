@@ -11,7 +11,7 @@ use raptor_api::bans::{
     PushBans, RemoveBans,
 };
 use raptor_machines::operator_logins;
-use raptor_model::{Name, Role, Status};
+use raptor_model::{Name, Purpose, Status};
 use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
@@ -309,7 +309,7 @@ fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
 /// Returns the ban view, or fails if this member is a worker and therefore may not change bans.
 async fn view_as_full_member(agent: &BanContext) -> Result<BanView, AgentError> {
     let view = view(agent).await?;
-    if view.role != Role::Full {
+    if !view.role.may(Purpose::ChangeBans) {
         let message = format!("{} is a worker; only full members can change bans", view.own.name);
         return Err(AgentError::Forbidden(message));
     }

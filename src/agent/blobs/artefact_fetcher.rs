@@ -9,6 +9,7 @@ use raptor_api::blobs::BlobKind;
 use raptor_api::error::format_error_chain;
 use raptor_machines::binary;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
+use raptor_model::Purpose;
 use raptor_model::migration::{ListedFile, listed_files};
 use raptor_planner::upgrade::BinaryFile;
 use raptor_sys::clock::wall_clock;
@@ -40,9 +41,9 @@ pub(crate) struct ArtefactFetcher {
 /// own architecture.
 fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> {
     let document = &view.document;
-    let is_worker = document.workers.contains_key(&view.me);
+    let keeps_files = view.own_role().may(Purpose::KeepFiles);
     let mut required = BTreeMap::new();
-    if !is_worker {
+    if keeps_files {
         required.clone_from(document.artefacts.as_deref()?);
         for ListedFile { sha256, size_bytes, .. } in listed_files(&document.apps) {
             let artefact =
@@ -53,7 +54,7 @@ fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> 
 
     let Some(upgrade) = &document.upgrade else { return Some(required) };
     for (architecture, BinaryFile { sha256, bytes }) in &upgrade.binaries {
-        if !is_worker || binary::own_architecture().as_ref() == Some(architecture) {
+        if keeps_files || binary::own_architecture().as_ref() == Some(architecture) {
             let artefact =
                 Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
             // The id makes a second attempt wake the fetcher. The first attempt may have found a

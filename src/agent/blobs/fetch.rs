@@ -18,7 +18,7 @@ use raptor_api::transport::RawRequest;
 use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_machines::config::{ArtefactDirectory, ArtefactError, Home};
 use raptor_model::root_cause::innermost_message;
-use raptor_model::{Member, Name, NodeId, Status};
+use raptor_model::{Member, Name, NodeId, Purpose, Status};
 use raptor_runtime::NamedLocks;
 use raptor_sys::task::spawn_blocking;
 use tokio::task::JoinError;
@@ -225,10 +225,8 @@ impl Blobs {
     /// Fails until this member has received the document.
     pub(crate) async fn source_members(&self) -> Result<Vec<Member>, AgentError> {
         let me = self.shared.cluster.me();
-        let mut members = self.shared.cluster.members().await?;
-        members.retain(|member| {
-            member.id != me && member.status == Status::Alive && !member.role.is_worker()
-        });
+        let mut members = self.shared.cluster.members_for(Purpose::KeepFiles).await?;
+        members.retain(|member| member.id != me && member.status == Status::Alive);
         members.sort_by_key(|member| (member.id < me, member.id));
         Ok(members)
     }

@@ -35,8 +35,8 @@ use raptor_machines::config::ArtefactDirectory;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::PullPolicy;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, ServiceSpec, Status,
-    Timestamp,
+    AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, Purpose, ServiceSpec,
+    Status, Timestamp,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::services::app_files::never_pulled_images;
@@ -634,7 +634,8 @@ impl Images {
         let local = never_pulled_images(&apps);
         let accepts = self.shared.cluster.observe_fleet().await?.accepts;
         let keeps_images = |member: &Member| {
-            !member.role.is_worker() && accepts.get(&member.id).is_some_and(|accept| accept.tasks)
+            member.role.may(Purpose::KeepFiles)
+                && accepts.get(&member.id).is_some_and(|accept| accept.tasks)
         };
         let keepers = all.iter().filter(|(member, _)| keeps_images(member)).count();
 

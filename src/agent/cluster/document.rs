@@ -16,7 +16,7 @@ use raptor_model::sections::{
 };
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
-    MemberRecord, NodeId, Role, SchedulingStamp, SecretRecords, TicketRecord, Tombstones,
+    MemberRecord, NodeId, Purpose, Role, SchedulingStamp, SecretRecords, TicketRecord, Tombstones,
 };
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::port_rules::FormerRules;
@@ -261,7 +261,7 @@ impl DocumentView {
         let mut workers = BTreeMap::new();
         let mut grants = Grants::new();
         for (&id, member) in
-            self.admissions.members.iter().filter(|(_, member)| member.role.is_worker())
+            self.admissions.members.iter().filter(|(_, member)| !member.role.may(Purpose::RunTasks))
         {
             let description = self.describe_worker(id);
             let attributes = MemberAttributes {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_model::pool::SpareState;
-use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
+use raptor_model::{Name, Problem, Purpose, Reason, Role, Subject, SubjectKind};
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ impl ModuleReport {
 
         let mut text = self.text.as_str();
         let mut remedy = match &self.remedy {
-            Some(advice) if role.is_worker() => mark_worker_advice(advice),
+            Some(advice) if !role.may(Purpose::AdviseOperator) => mark_worker_advice(advice),
             Some(advice) => advice.clone(),
             None => "see the module's log there".to_owned(),
         };
@@ -108,7 +108,7 @@ impl ModuleReport {
         };
 
         let mut message = format!("{module} on {}: {text}", abridged_names(members));
-        if role.is_worker() {
+        if !role.may(Purpose::AdviseOperator) {
             message = mark_worker_text(&message);
         }
         let subjects =

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raptor_machines::config::AcceptConfig;
 use raptor_model::{
-    ClusterId, Event, MachineRecords, Name, NodeId, Role, Status, Timestamp, Tombstones,
+    ClusterId, Event, MachineRecords, Name, NodeId, Purpose, Role, Status, Timestamp, Tombstones,
 };
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::{SeenMember, Vacancy};
@@ -141,11 +141,16 @@ impl JournalView {
         if member.is_evicted { None } else { Some(member.role) }
     }
 
+    /// Returns whether `node` is a current member that may send events.
+    pub(crate) fn may_write(&self, node: NodeId) -> bool {
+        self.role(node).is_some_and(|role| role.may(Purpose::WriteJournal))
+    }
+
     /// Returns the current or former full member that has `key`. Only full members may write
     /// events.
     pub(crate) fn writer_with_key(&self, key: &AuthorKey) -> Option<NodeId> {
         let member = self.members.get(key)?;
-        if member.role == Role::Full { Some(member.node) } else { None }
+        if member.role.may(Purpose::WriteJournal) { Some(member.node) } else { None }
     }
 
     /// Returns the time at which the newest of the current members was admitted.

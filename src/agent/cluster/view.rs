@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
-use raptor_model::{AppRecords, Name, NodeId, SchedulingStamp};
+use raptor_model::{AppRecords, Name, NodeId, Role, SchedulingStamp};
 use raptor_planner::nearby_workers::NearbyWorkers;
 use tokio::sync::watch;
 
@@ -34,6 +34,13 @@ pub(crate) struct ClusterView {
     pub(crate) network: MemberNetwork,
     pub(crate) machine: GatewayNetwork,
     pub(crate) nearby_workers: NearbyWorkers,
+}
+
+impl ClusterView {
+    /// Returns the role of this member. It counts as a full member until it has the document.
+    pub(crate) fn own_role(&self) -> Role {
+        if self.document.workers.contains_key(&self.me) { Role::Worker } else { Role::Full }
+    }
 }
 
 /// The recent stamps of this member's document. A stamp is a hash of the document's

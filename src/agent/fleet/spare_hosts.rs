@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raptor_api::fleet::VisitPurpose;
 use raptor_machines::compute::pool::PoolDriver;
+use raptor_model::Purpose;
 use raptor_model::pool::{SpareHost, SpareState, machine_on};
 use raptor_model::time::backoff;
 use raptor_planner::machines::FleetView;
@@ -61,7 +62,8 @@ impl SpareHostMonitor {
             }
         }
 
-        let is_full_member = view.members.get(&view.me).is_some_and(|own| !own.role.is_worker());
+        let is_full_member =
+            view.members.get(&view.me).is_some_and(|own| own.role.may(Purpose::ManageMachines));
         let Some(runner) = runner else { return };
         if !is_full_member || !runner.executor().config().accept.commands {
             return;

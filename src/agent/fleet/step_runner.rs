@@ -22,7 +22,7 @@ use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{
     FieldChange, FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec,
-    Member, Name, NodeId, RequestId, Status,
+    Member, Name, NodeId, Purpose, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
@@ -196,7 +196,7 @@ impl StepRunner {
         }
 
         // A worker could invent volumes.
-        if !member.role.is_worker() {
+        if member.role.may(Purpose::ReportTasksAndData) {
             self.record_unused_volumes(member, &plan.losses).await?;
         }
         Err(ClientError::Rejected(AgentError::Conflict(format!(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::WriteRequest;
-use raptor_model::{AppRecords, NodeId};
+use raptor_model::{AppRecords, NodeId, Purpose};
 use raptor_planner::docker_user::PortRules;
 use raptor_planner::fields;
 use raptor_planner::port_rules::RecordedRules;
@@ -70,7 +70,7 @@ impl Controller for DockerUserMonitor {
             return Ok(requeue);
         };
         // A worker cannot write. A `local` member opens its ports only on loopback by default.
-        if member.role.is_worker() || view.network.is_local {
+        if !member.role.may(Purpose::WriteDocument) || view.network.is_local {
             return Ok(requeue);
         }
 

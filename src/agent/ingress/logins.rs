@@ -6,7 +6,7 @@ use raptor_model::gateway::Listener;
 use raptor_model::route_options::BasicAuth;
 use raptor_model::service::PublishedPort;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppSpec, Name, Problem, Reason, SecretRecord, Subject};
+use raptor_model::{AppSpec, Name, Problem, Purpose, Reason, SecretRecord, Subject};
 use raptor_planner::services::deploy::running_spec;
 use raptor_store::secrets::{SecretReadError, Vault};
 
@@ -95,7 +95,7 @@ fn excluded_publishers(
     for (node, member) in &admissions.members {
         let is_publisher =
             limits.iter().any(|names| names.is_empty() || names.contains(member.name.as_str()));
-        if is_publisher && !member.role.is_worker() && !value.keys.contains_key(node) {
+        if is_publisher && member.role.may(Purpose::ReadSecrets) && !value.keys.contains_key(node) {
             excluded.push(member.name.clone());
         }
     }

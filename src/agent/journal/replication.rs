@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use raptor_api::AgentError;
-use raptor_model::{NodeId, Role};
+use raptor_model::{NodeId, Purpose, Role};
 use raptor_store::journal::{EventError, SignedEvent, encode_events};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -82,7 +82,7 @@ impl JournalHandle {
                 *outbox = Outbox { is_hint: true, ..Outbox::default() };
             } else {
                 outbox.message.extend(&message);
-                if role == Role::Full
+                if role.may(Purpose::WriteJournal)
                     && let Some(writer) = writer
                 {
                     outbox.writers.push(writer.clone());
@@ -97,7 +97,7 @@ impl JournalHandle {
         source: Option<NodeId>,
         fill: impl Fn(Role, &mut Outbox),
     ) {
-        if view.role(self.me()) != Some(Role::Full) {
+        if !view.may_write(self.me()) {
             return;
         }
         let mut outboxes = lock(&self.0.outboxes);
@@ -173,7 +173,7 @@ impl JournalHandle {
             return Err(crate::cluster::not_synced_error());
         }
         // An evicted member could backdate its events, so only current members may send any.
-        if view.role(source) != Some(Role::Full) {
+        if !view.may_write(source) {
             return Err(self.reject_event(EventError::Unauthorized));
         }
         self.with_store(move |this, store| {
@@ -239,7 +239,7 @@ impl JournalHandle {
 
     async fn pull(&self, node: NodeId, new: &mut usize) -> Result<(), AgentError> {
         let view = self.view().await?;
-        if view.role(node) != Some(Role::Full) {
+        if !view.may_write(node) {
             return Ok(());
         }
         let request = PeerRequest::PullEvents { digest: self.digest() };

@@ -375,7 +375,7 @@ impl RunningDevice {
                 faults.push(Fault::RoutingRuleConflict { interface, is_ipv4: own.is_ipv4() });
             }
             // The probe would be dropped like any other packet of a worker.
-            if self.worker_filter.is_worker(member) {
+            if self.worker_filter.limits(member) {
                 continue;
             }
             let inbound = self.inbound.as_mut().map(|both| &mut both[usize::from(own.is_ipv4())]);

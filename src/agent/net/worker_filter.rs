@@ -114,7 +114,7 @@ impl WorkerFilter {
         self.error.as_deref()
     }
 
-    pub(super) fn is_worker(&self, address: IpAddr) -> bool {
+    pub(super) fn limits(&self, address: IpAddr) -> bool {
         self.workers.as_ref().is_some_and(|workers| workers.contains_key(&address))
     }
 

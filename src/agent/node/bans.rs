@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_api::AgentError;
-use raptor_model::Status;
+use raptor_model::{Purpose, Status};
 use raptor_store::bans::ProtectedAddresses;
 
 use crate::cluster::not_synced_error;
@@ -49,7 +49,11 @@ impl Core {
                 networks: Vec::new(),
             },
             members,
-            workers: admissions.keys().copied().filter(|node| self.is_worker(*node)).collect(),
+            workers: admissions
+                .keys()
+                .copied()
+                .filter(|node| !self.role_of(*node).may(Purpose::ChangeBans))
+                .collect(),
             neighbours: links.iter().map(|link| link.peer).collect(),
         })
     }

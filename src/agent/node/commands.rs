@@ -15,7 +15,7 @@ use raptor_machines::program::PARTIAL_SANDBOX_VARIABLE;
 use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::{
     FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
-    RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, TicketRecord, Timestamp,
+    Purpose, RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, TicketRecord, Timestamp,
 };
 use raptor_planner::services::deploy::check_replica_limits;
 use raptor_planner::{fields, member_overview};
@@ -482,7 +482,7 @@ impl Core {
 
         // A worker could announce another machine's address, and so have the user's command run
         // there.
-        let hosts = if member.role.is_worker() && host_keys.is_none() {
+        let hosts = if !member.role.may(Purpose::DescribeHost) && host_keys.is_none() {
             Vec::new()
         } else {
             member.endpoints.iter().map(std::net::SocketAddr::ip).collect()

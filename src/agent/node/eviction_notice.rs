@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::request::DeliverEviction;
 use raptor_model::{
-    ClusterId, MemberRecord, NodeId, SecretKey, Signature, SigningDomain, Timestamp,
+    ClusterId, MemberRecord, NodeId, Purpose, SecretKey, Signature, SigningDomain, Timestamp,
 };
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ impl Core {
         let Some(admission) = self.admission_of(self.me()) else { return false };
         let members = &self.document_members().members;
         let is_full_member =
-            |node| members.get(&node).is_some_and(|member| !member.role.is_worker());
+            |node| members.get(&node).is_some_and(|member| member.role.may(Purpose::AdmitAndEvict));
 
         let is_ended = admission.is_ended_by(notice, sender, is_full_member);
         if is_ended {

@@ -10,8 +10,8 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::pool::SpareState;
 use raptor_model::{
-    AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Reason, RequestId, Role,
-    ScalingRule, Status, Subject, Timestamp, is_mass_failure,
+    AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, Reason,
+    RequestId, ScalingRule, Status, Subject, Timestamp, is_mass_failure,
 };
 use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
 use raptor_planner::member_overview;
@@ -102,10 +102,10 @@ impl Core {
                 has_engine: self.committed.admissions.had_engine(*node)
                     || facts.is_some_and(reports_engine),
                 labels: description.labels,
-                driver_scopes: if admission.role.is_worker() {
-                    None
-                } else {
+                driver_scopes: if admission.role.may(Purpose::ManageMachines) {
                     facts.and_then(driver_scopes_of)
+                } else {
+                    None
                 },
                 capacity: facts.and_then(capacity_of).unwrap_or_default(),
                 is_restarting: facts.is_some_and(is_restarting),
@@ -134,7 +134,7 @@ impl Core {
         unable_to_plan.extend(self.members_with_fault_in(&[Subsystem::Unreadable]));
         let can_plan = |(node, seen): (&NodeId, &SeenMember)| {
             seen.status == Status::Alive
-                && seen.role == Role::Full
+                && seen.role.may(Purpose::Coordinate)
                 && !unable_to_plan.contains(node)
         };
         if !members.iter().any(can_plan) {
@@ -218,7 +218,9 @@ impl Core {
         let gossip = &self.parts.gossip;
         let observed_since = members
             .iter()
-            .filter(|(node, member)| reachable.contains(*node) && member.role == Role::Full)
+            .filter(|(node, member)| {
+                reachable.contains(*node) && member.role.may(Purpose::VouchForMembers)
+            })
             .filter_map(|(node, _)| Some(gossip.facts(*node)?.started_at))
             .min();
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use raptor_model::NodeId;
+use raptor_model::{NodeId, Purpose};
 use raptor_planner::host_groups::{DriverSite, HostEvidence, HostGroups, recorded_guests};
 use raptor_sys::files::file_id;
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ impl Core {
         for (node, admission) in &self.document_members().members {
             // A lying worker could make two hosts look like one, and so influence where copies are
             // placed.
-            if admission.role.is_worker() {
+            if !admission.role.may(Purpose::DescribeHost) {
                 continue;
             }
             let Some(facts) = self.parts.gossip.facts(*node) else { continue };

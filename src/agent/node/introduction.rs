@@ -13,7 +13,8 @@ use std::time::Duration;
 use raptor_api::BootstrapPeer;
 use raptor_mesh::INTRODUCTION_PART_MAX;
 use raptor_model::{
-    ClusterId, MemberRecord, Moment, NodeId, Role, SecretKey, Signature, SigningDomain, Timestamp,
+    ClusterId, MemberRecord, Moment, NodeId, Purpose, Role, SecretKey, Signature, SigningDomain,
+    Timestamp,
 };
 use serde_json::Value;
 
@@ -87,7 +88,10 @@ impl AdmissionProof {
 }
 
 fn role_byte(role: Role) -> u8 {
-    u8::from(role.is_worker())
+    match role {
+        Role::Full => 0,
+        Role::Worker => 1,
+    }
 }
 
 fn signed_bytes(admission: Admission, role: Role) -> Vec<u8> {
@@ -198,7 +202,7 @@ impl VerifiedProofs {
                 return true;
             }
             match self.uncontradicted(signer, standing) {
-                Some(proof) if proof.role == Role::Full => signer = proof.signer,
+                Some(proof) if proof.role.may(Purpose::AdmitAndEvict) => signer = proof.signer,
                 _ => return false,
             }
         }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use raptor_model::{NodeId, Problem, Reason, Role, Subject};
+use raptor_model::{NodeId, Problem, Purpose, Reason, Subject};
 use serde_json::{Value, json};
 
 use crate::cluster::faults::{CHANGE_RANGE_REMEDY, abridged_names};
@@ -24,7 +24,7 @@ impl Core {
         }
 
         let may_write = |node: &NodeId| {
-            document.members.get(node).is_some_and(|member| member.role == Role::Full)
+            document.members.get(node).is_some_and(|member| member.role.may(Purpose::WriteDocument))
         };
         if self.other_alive_members().into_iter().chain([me]).filter(may_write).min() == Some(me) {
             let changes = document.ipv4.corrections.clone();

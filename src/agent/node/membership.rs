@@ -13,8 +13,8 @@ use raptor_machines::join::{JoinRejection, JoinRequest, JoinResponse, TicketChec
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    Facts, FieldChange, FleetLimits, Member, MemberRecord, Moment, Name, NodeId, PROTOCOL, Role,
-    SignedFacts, Status, TicketRecord, Timestamp,
+    Facts, FieldChange, FleetLimits, Member, MemberRecord, Moment, Name, NodeId, PROTOCOL, Purpose,
+    Role, SignedFacts, Status, TicketRecord, Timestamp,
 };
 use raptor_planner::member_overview::{AdmittedMember, ObservedMember};
 use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
@@ -470,7 +470,10 @@ impl Core {
         // Compose files may name a former full member, and must not give its apps to whoever has a
         // ticket.
         let is_reserved = |former: &MemberRecord| {
-            is_self_named && role.is_worker() && !former.role.is_worker() && former.name == *name
+            is_self_named
+                && !role.may(Purpose::InheritName)
+                && former.role.may(Purpose::InheritName)
+                && former.name == *name
         };
         // Commands accept a name or an id, so this name would attract another member's commands.
         let is_other_id = |id: &NodeId| {
@@ -503,7 +506,7 @@ impl Core {
         }
 
         let name = known.map_or(&request.name, |known| &known.name);
-        let kind = if role.is_worker() { "worker" } else { "full member" };
+        let kind = if role == Role::Worker { "worker" } else { "full member" };
         Some(AgentError::Conflict(format!(
             "{name} has the key of a {kind}, and another role needs a new key: run `raptor clean` on it \
              and add it again, or keep its role with `--role {role}`"

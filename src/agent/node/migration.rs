@@ -13,7 +13,7 @@ use raptor_machines::initialise::update_machine_file;
 use raptor_machines::machine_file::MACHINE_FILE_VERSION;
 use raptor_model::migration::{CONVERTED_PROTOCOL, OLD_APP_FIELDS, OldFormat};
 use raptor_model::sections::{APPS_SECTION, SECRETS_SECTION, VOLUME_HISTORIES_SECTION};
-use raptor_model::{FieldChange, FieldPath, Name};
+use raptor_model::{FieldChange, FieldPath, Name, Purpose};
 
 use crate::node::Core;
 
@@ -61,7 +61,7 @@ impl Core {
     /// Writes as much of the conversion as all members can read.
     pub(super) fn convert_document(&mut self) {
         let Some(format) = self.old_format() else { return };
-        if self.is_worker(self.me()) {
+        if !self.own_role().may(Purpose::WriteDocument) {
             return;
         }
         self.refresh_by(self.now() + RETRY_INTERVAL);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ModuleHealth;
-use raptor_model::{FieldChange, Name, NodeId, Problem, Role};
+use raptor_model::{FieldChange, Name, NodeId, Problem, Purpose, Role};
 use raptor_planner::fields;
 use raptor_planner::fields::Field;
 use raptor_planner::services::volumes::MODULE_DATA_KEY;
@@ -66,7 +66,7 @@ impl Core {
         for ((report, role), mut members) in members_by_report {
             match report.level {
                 // A worker must not attract the clients of a module.
-                ModuleReportLevel::Ok if !role.is_worker() => {
+                ModuleReportLevel::Ok if role.may(Purpose::AnnounceModule) => {
                     members.sort();
                     health.push(ModuleHealth {
                         module: report.module,
@@ -91,7 +91,8 @@ impl Core {
         let members = &self.document_members().members;
         let role = |node: &NodeId| members.get(node).map(|member| member.role);
         let reports = self.reports_by_member();
-        let is_writer = |node: &&NodeId| role(node) == Some(Role::Full);
+        let is_writer =
+            |node: &&NodeId| role(node).is_some_and(|role| role.may(Purpose::WriteDocument));
         let first_full_member = reports.keys().find(is_writer).copied();
 
         let mut changes = Vec::new();

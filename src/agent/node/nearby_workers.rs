@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use raptor_model::NodeId;
+use raptor_model::{NodeId, Role};
 use raptor_planner::nearby_workers::LinkedWorker;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ const LINK_LOCAL_MAX: usize = 8;
 impl Core {
     pub(super) fn link_local_facts(&self) -> Option<(String, Value)> {
         let addresses = &self.parts.own_endpoints.link_local;
-        if addresses.is_empty() || !self.own_role().is_worker() {
+        if addresses.is_empty() || self.own_role() == Role::Full {
             return None;
         }
         let first: Vec<&IpAddr> = addresses.iter().take(LINK_LOCAL_MAX).collect();

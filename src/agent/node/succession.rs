@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::usable::config_from_sections;
-use raptor_model::{Facts, FieldChange, MemberRecord, NodeId};
+use raptor_model::{Facts, FieldChange, MemberRecord, NodeId, Purpose};
 use raptor_planner::fields;
 use raptor_planner::machines::Vacancy;
 use raptor_sys::clock::wall_clock;
@@ -53,16 +53,19 @@ impl Core {
     /// full member also records those of the workers.
     pub(super) fn record_engines(&mut self) {
         let me = self.me();
-        if self.is_worker(me) || self.disk_problem.is_some() {
+        if !self.own_role().may(Purpose::WriteDocument) || self.disk_problem.is_some() {
             return;
         }
         let others = self.other_alive_members();
-        let writes_for_workers = others.iter().all(|other| *other > me || self.is_worker(*other));
+        let writes_for_workers = others
+            .iter()
+            .all(|other| *other > me || !self.role_of(*other).may(Purpose::WriteDocument));
 
         let mut changes = Vec::new();
         let document = self.document_members();
         for (node, member) in &document.members {
-            let is_writer = *node == me || (member.role.is_worker() && writes_for_workers);
+            let is_writer =
+                *node == me || (!member.role.may(Purpose::WriteDocument) && writes_for_workers);
             // The engine of a `local` member belongs to its host.
             let has_own_engine =
                 |facts: &Facts| reports_engine(facts) && facts.compute_type != LOCAL_DRIVER;

@@ -8,7 +8,9 @@ use raptor_api::AgentError;
 use raptor_machines::binary;
 use raptor_model::display::printable_prefix;
 use raptor_model::version::{PROTOCOL_ADDITIONS, PROTOCOL_MIN};
-use raptor_model::{Facts, FieldChange, Moment, Name, NodeId, Role, Status, is_mass_failure};
+use raptor_model::{
+    Facts, FieldChange, Moment, Name, NodeId, Purpose, Role, Status, is_mass_failure,
+};
 use raptor_planner::upgrade::{UpgradeMember, UpgradeProgress, UpgradeView};
 use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
@@ -49,7 +51,7 @@ impl Core {
             let status =
                 if *node == self.me() { Some(Status::Alive) } else { self.status_of(*node) };
             let mut progress = facts.and_then(progress_of);
-            if record.role.is_worker()
+            if !record.role.may(Purpose::ReportVersion)
                 && let Some(progress) = &mut progress
             {
                 progress.reason = mark_worker_text(&progress.reason);
@@ -164,7 +166,7 @@ impl Core {
 /// writing them.
 fn blocks_protocol(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     // A worker can claim any version. An honest worker reports the records that it cannot read.
-    if role.is_worker() {
+    if !role.may(Purpose::ReportVersion) {
         return false;
     }
 

@@ -8,7 +8,9 @@ use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::home_for_new_machines;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{Facts, MemberAttributes, NodeId, Problem, Reason, Role, Status, Timestamp};
+use raptor_model::{
+    Facts, MemberAttributes, NodeId, Problem, Purpose, Reason, Role, Status, Timestamp,
+};
 use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
@@ -21,18 +23,23 @@ use crate::peers::table::MemberTrust;
 const ACCEPT: &str = "accept";
 
 impl Core {
-    pub(crate) fn is_worker(&self, node: NodeId) -> bool {
-        self.document_members().members.get(&node).is_some_and(|member| member.role.is_worker())
+    /// Returns the role of `node`. A machine that has no document yet counts as a full member.
+    pub(crate) fn role_of(&self, node: NodeId) -> Role {
+        self.document_members().members.get(&node).map_or(Role::Full, |member| member.role)
     }
 
     pub(crate) fn own_role(&self) -> Role {
-        if self.is_worker(self.me()) { Role::Worker } else { Role::Full }
+        self.role_of(self.me())
     }
 
     /// Fails if this member is a worker. The other members would drop its changes without any
     /// explanation.
     pub(crate) fn check_full_role(&self) -> Result<(), AgentError> {
-        if self.own_role().is_worker() { Err(worker_rejection(&self.own_name())) } else { Ok(()) }
+        if self.own_role().may(Purpose::WriteDocument) {
+            Ok(())
+        } else {
+            Err(worker_rejection(&self.own_name()))
+        }
     }
 
     /// Updates the peer table with the workers and with what each worker may access (its grant). A
@@ -54,7 +61,7 @@ impl Core {
         }
         for (id, member) in document.members.iter().chain(&document.evicted) {
             recorded.names.insert(*id, member.name.clone());
-            if member.role == Role::Full && !member.stolen {
+            if member.role.may(Purpose::SendUnlimitedSnapshots) && !member.stolen {
                 recorded.trusted_authors.insert(*id);
             }
         }
@@ -66,7 +73,7 @@ impl Core {
     /// neighbour can move the document's clock ahead.
     pub(crate) fn neighbours_clocks(&self) -> Vec<Timestamp> {
         let table = &self.parts.peer_table;
-        self.parts.mesh.neighbours_clocks(self.now(), |address| !table.is_worker_at(address))
+        self.parts.mesh.neighbours_clocks(self.now(), |address| table.may_vouch_from(address))
     }
 
     pub(crate) fn accept_facts(&self) -> Option<(String, Value)> {
@@ -101,9 +108,9 @@ impl Core {
 
     pub(crate) fn no_full_member_problem(&self) -> Option<Problem> {
         let mut members = self.document_members().members.iter();
-        let is_lost = self.own_role().is_worker()
+        let is_lost = !self.own_role().may(Purpose::Coordinate)
             && members.all(|(node, member)| {
-                member.role.is_worker()
+                !member.role.may(Purpose::Coordinate)
                     || matches!(self.status_of(*node), Some(Status::Failed | Status::Left))
             });
         if !is_lost {

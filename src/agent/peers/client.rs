@@ -21,7 +21,7 @@ use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint, StreamError};
 use raptor_model::root_cause::innermost_message;
-use raptor_model::{NodeId, Role};
+use raptor_model::{NodeId, Purpose};
 use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::LocalRepository;
 use raptor_store::document::{Batch, BatchReceiver, encode_batch_frames};
@@ -240,7 +240,7 @@ impl MeshTransport {
     /// responses are trusted.
     fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, ClientError> {
         let table = &self.client.table;
-        if table.role(self.node) == Some(Role::Full) {
+        if table.role(self.node).is_some_and(|role| role.may(Purpose::ReportTasksAndData)) {
             return Ok(None);
         }
 

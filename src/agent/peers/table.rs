@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use raptor_mesh::TrustPolicy;
-use raptor_model::{Name, NodeId, Role};
+use raptor_model::{Name, NodeId, Purpose, Role};
 use raptor_planner::workers::Worker;
 use raptor_sys::sync::lock;
 
@@ -67,8 +67,10 @@ impl PeerTable {
         members.addresses.keys().copied().collect()
     }
 
-    pub fn is_worker_at(&self, address: Ipv6Addr) -> bool {
-        self.node_at(address).and_then(|node| self.role(node)).is_some_and(Role::is_worker)
+    /// Returns whether the neighbour at `address` is believed about links and clocks.
+    pub fn may_vouch_from(&self, address: Ipv6Addr) -> bool {
+        let role = self.node_at(address).and_then(|node| self.role(node));
+        role.is_none_or(|role| role.may(Purpose::VouchForMembers))
     }
 
     pub fn role(&self, node: NodeId) -> Option<Role> {

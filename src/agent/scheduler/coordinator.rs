@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::snapshot::VolumeProtectionStatus;
-use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Status};
+use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Purpose, Status};
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::round::{
@@ -211,8 +211,9 @@ impl Coordinator {
 
         let mut reports = term.known_reports(now, seen);
         let grants = Arc::clone(&self.view.document().grants);
-        for (node, known) in
-            reports.iter_mut().filter(|(node, _)| seen.members[*node].role.is_worker())
+        for (node, known) in reports
+            .iter_mut()
+            .filter(|(node, _)| !seen.members[*node].role.may(Purpose::ReportTasksAndData))
         {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, *node, &grant, records, &mut known.report);
@@ -567,8 +568,11 @@ impl Coordinator {
 
             let order =
                 PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
-            let is_worker = seen.members.get(&node).is_some_and(|member| member.role.is_worker());
-            deliveries.push(async move { (node, self.deliver(node, order, is_worker).await) });
+            let may_delay = seen
+                .members
+                .get(&node)
+                .is_none_or(|member| member.role.may(Purpose::DelayDecisions));
+            deliveries.push(async move { (node, self.deliver(node, order, may_delay).await) });
         }
 
         for (node, delivery) in join_all(deliveries).await {
@@ -588,13 +592,13 @@ impl Coordinator {
         &self,
         node: NodeId,
         order: PerformActions,
-        is_worker: bool,
+        may_delay: bool,
     ) -> OrderDeliveryResult {
         let mut request = send_order(Arc::clone(&self.link), node, order).boxed();
         tokio::select! {
             biased;
             report = &mut request => report.map_or(OrderDeliveryResult::Failed, OrderDeliveryResult::Confirmed),
-            () = sleep(WORKER_WAIT), if is_worker => OrderDeliveryResult::Late(request),
+            () = sleep(WORKER_WAIT), if !may_delay => OrderDeliveryResult::Late(request),
         }
     }
 }

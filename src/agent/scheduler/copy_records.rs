@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::VolumeProtectionStatus;
-use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Status, Timestamp};
+use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Purpose, Status, Timestamp};
 use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, MemberWithCopyReport, may_fail_over, volume_groups};
@@ -77,7 +77,10 @@ pub(super) fn standby_changes(
         let mut unfit = unfit.clone();
         // A worker must not choose its standby, or fill the document's history by changing its
         // mind.
-        if seen.members.get(&group.owner).is_some_and(|owner| !owner.role.is_worker())
+        if seen
+            .members
+            .get(&group.owner)
+            .is_some_and(|owner| owner.role.may(Purpose::ChooseProtectors))
             && let Some(known) = reports.get(&group.owner)
             && let Some(own) = known.report.copies.owned.get(app)
         {
@@ -170,7 +173,8 @@ fn grantors_of_lease(
 
     // A worker must not be able to name members of its choice.
     let reported = lease.grantors?;
-    let is_trusted = seen.members.get(&owner).is_some_and(|member| !member.role.is_worker());
+    let is_trusted =
+        seen.members.get(&owner).is_some_and(|member| member.role.may(Purpose::ChooseProtectors));
     let is_recorded = record.possible_grantors().any(|recorded| recorded == (owner, reported));
     (is_trusted || is_recorded).then_some(reported)
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use raptor_api::AgentError;
 use raptor_api::fleet::{FailureForecast, PlanWithout};
-use raptor_model::NodeId;
 use raptor_model::snapshot::RepositoryReport;
+use raptor_model::{NodeId, Purpose};
 use raptor_planner::machines::FleetView;
 use raptor_planner::machines::fleet::forecast::forecast_machines_without;
 use raptor_planner::services::plan::MemberViews;
@@ -93,7 +93,7 @@ async fn surviving_repositories(
 ) -> Result<Vec<RepositoryReport>, AgentError> {
     let mut requests = Vec::new();
     for (node, member) in members {
-        if member.is_alive && !member.role.is_worker() && !dead.contains(node) {
+        if member.is_alive && member.role.may(Purpose::KeepSnapshots) && !dead.contains(node) {
             requests.push(async move {
                 let late =
                     |_| AgentError::Unavailable(format!("{} did not list its copies", member.name));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::{Labels, Name, NodeId, Role, Status};
+use raptor_model::{Labels, Name, NodeId, Purpose, Role, Status};
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_planner::services::member_report::MemberReport;
@@ -32,7 +32,10 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
             && seen.suspicion_slowdowns.get(node).is_some_and(|factor| *factor > 1)
             && member.status_for < seen.refutation_time_of(*node);
         let is_reachable = member.status == Status::Alive || may_be_slow;
-        if is_reachable && member.role == Role::Full && !seen.unable_to_plan.contains(node) {
+        if is_reachable
+            && member.role.may(Purpose::Coordinate)
+            && !seen.unable_to_plan.contains(node)
+        {
             candidates.push(*node);
         }
     }

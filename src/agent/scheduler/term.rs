@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use raptor_model::{
-    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision,
+    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Purpose, Reason, Revision,
     SchedulingStamp, Status, Subject, Timestamp,
 };
 use raptor_planner::problems::unreported_tasks_problem;
@@ -272,7 +272,7 @@ impl Term {
             let has_slots =
                 records.values().any(|record| record.observed.worker_slots.contains_key(node));
             let is_new_term = self.began_at.elapsed() < FIRST_REPORT_TIMEOUT;
-            if !member.role.is_worker() || (has_slots && is_new_term) {
+            if member.role.may(Purpose::DelayDecisions) || (has_slots && is_new_term) {
                 awaited.push(member);
             }
         }
@@ -322,8 +322,10 @@ impl Term {
             self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
         for (node, member) in &self.members {
             let Some((report, _)) = &member.report else { continue };
-            let is_full_member =
-                seen.members.get(node).is_some_and(|member| !member.role.is_worker());
+            let is_full_member = seen
+                .members
+                .get(node)
+                .is_some_and(|member| member.role.may(Purpose::DelayDecisions));
             if member.has_late_order() || (is_full_member && report.stamp != self.stamps.current())
             {
                 outdated.insert(*node);
@@ -500,7 +502,10 @@ impl Term {
             watched
                 .stale_since
                 .is_some_and(|since| seen.pauses.running_time < since + watched.report_timeout)
-                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+                && seen
+                    .members
+                    .get(node)
+                    .is_some_and(|member| member.role.may(Purpose::DelayDecisions))
         })
     }
 
@@ -527,7 +532,7 @@ impl Term {
             }
             if let Some(watched) = self.members.get_mut(node) {
                 // A worker could announce a restart for ever.
-                if member.is_restarting && !member.role.is_worker() {
+                if member.is_restarting && member.role.may(Purpose::DelayDecisions) {
                     watched.since = now;
                 }
                 watched.adapt_report_timeout(now, seen);
@@ -579,7 +584,7 @@ impl Term {
         let full = seen
             .members
             .iter()
-            .filter(|(_, member)| !member.role.is_worker() && !member.is_suspect);
+            .filter(|(_, member)| member.role.may(Purpose::DelayDecisions) && !member.is_suspect);
         full.filter_map(|(node, _)| self.members.get(node))
     }
 
@@ -649,10 +654,9 @@ impl Term {
         // After a pause, a member that looks dead may be healthy, and may have run the job
         // meanwhile.
         let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
-            && seen
-                .members
-                .values()
-                .any(|member| !member.role.is_worker() && member.status != Status::Alive);
+            && seen.members.values().any(|member| {
+                member.role.may(Purpose::DelayDecisions) && member.status != Status::Alive
+            });
         let running_time = seen.pauses.running_time;
 
         let earlier = std::mem::take(&mut self.pending_jobs);

@@ -581,7 +581,7 @@ impl Cluster {
         for member in &self.members {
             let records = deployed_app_records(&document);
             let all = (0..self.members.len()).map(|index| self.attributes(index));
-            let workers = all.filter(|member| member.role.is_worker());
+            let workers = all.filter(|member| member.role == Role::Worker);
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
             let grants = Arc::new(grants.collect());
             member.view.update(|view| {
@@ -664,7 +664,7 @@ impl MemberLink for Cluster {
             let is_suspect = member.is_suspect.load(Ordering::Relaxed);
             let is_alive = member.link().is_ok() && !is_suspect;
             let MemberAttributes { name, role, labels, .. } = self.attributes(index);
-            if seen.coordinator.is_none() && is_alive && !role.is_worker() {
+            if seen.coordinator.is_none() && is_alive && role == Role::Full {
                 seen.coordinator = Some(member.id);
             }
             let state = ClusterMember {

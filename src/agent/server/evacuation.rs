@@ -13,7 +13,7 @@ use raptor_api::snapshots::{
     CopyHistory, GetDataRejection, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RejectData,
 };
 use raptor_api::{AgentError, VolumeReport};
-use raptor_model::{Member, Name, NodeId, Status};
+use raptor_model::{Member, Name, NodeId, Purpose, Status};
 use raptor_planner::services::evacuation::{
     ClusterReachability, Departure, EvacuationPlan, SnapshotHolder, VolumeListing,
 };
@@ -81,14 +81,20 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
     let eviction =
         Evict { node: agent.me().to_string(), force: request.force, destroys_machine: false };
     let members = agent.cluster().members().await?;
-    if members.iter().any(|member| member.id == agent.me() && member.role.is_worker()) {
+    if members
+        .iter()
+        .any(|member| member.id == agent.me() && !member.role.may(Purpose::AdmitAndEvict))
+    {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor evict` on a full member".to_owned(),
         ));
     }
 
     for member in members {
-        if member.id == agent.me() || member.role.is_worker() || member.status != Status::Alive {
+        if member.id == agent.me()
+            || !member.role.may(Purpose::AdmitAndEvict)
+            || member.status != Status::Alive
+        {
             continue;
         }
 
@@ -130,7 +136,9 @@ async fn survey_and_plan(
     request: &PlanEvacuation,
 ) -> Result<EvacuationPlan, AgentError> {
     let seen = agent.cluster().observe_fleet().await?;
-    if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
+    if let Some(me) =
+        seen.members.get(&agent.me()).filter(|me| !me.role.may(Purpose::ServeOperator))
+    {
         return Err(worker_rejection(&me.name));
     }
 
@@ -158,12 +166,12 @@ async fn survey_and_plan(
             continue;
         }
         departure.reachable.insert(*node);
-        if member.role.is_worker() {
+        if !member.role.may(Purpose::TransferVolumes) {
             workers.insert(*node);
         }
         if departure.leaving.contains_key(node) {
             sources.insert(*node);
-        } else if !member.role.is_worker() {
+        } else if member.role.may(Purpose::KeepSnapshots) {
             targets.insert(*node);
         }
     }

@@ -18,7 +18,7 @@ use raptor_api::{
     AgentError, ExportImage, FindImages, GetImageVolumes, LocateImage, PrefetchImage,
 };
 use raptor_machines::config::ArtefactError;
-use raptor_model::Status;
+use raptor_model::{Purpose, Status};
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::io::AsyncSeekExt as _;
 
@@ -89,12 +89,8 @@ async fn has_second_copy(agent: AgentContext, manifest: String) -> Result<bool, 
         return Ok(true);
     };
 
-    let mut others = agent.cluster().members().await?;
-    others.retain(|member| {
-        member.id != agent.cluster().me()
-            && member.status == Status::Alive
-            && !member.role.is_worker()
-    });
+    let mut others = agent.cluster().members_for(Purpose::KeepFiles).await?;
+    others.retain(|member| member.id != agent.cluster().me() && member.status == Status::Alive);
     let mut listings: FuturesUnordered<_> = others
         .iter()
         .map(|member| agent.api().call_with_timeout(LISTING_TIMEOUT, member.id, &ListProjectFiles))

@@ -13,7 +13,7 @@ use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::compute::pool::keyring::{Keyring, public_key};
 use raptor_machines::executor::{MachineExecutor, destroy_instance, error_text};
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
-use raptor_model::{NodeId, Role, Status};
+use raptor_model::{NodeId, Purpose, Status};
 use raptor_sys::retry::retry_until;
 use tokio::time::timeout;
 
@@ -111,7 +111,10 @@ async fn visit(
     let mut visits = Vec::new();
     for (node, member) in agent.fleet_snapshot().await?.view.members {
         let has_visited = node == agent.me() && request.purpose != VisitPurpose::Check;
-        if member.status == Status::Alive && member.role == Role::Full && !has_visited {
+        if member.status == Status::Alive
+            && member.role.may(Purpose::ManageMachines)
+            && !has_visited
+        {
             visits.push(visit_from(&agent, node, &request));
         }
     }

@@ -12,7 +12,7 @@ use raptor_machines::config::Home;
 use raptor_mesh::StreamEndpoint;
 use raptor_mesh::stream::endpoint::allow_service_streams;
 use raptor_mesh::stream::frame::read_frame;
-use raptor_model::{NodeId, Role};
+use raptor_model::{NodeId, Purpose};
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
 use raptor_sys::task::spawn;
@@ -189,7 +189,7 @@ impl PeerServer {
     async fn wait_for_role(&self, node: NodeId, request: &PeerRequest) {
         use PeerRequest::{Exchange, Notify, PullEvents, Push, Sync};
         let is_provisional = || {
-            self.peer_table.role(node) == Some(Role::Worker)
+            self.peer_table.role(node).is_some_and(|role| !role.may(Purpose::WriteDocument))
                 && !self.agent.cluster().document().grants.contains_key(&node)
         };
         let deadline = tokio::time::Instant::now() + ROLE_TIMEOUT;

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use raptor_api::Presence;
 use raptor_api::request::RenewPresence;
-use raptor_model::{Member, NodeId, Status};
+use raptor_model::{Member, NodeId, Purpose, Status};
 use raptor_sys::clock;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
@@ -132,7 +132,7 @@ impl Follower {
         let running = members
             .iter()
             .filter(|member| matches!(member.status, Status::Alive | Status::Suspect));
-        let full = running.filter(|member| !member.role.is_worker());
+        let full = running.filter(|member| member.role.may(Purpose::ServeOperator));
         let keeper = full.map(|member| member.id).fold(own, Ord::min);
         if self.keeper.replace(keeper).is_some_and(|before| before != keeper) {
             self.complete_at = Instant::now() + ENTRY_LIFETIME;

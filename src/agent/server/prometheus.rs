@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::GetMetrics;
 use raptor_api::{AgentError, metrics};
-use raptor_model::Status;
+use raptor_model::{Purpose, Status};
 use raptor_sys::http::is_loopback_host;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -61,7 +61,7 @@ impl Controller for MetricsListener {
 
     fn input(view: &ClusterView) -> Option<u16> {
         // A worker may not request the metrics of other members.
-        if view.document.workers.contains_key(&view.me) {
+        if !view.own_role().may(Purpose::CommandMembers) {
             return None;
         }
         view.document.metrics_port

@@ -10,7 +10,7 @@ use raptor_machines::data_notes;
 use raptor_model::data_note::DataMarker;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
-use raptor_model::{AppRecords, FieldChange, NodeId};
+use raptor_model::{AppRecords, FieldChange, NodeId, Purpose};
 use raptor_planner::fields;
 use raptor_planner::services::copies::kept_volumes;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
@@ -44,7 +44,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     }
     replace_notes(agent, noted, guests).await?;
 
-    if fleet.members.get(&me).is_none_or(|member| member.role.is_worker()) {
+    if fleet.members.get(&me).is_none_or(|member| !member.role.may(Purpose::WriteDocument)) {
         return Ok(());
     }
 

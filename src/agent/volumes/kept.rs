@@ -9,7 +9,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
-use raptor_model::{AppRecord, AppRecords, NodeId, Status};
+use raptor_model::{AppRecord, AppRecords, NodeId, Purpose, Status};
 use raptor_planner::services::copies::{
     KeptCopyState, KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup,
     assess_kept_group, choose_kept_holder, holders_of_kept_volumes, is_kept_with_copies,
@@ -137,7 +137,7 @@ fn storage_members(seen: &FleetObservation) -> StorageMembers<'_> {
         host_groups: &seen.host_groups,
     };
     for (node, member) in &seen.members {
-        if member.role.is_worker() || !seen.accept_config_of(*node).tasks {
+        if !member.role.may(Purpose::KeepSnapshots) || !seen.accept_config_of(*node).tasks {
             continue;
         }
         if member.status == Status::Alive {

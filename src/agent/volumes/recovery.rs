@@ -16,7 +16,8 @@ use raptor_model::lease::OwnerTenure;
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
-    AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Status,
+    AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Purpose,
+    Status,
 };
 use raptor_planner::services::copies::{
     RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
@@ -38,8 +39,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn list_all_repositories(
     agent: &VolumeContext,
 ) -> Result<SnapshotList, AgentError> {
-    let mut members = agent.cluster.members().await?;
-    members.retain(|member| !member.role.is_worker());
+    let members = agent.cluster.members_for(Purpose::KeepSnapshots).await?;
     let requests = members.iter().map(|member| async {
         let request = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
         let is_reachable = matches!(member.status, Status::Alive | Status::Suspect);
@@ -92,7 +92,8 @@ pub(super) async fn prepare(
 ) -> Result<PreparedRecovery, AgentError> {
     let mut list = list_all_repositories(agent).await?;
     let seen = agent.cluster.observe_fleet().await?;
-    if seen.members.get(&agent.cluster.me()).is_some_and(|me| me.role.is_worker()) {
+    if seen.members.get(&agent.cluster.me()).is_some_and(|me| !me.role.may(Purpose::ServeOperator))
+    {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
         ));

@@ -28,7 +28,7 @@ use raptor_model::snapshot::{
 };
 use raptor_model::time::millis;
 use raptor_model::volume_history::AppVolumeHistories;
-use raptor_model::{EventKind, NodeId, Status, Timestamp};
+use raptor_model::{EventKind, NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::copies::{
     RetentionInput, expire_snapshots, is_past_grace, unreplaced_copies, volume_group,
 };
@@ -1040,10 +1040,10 @@ impl Controller for RepositoryUpkeep {
                 repository.clone(),
                 Arc::clone(&self.failures),
             );
-            if author_role(agent, repository).is_worker() {
-                self.worker_upkeep.start_unless_busy(repository.owner, upkeep).await;
-            } else {
+            if author_role(agent, repository).may(Purpose::SendUnlimitedSnapshots) {
                 upkeep.await;
+            } else {
+                self.worker_upkeep.start_unless_busy(repository.owner, upkeep).await;
             }
         }
         repositories.publish(agent).await;

@@ -17,7 +17,7 @@ use raptor_client::error::ExitStatus;
 use raptor_client::journal::notes;
 use raptor_client::secrets::foreign_key_warnings;
 use raptor_client::status::{ClusterStatus, plan_lines};
-use raptor_model::{Problem, ProblemKind, Timestamp};
+use raptor_model::{Problem, ProblemKind, Purpose, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::problems::unreachable_agent_problem;
 use raptor_sys::clock::wall_clock;
@@ -302,7 +302,7 @@ async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> Co
     let members = connection.client.members().await?;
     let members = Members::new(introduce_lost_members(globals, &connection, members).await);
     // A worker does not reveal the members' SSH addresses.
-    if globals.format.is_json() || connection.status.role.is_worker() {
+    if globals.format.is_json() || !connection.status.role.may(Purpose::ServeOperator) {
         return Ok(members.into());
     }
     Ok(members.with_logins(&connection.client.machines().await?).into())

@@ -82,7 +82,7 @@ impl Report for TicketPlan {
         match self {
             Self::CreateTicket { ttl_ms, uses, role } => {
                 let ttl = display::format_duration(Duration::from_millis(*ttl_ms));
-                let kind = if role.is_worker() { "worker" } else { "machine" };
+                let kind = if *role == Role::Worker { "worker" } else { "machine" };
                 let machines = format!("{kind}{}", if *uses == 1 { "" } else { "s" });
                 text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
             }

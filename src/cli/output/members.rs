@@ -50,7 +50,7 @@ fn table(
     now: Timestamp,
 ) -> String {
     let any = |condition: fn(&Member) -> bool| members.iter().any(condition);
-    let has_workers = any(|member| member.role.is_worker());
+    let has_workers = any(|member| member.role == Role::Worker);
     let has_guests = any(|member| member.inside.is_some());
     let has_drained = any(|member| member.drained);
     let has_missing = any(|member| member.status != Status::Alive);

@@ -16,7 +16,7 @@ use raptor_model::sealed::SealedValues;
 use raptor_model::secret::access_denial_reason;
 use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{
-    AppSpec, FieldChange, Name, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
+    AppSpec, FieldChange, Name, Purpose, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
 };
 use raptor_planner::fields;
 use raptor_planner::services::deploy;
@@ -63,7 +63,7 @@ impl AppSecrets {
         document: &Value,
         app: &str,
     ) -> Result<Self, CommandError> {
-        if connection.status.role.is_worker() {
+        if !connection.status.role.may(Purpose::ServeOperator) {
             let error = CommandError::user(format!(
                 "{} is a worker, and cannot deploy",
                 connection.status.name

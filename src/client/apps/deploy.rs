@@ -17,7 +17,7 @@ use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name,
-    NodeId, Progress, Revision, SecretRecords, Status, limits,
+    NodeId, Progress, Purpose, Revision, SecretRecords, Status, limits,
 };
 use raptor_planner::app_fields::IntentFields;
 use raptor_planner::services::deploy::jobs::{ServiceSelection, due_jobs, trigger_changes};
@@ -289,7 +289,9 @@ impl PreparedDeploy {
         let mut pruning =
             deploy::revision_pruning_changes(&spec.name, &surveyed, attempt.revision());
         // A user on the other side of a network partition may deploy a revision that needs them.
-        if members.iter().all(|member| member.role.is_worker() || member.status == Status::Alive) {
+        if members.iter().all(|member| {
+            !member.role.may(Purpose::ServeOperator) || member.status == Status::Alive
+        }) {
             pruning.extend(secrets.changes_to_delete_unused(&spec));
         }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::service::SECRET_REFERENCE;
-use raptor_model::{AppSpec, Member, SecretRecords};
+use raptor_model::{AppSpec, Member, Purpose, SecretRecords};
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_store::secrets::{Vault, as_text};
@@ -50,7 +50,7 @@ impl SecretForecast<'_> {
             return Some(format!("the secret {name} does not exist"));
         };
         // A worker gets a secret through its grant, once it has the task.
-        if let Some(member) = member.filter(|member| !member.role.is_worker())
+        if let Some(member) = member.filter(|member| member.role.may(Purpose::ReadSecrets))
             && !record.select.matches(member)
         {
             return Some(format!("the selector of the secret {name} excludes {}", member.name));

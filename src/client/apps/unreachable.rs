@@ -11,7 +11,7 @@ use raptor_api::ApiClient;
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{Member, Name, NodeId, Status};
+use raptor_model::{Member, Name, NodeId, Purpose, Status};
 use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::status::{ServiceReport, TaskReport, TaskStateSummary};
 use serde::Serialize;
@@ -233,14 +233,17 @@ impl UnconfirmedMembers {
         // A worker could invent tasks, so it is believed only about the services that it was known
         // to run.
         let members = client.members().await?;
-        let is_worker = |name: &Name| {
-            members.iter().any(|member| member.name == *name && member.role.is_worker())
+        let is_believed = |name: &Name, service: &ServiceReport| {
+            members.iter().filter(|member| member.name == *name).all(|member| {
+                member
+                    .role
+                    .may_with_grant(Purpose::ReportTasksAndData, || was_seen_on(service, name))
+            })
         };
         let must_stop = |member: &Name, task: &TaskReport| {
             let mut services =
                 stopped.iter().filter(|service| service.service == task.id.service());
-            task.id.app() == app
-                && services.any(|service| !is_worker(member) || was_seen_on(service, member))
+            task.id.app() == app && services.any(|service| is_believed(member, service))
         };
 
         let mut unconfirmed = Self::default();

@@ -15,7 +15,7 @@ use raptor_machines::executor::TunnelError;
 use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::ssh::{HostError, InstallPaths, SshCause};
 use raptor_machines::{initialise, operator_logins};
-use raptor_model::{Member, Name, NodeId};
+use raptor_model::{Member, Name, NodeId, Purpose};
 use raptor_planner::services::status::{ANY_ADDRESS, AppStatus, ServiceReport};
 use raptor_sys::wait::announce_if_slow;
 use tokio::time::Instant;
@@ -363,7 +363,7 @@ async fn race(
         match reached {
             Ok(connection)
                 if connection.status.document_updates == 0
-                    || connection.status.role.is_worker() =>
+                    || !connection.status.role.may(Purpose::ServeOperator) =>
             {
                 last_resort.get_or_insert(connection);
             }
@@ -577,7 +577,7 @@ async fn dial(
 /// the other members. A failure to write the list is only logged.
 async fn remember(session: &Session, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
-    if connection.status.role.is_worker() {
+    if !connection.status.role.may(Purpose::ServeOperator) {
         if matches!(session.connect, Some(Endpoint::Ssh(_))) {
             session
                 .note("that member is a worker, so it is not remembered; connect to a full member");

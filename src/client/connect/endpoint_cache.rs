@@ -10,10 +10,11 @@ use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::sections::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
-use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
+use raptor_model::{ClusterId, Machine, MachineAccess, Purpose, RequestId, Role};
 use raptor_planner::fields;
 use raptor_planner::machines::is_existing_host;
 use raptor_sys::wait::announce_if_slow;
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::configuration::{self, trust};
@@ -150,7 +151,7 @@ pub(crate) async fn remember_endpoints(
         let endpoint = endpoint_for(access, spawn_request);
         // Never connect to a worker or a stolen member. Commands believe everything that the
         // connected member says, such as whom to encrypt a secret for.
-        if is_worker(member) || member["stolen"] == true {
+        if !may_serve_operator(member) || member["stolen"] == true {
             context.connections.retain(|known| *known != endpoint);
         } else {
             accesses.push(access);
@@ -163,7 +164,7 @@ pub(crate) async fn remember_endpoints(
     let sections =
         [&document[MEMBERS_SECTION], &document[CONFIG_SECTION]["rules"]].map(Value::as_object);
     context.has_workers =
-        sections.into_iter().flatten().any(|section| section.values().any(is_worker));
+        sections.into_iter().flatten().any(|section| !section.values().all(may_serve_operator));
     let nodes = fields::members().keys(&document).into_iter();
     context.stolen =
         nodes.filter(|node| fields::member(*node).stolen().is_true(&document)).collect();
@@ -171,9 +172,10 @@ pub(crate) async fn remember_endpoints(
     true
 }
 
-/// Returns whether the JSON record of a member or a rule has the worker role.
-fn is_worker(record: &Value) -> bool {
-    record["role"] == Role::Worker.to_string()
+/// Returns whether commands may connect to members with the role in the JSON record of a member or
+/// a rule.
+fn may_serve_operator(record: &Value) -> bool {
+    Role::deserialize(&record["role"]).unwrap_or_default().may(Purpose::ServeOperator)
 }
 
 /// Returns whether `machine`, which a driver has listed, is known not to be a worker. Contacting it

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use raptor_api::request::DeliverEviction;
 use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
 use raptor_model::sections::MEMBERS_SECTION;
-use raptor_model::{Member, Status};
+use raptor_model::{Member, Purpose, Status};
 use raptor_planner::fields;
 use tokio::time::Instant;
 
@@ -64,7 +64,7 @@ pub(crate) async fn best_connected(
     // The first one wins a tie.
     let best = (0..all.len()).rev().max_by_key(|index| {
         let status = &all[*index].status;
-        (!status.role.is_worker(), status.members.alive)
+        (status.role.may(Purpose::ServeOperator), status.members.alive)
     });
     let mut best = all.remove(best.unwrap_or_default());
     best.other_members = all;
@@ -111,7 +111,9 @@ pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> 
     let Ok(known) = connection.client.members().await else { return connection };
     let mut others = connect_to_other_members(session, &connection).await;
     others.retain(|other| {
-        known.iter().any(|member| member.id == other.status.node && !member.role.is_worker())
+        known
+            .iter()
+            .any(|member| member.id == other.status.node && member.role.may(Purpose::ServeOperator))
     });
     if others.is_empty() {
         session.note(&format!(

@@ -14,8 +14,8 @@ use raptor_mesh::RingTopology;
 use raptor_model::sections::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{
-    LinkMode, NatKind, Problem, ProblemKind, RELEASE_VERSION, Reason, SshDestination, Subject,
-    SubjectKind, Timestamp,
+    LinkMode, NatKind, Problem, ProblemKind, Purpose, RELEASE_VERSION, Reason, SshDestination,
+    Subject, SubjectKind, Timestamp,
 };
 use raptor_planner::services::survey::HostFirewall;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
@@ -261,7 +261,12 @@ impl MachineEvidence {
         // failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
-        if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
+        if !self
+            .target
+            .member
+            .as_ref()
+            .is_some_and(|member| !member.role.may(Purpose::AdviseOperator))
+        {
             // `raptor status` may have put a headline in front of the message.
             let is_shared = |problem: &Problem| {
                 shared.iter().any(|known| {

@@ -25,7 +25,7 @@ use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::provision::repair::{RepairOutcome, repair_agent};
 use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
-    NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
+    NodeId, Plan, Platform, Purpose, RequestId, Role, SshDestination, Status,
 };
 use raptor_planner::machines::spawn::{
     self, SlaveRequest, SlaveTarget, SpawnRequest, machine_at_address,
@@ -201,7 +201,7 @@ impl Addition {
             // sudo password.
             let is_member =
                 record.node.is_some_and(|node| self.snapshot.state.members.contains_key(&node));
-            if record.role.is_worker() || !is_member {
+            if !record.role.may(Purpose::DescribeHost) || !is_member {
                 session.remark(&format!(
                     "{} is not a full member, so this is treated as a host name; for that machine, run \
                      `raptor slave {destination}`",
@@ -304,7 +304,7 @@ impl Addition {
         let client = known.connection.as_ref().map(|connection| connection.client.clone());
         let is_remote = |job: &MachineToAdd| {
             job.join
-                && !job.record.role.is_worker()
+                && job.record.role.may(Purpose::CommandMembers)
                 && first_remote::is_remote(&job.record.compute_type)
         };
         if let Some(client) = &client
@@ -486,7 +486,9 @@ async fn with_current_addresses(
             _ => false,
         };
         // A worker could say that it is another member, and be repaired as that.
-        if !is_unsure || previous_machine.is_some_and(|(_, record)| record.role.is_worker()) {
+        if !is_unsure
+            || previous_machine.is_some_and(|(_, record)| !record.role.may(Purpose::DescribeHost))
+        {
             continue;
         }
         let endpoint = Endpoint::Ssh(SshEndpoint {
@@ -558,8 +560,10 @@ fn set_ssh_destination(world: &mut ClusterState, node: NodeId, target: &SlaveTar
 fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let connected = connected.map(|connection| &connection.endpoint);
-    let accesses =
-        built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
+    let accesses = built
+        .outcomes
+        .iter()
+        .filter(|outcome| outcome.node.is_some() && outcome.role.may(Purpose::ServeOperator));
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
     endpoint_cache::store_member_host_keys(session, genesis.cluster_id(), accesses, true);
     let kept = read_contexts(session).and_then(|mut contexts| {
@@ -582,13 +586,14 @@ fn remember_endpoints(
 ) {
     let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
     let founder = founder.and_then(cluster_snapshot::joined_machine_endpoint);
-    let full = outcomes.iter().filter(|outcome| !outcome.role.is_worker());
+    let full = outcomes.iter().filter(|outcome| outcome.role.may(Purpose::ServeOperator));
     let endpoints: Vec<_> = full.filter_map(cluster_snapshot::joined_machine_endpoint).collect();
     for endpoint in endpoints.iter().rev().chain(&founder).chain(connected) {
         contexts.remember_as_preferred(&genesis.name, Some(genesis), endpoint);
     }
     if let Some(context) = contexts.contexts.get_mut(&genesis.name) {
-        context.has_workers |= outcomes.iter().any(|outcome| outcome.role.is_worker());
+        context.has_workers |=
+            outcomes.iter().any(|outcome| !outcome.role.may(Purpose::ServeOperator));
     }
 }
 

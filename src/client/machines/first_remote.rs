@@ -1,6 +1,6 @@
 //! Warns the user of what the first remote member will be able to do on their own host.
 
-use raptor_model::Member;
+use raptor_model::{Member, Purpose};
 
 use crate::configuration;
 use crate::session::Session;
@@ -15,8 +15,9 @@ pub(crate) fn is_remote(compute_type: &str) -> bool {
 /// Shows the warning of [`warn_of_remote_access`] before a remote full member is added, if
 /// `members` include a `local` member and no remote full member yet.
 pub(crate) fn warn_if_first_remote(session: &Session, members: &[Member]) {
-    let has_remote =
-        members.iter().any(|member| is_remote(&member.compute_type) && !member.role.is_worker());
+    let has_remote = members
+        .iter()
+        .any(|member| is_remote(&member.compute_type) && member.role.may(Purpose::CommandMembers));
     if !has_remote && members.iter().any(|member| member.compute_type == "local") {
         warn_of_remote_access(session);
     }

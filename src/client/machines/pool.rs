@@ -24,7 +24,7 @@ use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::sections::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION};
 use raptor_model::{
     ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
-    NodeId, Role,
+    NodeId, Purpose,
 };
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
@@ -257,7 +257,10 @@ pub(crate) async fn reject_as_workers(
         return Ok(());
     }
 
-    for target in targets.iter().filter(|target| target.role == Some(Role::Worker)) {
+    for target in targets
+        .iter()
+        .filter(|target| target.role.is_some_and(|role| !role.may(Purpose::UseSpareHost)))
+    {
         let login = config.ssh.ssh_target(target.destination.clone(), session.known_hosts_path());
         let name = spare_host_name(&resolved_destination(&login).await);
         if hosts.contains_key(&name) {

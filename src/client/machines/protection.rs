@@ -6,7 +6,7 @@ use raptor_api::ApiClient;
 use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapshot};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
-use raptor_model::{NodeId, Status, Timestamp};
+use raptor_model::{NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_snapshots};
 use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::volumes::app_volumes;
@@ -89,7 +89,7 @@ async fn find_missing_copies(
             continue;
         }
         reachable.insert(member.id);
-        if !member.role.is_worker() {
+        if member.role.may(Purpose::KeepSnapshots) {
             holders.insert(member.id);
         }
     }
@@ -128,7 +128,7 @@ pub async fn warn_of_unprotected_snapshots(
         // The owner hands its snapshots over to its next standby, which prefers another host.
         let has_other_host = members.iter().any(|member| {
             member.status == Status::Alive
-                && !member.role.is_worker()
+                && member.role.may(Purpose::KeepSnapshots)
                 && volume.node.is_some_and(|owner| !hosts.are_on_same_host(member.id, owner))
         });
         if has_other_host {

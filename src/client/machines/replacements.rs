@@ -8,7 +8,7 @@ use raptor_api::request::GetFleetPlan;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::LoadedConfig;
 use raptor_machines::needs::modules_of;
-use raptor_model::{MachineCapability, Member, ScalingRule};
+use raptor_model::{MachineCapability, Member, Purpose, ScalingRule};
 use raptor_planner::machines::fleet::view::SOURCE_CHECK_TIMEOUT;
 use raptor_planner::machines::{BlockReason, FleetPlan, GuestKind};
 use raptor_planner::problems::REPLACEMENT_REMEDY;
@@ -53,7 +53,7 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
     let LoadedConfig { config, modules, .. } = loaded;
     let driver_of = |name: &str| config.compute_types.get(name).map(|entry| entry.driver.as_str());
     let makes_guests = |name: &&str| driver_of(name).and_then(GuestKind::of_driver).is_some();
-    if rule.role.is_worker() {
+    if !rule.role.may(Purpose::RunPrivileged) {
         return false;
     }
 

@@ -4,7 +4,7 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::executor::MachineOutcome;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
-use raptor_model::MachineAccess;
+use raptor_model::{MachineAccess, Purpose};
 
 use crate::confirm::{Consent, Risk, offer_risk};
 use crate::connect::ssh_login;
@@ -23,7 +23,10 @@ pub(crate) async fn offer_agent_access(
     outcomes: &[MachineOutcome],
 ) -> Result<(), CommandError> {
     for outcome in outcomes {
-        if !outcome.is_adopted || outcome.failure.is_some() || outcome.role.is_worker() {
+        if !outcome.is_adopted
+            || outcome.failure.is_some()
+            || !outcome.role.may(Purpose::ServeOperator)
+        {
             continue;
         }
         match offer_to(session, outcome).await {

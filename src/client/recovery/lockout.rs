@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raptor_model::Name;
+use raptor_model::{Name, Purpose};
 use serde::Serialize;
 
 use crate::change::PlannedChange;
@@ -28,10 +28,9 @@ pub struct LockoutPlan {
     /// Descriptions of the service data that is stored on the stolen member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
-    /// Whether the stolen member is a worker, which has certificates but none of the cluster's
-    /// keys.
+    /// Whether the stolen member has the cluster's keys. A worker has only certificates.
     #[serde(skip)]
-    pub is_worker: bool,
+    pub has_cluster_keys: bool,
     /// Whether the member has already been evicted as stolen.
     #[serde(skip)]
     pub is_repeated: bool,
@@ -43,10 +42,10 @@ impl LockoutPlan {
     /// Describes the plan for the user: the main action, followed by one indented line for each
     /// finding.
     pub fn lines(&self) -> Vec<String> {
-        let keys = if self.is_worker {
-            "the certificates that it has"
-        } else {
+        let keys = if self.has_cluster_keys {
             "raptor's keys and certificates"
+        } else {
+            "the certificates that it has"
         };
         let first = if self.acknowledge {
             format!("acknowledge the listed changes of {}, which stay in effect", self.evict)
@@ -80,7 +79,7 @@ pub async fn plan_lockout<'g>(
         evict: lockout.member.name.clone(),
         findings: lockout.findings(),
         data: lockout.describe_stolen_data(),
-        is_worker: lockout.member.role.is_worker(),
+        has_cluster_keys: lockout.member.role.may(Purpose::HoldClusterKeys),
         is_repeated: lockout.member.stolen,
         acknowledge,
     };

@@ -26,8 +26,8 @@ use raptor_model::sections::{
     TICKETS_SECTION,
 };
 use raptor_model::{
-    EventKind, FieldChange, FieldPath, MemberRecord, Name, NodeId, SecretExposure, SecretRecords,
-    Timestamp,
+    EventKind, FieldChange, FieldPath, MemberRecord, Name, NodeId, Purpose, SecretExposure,
+    SecretRecords, Timestamp,
 };
 use raptor_planner::fields;
 use raptor_planner::services::deploy::all_app_records;
@@ -344,10 +344,9 @@ impl<'g> Lockout<'g> {
         }
 
         let members = admitted_members(&self.document, &self.authorship);
-        report.had_root = self
-            .stolen
-            .iter()
-            .any(|node| members.get(node).is_some_and(|member| !member.role.is_worker()));
+        report.had_root = self.stolen.iter().any(|node| {
+            members.get(node).is_some_and(|member| member.role.may(Purpose::CommandMembers))
+        });
         report.members = members
             .into_values()
             .filter(|member| !member.evicted)
@@ -402,7 +401,7 @@ impl<'g> Lockout<'g> {
 
         // The stolen member may have written more while the operator was reading.
         (self.document, self.authorship) = read_state(&self.connection).await?;
-        Ok(!member.role.is_worker())
+        Ok(member.role.may(Purpose::HoldClusterKeys))
     }
 
     /// Writes `changes` to the document, if there are any, and reads the document again.

@@ -5,7 +5,7 @@ use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
-use raptor_model::{FieldChange, Name, ScalingRule, ScalingRules};
+use raptor_model::{FieldChange, Name, Purpose, ScalingRule, ScalingRules};
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
 use raptor_sys::clock::wall_clock;
@@ -191,7 +191,7 @@ async fn check_compute_types(
     let LoadedConfig { config, modules, .. } = loaded;
     let server_type = rule.server_type().unwrap_or(&config.default_server_type);
     for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
-        if compute_type == POOL_COMPUTE_TYPE && rule.role.is_worker() {
+        if compute_type == POOL_COMPUTE_TYPE && !rule.role.may(Purpose::UseSpareHost) {
             return Err(CommandError::usage(NO_WORKERS_MESSAGE));
         }
         let checked = check_types_fit(session, config, modules, compute_type, server_type).await;

@@ -12,7 +12,7 @@ use raptor_machines::release::Release;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::is_valid_name;
 use raptor_model::version::{is_newer, is_version};
-use raptor_model::{Progress, RELEASE_VERSION};
+use raptor_model::{Progress, Purpose, RELEASE_VERSION};
 use raptor_planner::upgrade::{
     BinaryFile, Upgrade, UpgradeMember, UpgradeView, format_member_names,
 };
@@ -67,7 +67,9 @@ impl BinarySource {
         let version = resumed.map_or(RELEASE_VERSION, |last| &last.version);
         let is_agreed_downgrade = resumed.is_some_and(|last| last.is_downgrade && is_running);
         let is_ahead = |member: &&UpgradeMember| {
-            !member.role.is_worker() && is_newer(&member.build, version) && !is_agreed_downgrade
+            member.role.may(Purpose::ReportVersion)
+                && is_newer(&member.build, version)
+                && !is_agreed_downgrade
         };
         if let Some(UpgradeMember { name, build, .. }) = view.members.iter().find(is_ahead) {
             return Err(CommandError::user(format!(
@@ -140,7 +142,10 @@ impl BinarySearch<'_> {
                     Ok(binary) => target.add(binary),
                     // A worker could invent an architecture. Without a binary, it reports that it
                     // is skipped.
-                    Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
+                    Err(_)
+                        if members
+                            .iter()
+                            .all(|member| !member.role.may(Purpose::ReportVersion)) => {}
                     Err(error) => {
                         return Err(missing_binary_error(
                             &target.version,
@@ -283,8 +288,10 @@ fn check_protocols(binary: &Binary, view: &UpgradeView) -> Result<(), CommandErr
         ))
     })?;
 
-    let known =
-        view.members.iter().filter(|member| !member.build.is_empty() && !member.role.is_worker());
+    let known = view
+        .members
+        .iter()
+        .filter(|member| !member.build.is_empty() && member.role.may(Purpose::ReportVersion));
     let Some(oldest) = known.min_by_key(|member| member.protocol) else { return Ok(()) };
     let UpgradeMember { name, build, protocol, .. } = oldest;
     if protocol < protocols.start() {

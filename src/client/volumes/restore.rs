@@ -6,7 +6,7 @@ use raptor_api::VolumeDriver;
 use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
-use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::copies::volume_group;
 use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::history_changes::KeptVolume;
@@ -174,7 +174,7 @@ impl RestoreOptions {
                 .chain([row.repository.owner, row.holder_id]);
             return named
                 .or_else(|| preferred.find_map(find_reachable))
-                .or_else(|| reachable().find(|member| !member.role.is_worker()))
+                .or_else(|| reachable().find(|member| member.role.may(Purpose::TransferVolumes)))
                 .ok_or_else(|| CommandError::user("no member is reachable"));
         }
 

@@ -14,7 +14,8 @@ use raptor_api::request::OpenRelay;
 use raptor_api::{ApiClient, BootstrapInfo};
 use raptor_model::pool::{LEAVE_POOL_HINT, NO_WORKERS_MESSAGE};
 use raptor_model::{
-    Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
+    Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, Purpose, RequestId,
+    Status,
 };
 use raptor_planner::{fields, member_overview};
 use raptor_sys::clock;
@@ -75,7 +76,7 @@ impl BatchContext {
         }
 
         let host: Arc<dyn Host> = Arc::new(host);
-        if job.record.role.is_worker()
+        if !job.record.role.may(Purpose::UseSpareHost)
             && job.origin != MachineSource::Created
             && has_pool_key(host.as_ref(), needs_sudo).await.context("checking")?
         {

@@ -180,7 +180,7 @@ fn reinstalled_hint(job: &MachineToAdd, target: &SshTarget) -> String {
     }
     command.extend(["--name".to_owned(), record.name.to_string()]);
     command.extend(["--server-type".to_owned(), record.server_type.clone()]);
-    if record.role.is_worker() {
+    if record.role == Role::Worker {
         command.extend(["--role", "worker"].map(str::to_owned));
     }
     for (key, value) in &record.labels {

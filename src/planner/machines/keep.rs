@@ -2,7 +2,7 @@
 //! number.
 
 use raptor_model::label::SelectorError;
-use raptor_model::{DEFAULT_RULE, MachineRecord, ScalingRule, ScalingRules};
+use raptor_model::{DEFAULT_RULE, MachineRecord, Role, ScalingRule, ScalingRules};
 
 use crate::machines::cluster_state::{ClusterState, KnownMember};
 use crate::machines::spawn::SpawnRequest;
@@ -96,7 +96,7 @@ pub fn plan_keep(
     });
 
     let mut names = Vec::new();
-    if !role.is_worker() {
+    if *role == Role::Full {
         names.push(DEFAULT_RULE.to_owned());
     }
     names.extend((1..=rules.len() + 1).map(|number| format!("keep-{number}")));

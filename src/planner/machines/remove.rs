@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use raptor_model::display::abridged_list;
 use raptor_model::{
-    DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, Role, ScalingRules, Selectable,
-    Status, Timestamp, is_mass_failure,
+    DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, Purpose, Role, ScalingRules,
+    Selectable, Status, Timestamp, is_mass_failure,
 };
 
 use crate::machines::cluster_state::{
@@ -36,7 +36,7 @@ pub fn check_full_member_stays(plan: &Plan, cluster: &ClusterState) -> Result<()
         actions.any(|action| matches!(action, PlanAction::Evict { node: gone, .. } if gone == node))
     };
     let mut left = cluster.members.iter().filter(|(node, _)| !is_evicted(node)).peekable();
-    if left.peek().is_some() && left.all(|(_, member)| member.role.is_worker()) {
+    if left.peek().is_some() && left.all(|(_, member)| !member.role.may(Purpose::ServeOperator)) {
         return Err(OnlyWorkersLeft);
     }
     Ok(())

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use raptor_model::{
-    JumpHosts, Labels, MachineAccess, MachineRecord, Name, Plan, PlanAction, RequestId, Role,
-    SshDestination,
+    JumpHosts, Labels, MachineAccess, MachineRecord, Name, Plan, PlanAction, Purpose, RequestId,
+    Role, SshDestination,
 };
 
 use crate::machines::cluster_state::ClusterState;
@@ -97,7 +97,7 @@ pub fn plan_spawn(
 
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
-        if request.role.is_worker() {
+        if !request.role.may(Purpose::WriteDocument) {
             return Err(SpawnError::WorkerFounds);
         }
         plan_founding(&mut plan, &request.cluster);
@@ -257,7 +257,10 @@ pub fn plan_slave(
 
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
-        if targets.iter().any(|target| target.role == Some(Role::Worker)) {
+        if targets
+            .iter()
+            .any(|target| target.role.is_some_and(|role| !role.may(Purpose::WriteDocument)))
+        {
             return Err(SlavePlanError::WorkerFounds);
         }
         plan_founding(&mut plan, &request.cluster);

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, MemberAttributes, Name, NodeId, Role,
-    ServiceSpec, Takeover, UnnamedVolume,
+    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, MemberAttributes, Name, NodeId,
+    Purpose, Role, ServiceSpec, Takeover, UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -294,8 +294,9 @@ impl MemberInventory {
     /// data of any app, and so get that app's tasks.
     pub fn is_trusted_for(&self, spec: &AppSpec) -> bool {
         let member = self.attributes();
-        !self.role.is_worker()
-            || spec.services.values().any(|service| service.placement.allows(&member, ""))
+        self.role.may_with_grant(Purpose::ReportTasksAndData, || {
+            spec.services.values().any(|service| service.placement.allows(&member, ""))
+        })
     }
 
     /// Returns whether the placement rules and the member's engine allow `service`. Any

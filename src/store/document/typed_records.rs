@@ -6,7 +6,7 @@ use raptor_model::sections::{
     CONFIG_SECTION, DRAINED_MEMBERS_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
     RECOVERY_KEYS_SECTION, SECRETS_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION,
 };
-use raptor_model::{FieldPath, MemberRecord, NodeId, Role};
+use raptor_model::{FieldPath, MemberRecord, NodeId, Purpose};
 use serde_json::{Map, Value};
 
 use crate::document::Document;
@@ -31,7 +31,7 @@ pub(super) fn record_depth(path: &[String]) -> Option<usize> {
 /// id if it is a full member that has not been evicted.
 pub(super) fn parse_full_member_id(key: &str, record: &str) -> Option<NodeId> {
     let admission: MemberRecord = serde_json::from_str(record).ok()?;
-    let may_write = admission.role == Role::Full && !admission.evicted;
+    let may_write = admission.role.may(Purpose::WriteDocument) && !admission.evicted;
     if !may_write {
         return None;
     }

@@ -10,7 +10,7 @@ use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, ImageReport};
 use raptor_machines::config::AcceptConfig;
 use raptor_model::service::PullPolicy;
-use raptor_model::{AppRecords, AppSpec, ImageReference, NodeId};
+use raptor_model::{AppRecords, AppSpec, ImageReference, NodeId, Purpose};
 use raptor_sys::docker::DockerError;
 use tokio::time::Instant;
 
@@ -88,7 +88,7 @@ impl Controller for ImageKeeper {
 
     fn input(view: &ClusterView) -> Self::Input {
         let document = &view.document;
-        if document.workers.contains_key(&view.me) {
+        if !view.own_role().may(Purpose::KeepFiles) {
             return None;
         }
         Some(wanted_images(&document.apps))

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use raptor_api::bans::BanFault;
-use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
+use raptor_model::{Name, Problem, Purpose, Reason, Role, Subject, SubjectKind};
 use raptor_planner::problems::SHARE_WEB_PORTS;
 use raptor_planner::services::forks::unpacking_remedy;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
@@ -108,7 +108,7 @@ impl Fault {
             self.wording(&names);
 
         let mut message = if names_members { text } else { format!("on {names}: {text}") };
-        if role.is_worker() {
+        if !role.may(Purpose::AdviseOperator) {
             message = mark_worker_text(&message);
             // Otherwise a worker could attach its problem to the apps and volumes of others.
             subjects.retain(|subject| subject.kind == SubjectKind::Interface);
@@ -123,7 +123,9 @@ impl Fault {
             Remedy::SeeLog => {
                 format!("see `agent/agent.log` in raptor's home directory on {names}")
             }
-            Remedy::Quoting(remedy) if role.is_worker() => mark_worker_advice(&remedy),
+            Remedy::Quoting(remedy) if !role.may(Purpose::AdviseOperator) => {
+                mark_worker_advice(&remedy)
+            }
             Remedy::Quoting(remedy) | Remedy::Fixed(remedy) => remedy,
         };
         Problem::new(reason, subjects, message, remedy).into_warning_if(is_warning)

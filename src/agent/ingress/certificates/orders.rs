@@ -14,7 +14,7 @@ use raptor_model::secret::{
     BACKUP_MAC_KEY_SECRET, ROOT_CA_SECRET, TLS_SECRET_PREFIX, is_stolen, is_unmanaged_value,
 };
 use raptor_model::{
-    CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
+    CertificateRecord, FieldChange, Member, Purpose, SecretRecords, Status, Timestamp,
 };
 use raptor_planner::certificates::{
     HttpProbeResult, INTERNAL_ISSUER, MemberAddresses, acme_certificate_id,
@@ -250,10 +250,9 @@ impl CertificateOrderController {
         if fleet.not_synced_reason.is_some() {
             return None;
         }
-        let alive = fleet
-            .members
-            .iter()
-            .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
+        let alive = fleet.members.iter().filter(|(_, member)| {
+            member.role.may(Purpose::HoldClusterKeys) && member.status == Status::Alive
+        });
         Some(
             choose_responsible_member(ASSIGNMENT_KEY, alive.map(|(node, _)| *node))
                 == Some(self.cluster.me()),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{ListOwnSnapshots, SessionOutcome};
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
-use raptor_model::{EventKind, NodeId, Status, Timestamp};
+use raptor_model::{EventKind, NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::copies::{history_destinations, merge_history, missing_snapshots};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
@@ -156,7 +156,7 @@ impl Repositories {
             )));
         }
 
-        let is_untrusted = author_role(agent, repository).is_worker();
+        let is_untrusted = !author_role(agent, repository).may(Purpose::SendUnlimitedSnapshots);
         let job = TransferJob {
             password: self.password(repository).await?,
             directory: self.path(repository, "repository"),

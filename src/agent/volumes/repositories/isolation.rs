@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::snapshot::RepositoryId;
-use raptor_model::{NodeId, Role};
+use raptor_model::{NodeId, Purpose, Role};
 use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::SnapshotError;
 use raptor_sys::sync::lock;
@@ -74,12 +74,12 @@ impl Repositories {
         repository: &RepositoryId,
         job: J,
     ) -> Result<J::Output, SnapshotError> {
-        let result = if author_role(agent, repository).is_worker() {
+        let result = if author_role(agent, repository).may(Purpose::SendUnlimitedSnapshots) {
+            job.run(&*agent.host, &mut ()).await
+        } else {
             let size = self.size_of(repository).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
             confine(bytes, job.run_with_memory_limit(&*agent.host)).await
-        } else {
-            job.run(&*agent.host, &mut ()).await
         };
 
         lock(&self.shares).invalidate(repository);

@@ -12,8 +12,8 @@ use std::{fs, io};
 use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
-use raptor_model::SecretRecords;
 use raptor_model::snapshot::RepositoryId;
+use raptor_model::{Purpose, SecretRecords};
 use raptor_snapshots::SnapshotError;
 use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::wall_clock;
@@ -89,7 +89,9 @@ impl Controller for KeyRotation {
         let mut ids = Vec::from_iter(
             repositories.own_ids(agent).await.context("cannot list the snapshot repositories")?,
         );
-        ids.sort_by_cached_key(|repository| author_role(agent, repository).is_worker());
+        ids.sort_by_cached_key(|repository| {
+            !author_role(agent, repository).may(Purpose::SendUnlimitedSnapshots)
+        });
         for repository in ids {
             if self.failed_at.contains_key(&repository)
                 || !repositories.has_outdated_key(agent, &repository).await

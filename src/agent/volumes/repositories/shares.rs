@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use raptor_api::AgentError;
-use raptor_model::Role;
 use raptor_model::snapshot::{RepositoryId, RepositorySpace};
+use raptor_model::{Purpose, Role};
 use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _, space_for_uploads};
 use raptor_sys::sync::lock;
 
@@ -40,7 +40,7 @@ impl RepositoryDiskUsage {
     /// Returns how many of the disk's `free_bytes` may be added to `repository`. `role` is that of
     /// its owner.
     fn allowance(&self, repository: &RepositoryId, role: Role, free_bytes: u64) -> u64 {
-        if role.is_worker() {
+        if !role.may(Purpose::SendUnlimitedSnapshots) {
             // All repositories of a worker count together, and must leave as much space as they
             // use.
             let owned = self.0.iter().filter(|(other, _)| other.owner == repository.owner);
@@ -134,7 +134,7 @@ impl Repositories {
     /// Measures the repositories on which the allowance of `repository` depends, unless their sizes
     /// are known.
     async fn measure(&self, repository: &RepositoryId, role: Role) -> Result<(), AgentError> {
-        if !role.is_worker() {
+        if role.may(Purpose::SendUnlimitedSnapshots) {
             return self.size_of(repository).await.map(drop);
         }
 

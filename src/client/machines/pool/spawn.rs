@@ -10,7 +10,7 @@ use raptor_machines::executor::batch::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};
-use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, RequestId};
+use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, Purpose, RequestId};
 use raptor_planner::fields;
 use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
 use raptor_sys::clock::wall_clock;
@@ -35,7 +35,7 @@ pub fn check_request_and_get_client<'k>(
     request: &SpawnRequest,
 ) -> Result<&'k ApiClient, CommandError> {
     check_known("server type", &request.server_type, known.config.server_types.keys())?;
-    if request.role.is_worker() {
+    if !request.role.may(Purpose::UseSpareHost) {
         return Err(CommandError::usage(NO_WORKERS_MESSAGE).with_hint(
             "remove the host with `raptor pool rm`, and add it with `raptor slave --role worker`",
         ));

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::pool::POOL_COMPUTE_TYPE;
-use raptor_model::{CreationClaim, MachineRecord, RequestId, Role, ScalingRule, Status};
+use raptor_model::{CreationClaim, MachineRecord, Purpose, RequestId, ScalingRule, Status};
 
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
@@ -248,7 +248,9 @@ pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
     let may_request = |status| matches!(status, Status::Alive | Status::Suspect);
     let mut others = view.members.iter().filter(|(node, _)| **node != view.me);
     known_for >= REQUEST_PROPAGATION
-        || !others.any(|(_, member)| member.role == Role::Full && may_request(member.status))
+        || !others.any(|(_, member)| {
+            member.role.may(Purpose::ManageMachines) && may_request(member.status)
+        })
 }
 
 /// Returns the name of a running full member that has not reported its compute types yet. Returns
@@ -260,7 +262,7 @@ pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
     view.members
         .values()
         .find(|member| {
-            member.role == Role::Full
+            member.role.may(Purpose::ManageMachines)
                 && member.status == Status::Alive
                 && member.driver_scopes.is_none()
         })

@@ -8,8 +8,8 @@ use std::time::Duration;
 use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareHosts, SpareState};
 use raptor_model::time::backoff;
 use raptor_model::{
-    MachineCapabilities, MachineCapability, NodeId, RequestId, Role, ScalingRule, Selectable,
-    Tombstone,
+    MachineCapabilities, MachineCapability, NodeId, Purpose, RequestId, Role, ScalingRule,
+    Selectable, Tombstone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -477,7 +477,7 @@ fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
 /// and running hosts come before those that must be woken.
 fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend<'v>> {
     let view = builder.view;
-    if rule.role.is_worker() {
+    if !rule.role.may(Purpose::UseSpareHost) {
         return Vec::new();
     }
 

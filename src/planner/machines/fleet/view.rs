@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareHost, machine_on};
 use raptor_model::{
-    FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, RequestId, Role,
+    FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, Purpose, RequestId, Role,
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
 };
 
@@ -112,7 +112,9 @@ impl SeenMember {
     /// Returns whether the member can perform fleet actions: it is alive, is a full member, and has
     /// reported which compute types it can use.
     pub(crate) fn can_act(&self) -> bool {
-        self.status == Status::Alive && self.role == Role::Full && self.driver_scopes.is_some()
+        self.status == Status::Alive
+            && self.role.may(Purpose::ManageMachines)
+            && self.driver_scopes.is_some()
     }
 
     /// Returns the scope in which the member can use `compute_type`, or `None` if it cannot use
@@ -146,7 +148,7 @@ impl FleetView {
     /// Returns whether the cluster has a worker, or a rule that wants one.
     pub(super) fn has_workers(&self) -> bool {
         let members = self.members.values().map(|member| member.role);
-        members.chain(self.rules.values().map(|rule| rule.role)).any(Role::is_worker)
+        members.chain(self.rules.values().map(|rule| rule.role)).any(|role| role == Role::Worker)
     }
 
     /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and
@@ -185,7 +187,9 @@ impl FleetView {
         };
         self.members
             .values()
-            .filter(|member| member.role == Role::Full && member.status == Status::Alive)
+            .filter(|member| {
+                member.role.may(Purpose::ManageMachines) && member.status == Status::Alive
+            })
             .filter(|member| self.managed_for.min(member.status_for) < SOURCE_CHECK_TIMEOUT)
             .find(|member| is_checking(member))
             .map(|member| &member.name)

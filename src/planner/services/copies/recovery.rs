@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{DataOrigin, Generation};
-use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
+use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{
@@ -277,9 +277,9 @@ pub fn plan_recovery(
     let services: BTreeSet<String> = lost.into_iter().flat_map(|volume| volume.services).collect();
     let fits = |member: &MemberAttributes| placement_allows(record, &services, member);
     // A worker cannot read another member's repository.
-    let able = members
-        .iter()
-        .filter(|member| !member.role.is_worker() || (fits(member) && member.id == writer));
+    let able = members.iter().filter(|member| {
+        member.role.may(Purpose::TransferVolumes) || (fits(member) && member.id == writer)
+    });
     let wanted = reachable_owner.map(|owner| owner.id).or(shared_owner).or(wanted);
     let conflict = |member: &MemberAttributes| name_conflict(apps, app, &volumes, member);
     let owner = able

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
-use raptor_model::{AppRecord, AppRecords, Name, NodeId, Role, Timestamp};
+use raptor_model::{AppRecord, AppRecords, Name, NodeId, Purpose, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{latest_copy, volume_groups};
@@ -140,7 +140,7 @@ impl Outage<'_> {
             member.is_alive &= !self.dead.contains(node);
         }
 
-        if !members.values().any(|member| member.is_alive && member.role == Role::Full) {
+        if !members.values().any(|member| member.is_alive && member.role.may(Purpose::Coordinate)) {
             return BTreeMap::new();
         }
         simulate_until_settled(views, &members)

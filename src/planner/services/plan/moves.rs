@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::paths_overlap;
-use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId};
+use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::unmanaged_reason;
@@ -285,7 +285,7 @@ impl<'a> MovePlanner<'a> {
             let first = volumes.first().map_or("VOLUME", |volume| &volume.name);
             return Err(MoveError::OwnerUnreachable { volume: first.to_owned() });
         };
-        if owner.role.is_worker() {
+        if !owner.role.may(Purpose::TransferVolumes) {
             return Err(MoveError::OwnerIsWorker(owner.name.clone()));
         }
         if self.view.is_deploying() {
@@ -308,7 +308,7 @@ impl<'a> MovePlanner<'a> {
         // Data cannot leave a worker again, and would prevent the removal of a stand-in. Only an
         // operator sends it there.
         others.retain(|(node, member)| {
-            let is_eligible = !member.role.is_worker() && !member.is_stand_in;
+            let is_eligible = member.role.may(Purpose::TransferVolumes) && !member.is_stand_in;
             **node != source && wanted.map_or(is_eligible, |wanted| wanted == **node)
         });
         // A member rejects a volume whose name another app uses there.

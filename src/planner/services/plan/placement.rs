@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::is_architecture_compatible;
-use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Role};
+use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Purpose, Role};
 
 use crate::services::desired::owning_service;
 use crate::services::plan::view::{
@@ -165,7 +165,7 @@ pub(super) fn able_members<'a>(
 
     let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.rejects_tasks) {
         ExcludedMembers::RejectsTasks(member.name.clone())
-    } else if able.iter().any(|(_, member)| member.role.is_worker()) {
+    } else if able.iter().any(|(_, member)| !member.role.may(Purpose::RunTasks)) {
         ExcludedMembers::Workers
     } else {
         ExcludedMembers::Nobody

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::lease::LeaseReport;
-use raptor_model::{AppRecord, NodeId};
+use raptor_model::{AppRecord, NodeId, Purpose};
 
 use crate::services::copies::keep_tasks_until_release;
 use crate::services::plan::brake::throttle_rescheduling;
@@ -114,7 +114,7 @@ pub fn plan_spares(
         let services = views[app].services_with_spares();
         plan.steps.retain(|step| match step {
             Step::Start { service, node, .. } => {
-                services.contains(service) && !is_worker(members, *node)
+                services.contains(service) && !needs_grant(members, *node)
             }
             _ => false,
         });
@@ -183,7 +183,7 @@ fn order_for(
     let mut order =
         StepDispatch { app: view.name.clone(), step: step.clone(), needs_write: false, job: None };
     let Step::Start { service, slot, revision, node } = step else { return Some(order) };
-    order.needs_write = !plan.volumes.is_empty() || is_worker(members, *node);
+    order.needs_write = !plan.volumes.is_empty() || needs_grant(members, *node);
 
     let target = view.revisions.get(revision).and_then(|services| services.get(service));
     if target.is_some_and(|target| target.job.is_some()) {
@@ -196,8 +196,9 @@ fn order_for(
     Some(order)
 }
 
-fn is_worker(members: &MemberViews, node: NodeId) -> bool {
-    members.get(&node).is_some_and(|member| member.role.is_worker())
+/// Returns whether `node` starts a task only once the document assigns the task to it.
+fn needs_grant(members: &MemberViews, node: NodeId) -> bool {
+    members.get(&node).is_some_and(|member| !member.role.may(Purpose::RunTasks))
 }
 
 fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::NodeId;
 use raptor_model::lease::Grantors;
+use raptor_model::{NodeId, Purpose};
 
 use crate::services::copies::VolumeGroup;
 use crate::services::plan::placement::{MemberView, MemberViews};
@@ -40,7 +40,7 @@ pub fn choose_standbys(
         **node != group.owner
             && !member.rejects_tasks
             && (member.is_alive || current.contains(node))
-            && !member.role.is_worker()
+            && member.role.may(Purpose::KeepSnapshots)
             && !member.is_stand_in
     });
     candidates.sort_by_key(|(node, member)| {
@@ -66,7 +66,11 @@ pub fn choose_standbys(
 
     let best = separate.into_iter().chain(sharing).take(group.required_standbys());
     let chosen: BTreeSet<NodeId> = best.map(|(node, _)| *node).collect();
-    if chosen.is_empty() && !owner.role.is_worker() { [group.owner].into() } else { chosen }
+    if chosen.is_empty() && owner.role.may(Purpose::KeepSnapshots) {
+        [group.owner].into()
+    } else {
+        chosen
+    }
 }
 
 fn targets<'a>(group: &VolumeGroup, view: &'a AppView) -> Vec<&'a ServiceTarget> {
@@ -117,7 +121,7 @@ pub fn choose_grantors(
     let is_current = |node: &NodeId| current.is_some_and(|grantors| grantors.witness == *node);
     let (witness, _) = others()
         .filter(|(node, member)| {
-            *node != standby && !member.role.is_worker() && !absent.contains(node)
+            *node != standby && member.role.may(Purpose::GrantLeases) && !absent.contains(node)
         })
         .filter(|(node, member)| member.is_alive || is_current(node))
         .min_by_key(|(node, member)| {

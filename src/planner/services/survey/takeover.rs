@@ -6,7 +6,7 @@ use std::fmt;
 use raptor_model::manifest::resolve_lexically;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
-    AppRecord, AppSpec, ImageReference, Name, ServiceSpec, Takeover, UnnamedVolume,
+    AppRecord, AppSpec, ImageReference, Name, Purpose, ServiceSpec, Takeover, UnnamedVolume,
 };
 
 use crate::services::survey::host::{check_firewall, check_port_bindings};
@@ -108,7 +108,7 @@ pub fn find_takeover(
             [FoundProject::new(project, member), FoundProject::new(other_project, other)];
         return Err(TakeoverError::Ambiguous(Box::new(projects)));
     }
-    if member.role.is_worker() {
+    if !member.role.may(Purpose::ReportTasksAndData) {
         check_takeover_on_worker(spec, member, project, members)?;
     }
 
