@@ -78,7 +78,7 @@ use crate::node::introduction::{Introduced, VerifiedProofs};
 use crate::node::membership::{AgentInstance, LeaveState};
 use crate::node::storage::{Storage, StorageError};
 use crate::node::succession::OwnEngine;
-use crate::node::suspension::{ClockReading, SuspensionDetector};
+use crate::node::suspension::{MonotonicAndWallTime, SuspensionDetector};
 use crate::peers::client::{PeerClient, SyncResult};
 use crate::peers::table::PeerTable;
 use crate::tasks::handle::TasksHandle;
@@ -432,8 +432,8 @@ impl Core {
         self.suspension.expect_timer(until_next);
     }
 
-    fn read_clocks(&self) -> ClockReading {
-        ClockReading { monotonic: self.now(), wall: wall_clock() }
+    fn read_clocks(&self) -> MonotonicAndWallTime {
+        MonotonicAndWallTime { monotonic: self.now(), wall: wall_clock() }
     }
 
     pub fn run_due_timers(&mut self) {

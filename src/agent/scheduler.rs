@@ -3,7 +3,6 @@
 
 mod app_status;
 pub(crate) mod coordinator;
-mod copy_records;
 mod data_records;
 mod decisions;
 mod deploy_arrivals;
@@ -14,6 +13,7 @@ pub(crate) mod member_link;
 mod member_trouble;
 pub(crate) mod membership;
 mod port_status;
+mod replication_records;
 mod spare_images;
 mod stamps;
 mod term;

@@ -12,10 +12,10 @@ use raptor_model::snapshot::{
     SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
-use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::plan::DataMove;
+use raptor_planner::services::replication::{RecoveryPlan, VolumeGroup};
 use serde::{Deserialize, Serialize};
 
 use crate::WriteRequest;

@@ -2,7 +2,7 @@
 //! the web UI's only connection to the cluster.
 //!
 //! `listener` accepts connections, `guard` authorises each request, and `routes` responds to it.
-//! Responses come from the cluster state that `relay` watches, or from `actions`.
+//! Responses come from the cluster state that `shared_watch` follows, or from `actions`.
 
 mod actions;
 mod board;
@@ -13,8 +13,8 @@ mod guard;
 pub(crate) mod listener;
 pub(crate) mod login;
 mod overview;
-mod relay;
 mod routes;
+mod shared_watch;
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -28,15 +28,15 @@ use tokio::net::TcpListener;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::web::guard::Guard;
 use crate::cli::web::login::UnusedLoginLinks;
-use crate::cli::web::relay::Relay;
 use crate::cli::web::routes::ConcurrencyLimits;
+use crate::cli::web::shared_watch::SharedWatch;
 
 /// The state that all connections to the web UI share.
 pub struct Server {
     globals: GlobalOptions,
     guard: Guard,
     links: Mutex<UnusedLoginLinks>,
-    relay: Relay,
+    watch: SharedWatch,
     limits: ConcurrencyLimits,
 }
 
@@ -50,7 +50,7 @@ impl Server {
             globals: globals.clone(),
             guard: Guard { port, token: new_secret()?, is_read_only },
             links: Mutex::default(),
-            relay: Relay::new(globals, is_read_only),
+            watch: SharedWatch::new(globals, is_read_only),
             limits: ConcurrencyLimits::default(),
         })
     }
@@ -69,8 +69,8 @@ impl Server {
     pub async fn run(self: &Arc<Self>, listener: TcpListener) -> Infallible {
         tokio::select! {
             never = listener::serve(listener, Arc::clone(self)) => never,
-            never = self.relay.connect_and_publish(&self.globals) => never,
-            never = self.relay.follow_ring_laps() => never,
+            never = self.watch.connect_and_publish(&self.globals) => never,
+            never = self.watch.follow_ring_laps() => never,
         }
     }
 }

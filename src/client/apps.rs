@@ -5,7 +5,6 @@
 
 mod app_secrets;
 pub mod change;
-pub(crate) mod copies;
 pub mod current;
 pub mod deploy;
 mod effects;
@@ -27,12 +26,13 @@ pub mod removal;
 pub(crate) mod reversion;
 pub mod rollout;
 mod rootless;
-mod second_copies;
+pub(crate) mod safety_snapshots;
 mod secret_file;
 mod secret_forecast;
 mod secret_names;
 mod survey;
 pub mod unreachable;
+mod upload_replication;
 pub(crate) mod waiting;
 
 use std::str::FromStr;

@@ -26,12 +26,12 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
 use raptor_planner::fields;
-use raptor_planner::services::copies::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::deploy::{
     all_app_records, change_to_record_leftover_data, deployed_app_records,
 };
 use raptor_planner::services::history_changes::{DeletedVolume, HistoryChangeBuilder};
+use raptor_planner::services::replication::{VolumeGroup, is_kept_with_copies, kept_volume_groups};
 use raptor_planner::services::volumes::{
     AppVolume, app_data_locations, app_volumes, project_volume_name,
 };

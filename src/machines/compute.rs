@@ -22,7 +22,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
 use raptor_store::secrets::{SecretReadError, Vault};
@@ -103,7 +103,7 @@ pub trait Driver: Send + Sync {
 
     /// Reads the marker files that say which data the disk of a machine holds, even if the machine
     /// is stopped or unreachable. Returns `None` if this driver cannot read the disk.
-    async fn data_notes(
+    async fn data_markers(
         &self,
         _machine: &Machine,
     ) -> Result<Option<Vec<DataMarker>>, ComputeError> {

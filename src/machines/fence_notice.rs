@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_model::gateway::{Ownership, RoutingTablePart, VolumeOwner};
 use raptor_model::{AppRecord, ClusterId, NodeId, TaskId, Timestamp};
-use raptor_planner::services::copies::formerly_owned_volumes;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::gateway_ownership::volume_owners;
+use raptor_planner::services::replication::formerly_owned_volumes;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 

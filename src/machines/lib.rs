@@ -31,14 +31,14 @@
 //! - [`join`] lets a machine join with a ticket, and [`fencing`] stops the tasks of a member that
 //!   has missed a [`fence_notice`].
 //! - [`program`] and [`hooks`] run the user's commands, and [`backups`] creates archives.
-//! - [`machine_facts`] describes the local machine, and [`data_notes`] records which data it holds.
+//! - [`machine_facts`] describes the local machine, and [`data_markers`] records which data it holds.
 
 pub mod backups;
 pub mod binary;
 pub mod cluster_key;
 pub mod compute;
 pub mod config;
-pub mod data_notes;
+pub mod data_markers;
 pub mod executor;
 pub mod fence_notice;
 pub mod fencing;

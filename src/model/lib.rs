@@ -50,7 +50,7 @@ mod admission;
 pub mod app;
 pub mod certificate;
 pub mod cluster;
-pub mod data_note;
+pub mod data_marker;
 pub mod display;
 pub mod event;
 pub mod exposure;

@@ -5,7 +5,6 @@
 pub mod app_files;
 pub mod build_platform;
 pub mod changes;
-pub mod copies;
 pub mod deletions;
 pub mod deploy;
 pub mod desired;
@@ -17,6 +16,7 @@ pub mod history_changes;
 pub mod lease;
 pub mod member_report;
 pub mod plan;
+pub mod replication;
 pub mod restore;
 pub mod status;
 pub mod survey;

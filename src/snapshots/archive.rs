@@ -13,7 +13,7 @@ use rustic_core::repofile::Node;
 use rustic_core::{DataId, Id};
 use sha2::{Digest as _, Sha256};
 
-use crate::capture::{NodeReader, OpenNode, WriterState};
+use crate::capture::{NodeReader, OpenNode, WriteActivity};
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{SnapshotError, SnapshotFailure};
 use crate::listing::FileStamp;
@@ -82,7 +82,7 @@ fn hash_content(hash: &mut Sha256, node: &Node) -> Result<(), SnapshotError> {
 /// detected, and otherwise [`EntryState::Changed`].
 pub(crate) fn archive_volumes(
     volumes: &mut [ScannedVolume],
-    phase: WriterState,
+    phase: WriteActivity,
     packs: &mut PackStore,
 ) -> Result<Id, SnapshotFailure> {
     let mut root = TreeWriter::default();

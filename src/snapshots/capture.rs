@@ -96,7 +96,7 @@ pub(crate) fn capture_to_shadow(
 
     // The first pass cannot prove consistency: it compares with a much older scan, and may have
     // seen half of a change.
-    capture.pass(WriterState::Running, None)?;
+    capture.pass(WriteActivity::Ongoing, None)?;
     if capture.volumes.iter().any(|volume| volume.count_entries(|entry| !entry.is_settled()) > 0) {
         std::thread::sleep(SETTLING_TIME);
     }
@@ -104,11 +104,11 @@ pub(crate) fn capture_to_shadow(
     for _ in 0..REPEATED_PASSES {
         // A watch can show that a volume is busy, but only a scan of every file shows that it is
         // idle.
-        if is_watched && capture.pass(WriterState::Running, Some(&no_inodes))? {
+        if is_watched && capture.pass(WriteActivity::Ongoing, Some(&no_inodes))? {
             continue;
         }
         let at = Instant::now();
-        if !capture.pass(WriterState::Running, None)? {
+        if !capture.pass(WriteActivity::Ongoing, None)? {
             return Ok(CapturePoint { at, pause: Duration::ZERO });
         }
     }
@@ -119,7 +119,7 @@ pub(crate) fn capture_to_shadow(
     // appears in both.
     let processes = if is_watched { writers.paused_processes() } else { None };
     let open = processes.as_ref().and_then(open_inodes);
-    let passed = capture.pass(WriterState::Halted, open.as_ref());
+    let passed = capture.pass(WriteActivity::Halted, open.as_ref());
     let needed_ms = millis(at.elapsed());
 
     match writers.resume()? {
@@ -141,7 +141,7 @@ fn watch(volume: &ScannedVolume) -> Option<Watch> {
 
 /// The state of a volume's writers while its files are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WriterState {
+pub(crate) enum WriteActivity {
     Running,
     /// The writers are paused or stopped, so any change to a file is an error.
     Halted,
@@ -164,7 +164,7 @@ impl Capture<'_> {
     /// every file is scanned.
     fn pass(
         &mut self,
-        phase: WriterState,
+        phase: WriteActivity,
         unreported: Option<&BTreeSet<u64>>,
     ) -> Result<bool, SnapshotFailure> {
         let mut has_changed = false;
@@ -238,7 +238,7 @@ pub(crate) struct OpenNode {
 /// later write (see [`SETTLING_TIME`]).
 pub(crate) struct NodeReader<'a> {
     root: &'a VolumeRoot,
-    phase: WriterState,
+    phase: WriteActivity,
     may_settle: bool,
     started: Timestamp,
     is_flushed: bool,
@@ -248,12 +248,12 @@ impl<'a> NodeReader<'a> {
     /// Creates a reader for `count` changed files, which must have been scanned before this call.
     pub(crate) fn new(
         root: &'a VolumeRoot,
-        phase: WriterState,
+        phase: WriteActivity,
         trusts_times: bool,
         count: usize,
     ) -> Self {
         // Settling needs a flush, which halted writers should not have to wait for.
-        let may_settle = trusts_times && phase == WriterState::Running;
+        let may_settle = trusts_times && phase == WriteActivity::Ongoing;
         let started = Timestamp::now();
         let is_flushed = may_settle && count > SINGLE_FLUSHES_MAX && syncfs(&root.handle).is_ok();
         Self { root, phase, may_settle, started, is_flushed }
@@ -263,8 +263,8 @@ impl<'a> NodeReader<'a> {
     /// running.
     pub(crate) fn tolerate_change(&self, path: &Path) -> Result<(), SnapshotError> {
         match self.phase {
-            WriterState::Running => Ok(()),
-            WriterState::Halted => Err(SnapshotError::Unpaused(display_path(path))),
+            WriteActivity::Ongoing => Ok(()),
+            WriteActivity::Halted => Err(SnapshotError::Unpaused(display_path(path))),
         }
     }
 

@@ -13,7 +13,7 @@ use rustic_core::{Id, OpenStatus, Repository};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{archive_volumes, mark_unchanged_entries};
-use crate::capture::{CapturePoint, SETTLING_TIME, WriterState, Writers, capture_to_shadow};
+use crate::capture::{CapturePoint, SETTLING_TIME, WriteActivity, Writers, capture_to_shadow};
 use crate::error::{SnapshotError, SnapshotFailure, display_path};
 use crate::fit::check_fit;
 use crate::packs::PackStore;
@@ -273,7 +273,7 @@ fn send_drafts(volume: &mut ScannedVolume, packs: &mut PackStore) -> Result<(), 
 
         // Wait first, because only files that have settled can be reused from a draft.
         std::thread::sleep(SETTLING_TIME);
-        archive_volumes(slice::from_mut(volume), WriterState::Running, packs)?;
+        archive_volumes(slice::from_mut(volume), WriteActivity::Ongoing, packs)?;
         volume.rescan(None).map_err(SnapshotFailure::in_volume(&volume.name))?;
     }
     Ok(())
@@ -287,7 +287,7 @@ fn write_snapshot(
     let is_draft = request.consistency == ConsistencyMethod::Draft;
     let tree = archive_volumes(
         volumes,
-        if is_draft { WriterState::Running } else { WriterState::Halted },
+        if is_draft { WriteActivity::Ongoing } else { WriteActivity::Halted },
         packs,
     )?;
 

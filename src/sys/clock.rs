@@ -59,17 +59,17 @@ pub fn wall_clock() -> Timestamp {
 pub struct ClockJumpDetector {
     /// A timer that becomes readable when the clock is set. It is read like a pipe.
     changes: Receiver,
-    last: ClockReading,
+    last: MonotonicAndWallTime,
 }
 
 /// The values of the monotonic clock and the wall clock at the same moment.
 #[derive(Debug)]
-struct ClockReading {
+struct MonotonicAndWallTime {
     monotonic: Instant,
     wall: SystemTime,
 }
 
-impl ClockReading {
+impl MonotonicAndWallTime {
     fn now() -> Self {
         Self { monotonic: Instant::now(), wall: SystemTime::now() }
     }
@@ -83,7 +83,7 @@ impl ClockJumpDetector {
     /// Fails if the timer cannot be created, which is always the case on systems other than Linux.
     pub fn open() -> io::Result<Self> {
         let changes = Receiver::from_owned_fd_unchecked(clock_change_timer()?)?;
-        Ok(Self { changes, last: ClockReading::now() })
+        Ok(Self { changes, last: MonotonicAndWallTime::now() })
     }
 
     /// Waits for the next jump in either direction, and returns its size. This method is cancel
@@ -93,7 +93,7 @@ impl ClockJumpDetector {
             // A change is reported as the error `ECANCELED`.
             let _ = self.changes.try_read(&mut [0; 8]);
 
-            let previous = std::mem::replace(&mut self.last, ClockReading::now());
+            let previous = std::mem::replace(&mut self.last, MonotonicAndWallTime::now());
             let expected = previous.wall + (self.last.monotonic - previous.monotonic);
             let jump =
                 self.last.wall.duration_since(expected).unwrap_or_else(|back| back.duration());

@@ -50,7 +50,7 @@ pub struct ResolvedPath {
 
 /// Why [`locate_below`] could not open a path safely.
 #[derive(Debug, thiserror::Error)]
-pub enum LocateError {
+pub enum UntrustedPathError {
     /// The path component with this name is a symbolic link.
     #[error(
         "{} is a link that a task may have planted; remove it, or use the path that it points to",
@@ -65,10 +65,10 @@ pub enum LocateError {
     Io(#[from] io::Error),
 }
 
-impl From<LocateError> for io::Error {
-    fn from(error: LocateError) -> Self {
+impl From<UntrustedPathError> for io::Error {
+    fn from(error: UntrustedPathError) -> Self {
         match error {
-            LocateError::Io(error) => error,
+            UntrustedPathError::Io(error) => error,
             error => Self::other(error),
         }
     }
@@ -174,19 +174,19 @@ pub fn open_located(handle: &File) -> io::Result<Option<File>> {
 /// # Errors
 ///
 /// Fails if the file does not exist, or if any part of `path` is a link or `..`.
-pub fn locate_below(top: impl AsFd, path: &Path) -> Result<File, LocateError> {
+pub fn locate_below(top: impl AsFd, path: &Path) -> Result<File, UntrustedPathError> {
     let mut handle = File::from(top.as_fd().try_clone_to_owned()?);
     for component in path.components() {
         let name = match component {
             Component::Normal(name) => name,
             Component::CurDir => continue,
-            _ => return Err(LocateError::Outside(path.to_owned())),
+            _ => return Err(UntrustedPathError::Outside(path.to_owned())),
         };
 
         let flags = os::O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         handle = File::from(openat(&handle, name, flags, Mode::empty()).map_err(io::Error::from)?);
         if handle.metadata()?.is_symlink() {
-            return Err(LocateError::Link(name.to_owned()));
+            return Err(UntrustedPathError::Link(name.to_owned()));
         }
     }
     Ok(handle)

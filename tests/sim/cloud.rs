@@ -14,9 +14,9 @@ use async_trait::async_trait;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::{Availability, ComputeCause, ComputeError, Driver, SecretLookup};
 use raptor_machines::config::Home;
-use raptor_machines::data_notes;
+use raptor_machines::data_markers;
 use raptor_machines::infrastructure::Infrastructure;
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::{ClusterId, Machine as Listing, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
@@ -218,9 +218,12 @@ impl Driver for FakeDriver {
         .await
     }
 
-    async fn data_notes(&self, listing: &Listing) -> Result<Option<Vec<DataMarker>>, ComputeError> {
+    async fn data_markers(
+        &self,
+        listing: &Listing,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let Some(MachineAccess::Local { home }) = &listing.access else { return Ok(None) };
-        let read = || data_notes::list(&Home::new(home)).unwrap().into_iter().collect();
+        let read = || data_markers::list(&Home::new(home)).unwrap().into_iter().collect();
         self.call(|cloud| cloud.reads_disks.load(Ordering::Relaxed).then(read)).await
     }
 }

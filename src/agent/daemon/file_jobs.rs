@@ -7,8 +7,8 @@ use serde_json::value::RawValue;
 
 use crate::host::disk_space::MeasureSpace;
 use crate::ingress::hosts_file::SetHosts;
+use crate::process::child_process;
 use crate::process::file_job::{FileJob, FileJobRequest, JobFailure};
-use crate::process::job;
 use crate::tasks::boot_marker::CreateBootMarker;
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
@@ -28,7 +28,7 @@ use crate::volumes::project_restore::PruneProject;
 ///
 /// Fails if the request cannot be read.
 pub fn serve_file_work() -> io::Result<()> {
-    job::serve(|request: FileJobRequest| {
+    child_process::serve(|request: FileJobRequest| {
         dispatch(&request).map_err(|error| JobFailure::from_error(&*error))
     })
 }
@@ -68,7 +68,7 @@ fn perform<J: FileJob>(job: &RawValue) -> anyhow::Result<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::job::{read_message, write_message};
+    use crate::process::child_process::{read_message, write_message};
 
     #[test]
     fn child_performs_an_encoded_job() {

@@ -16,8 +16,8 @@ use raptor_model::{
 use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
 use raptor_planner::member_overview;
 use raptor_planner::member_overview::MissingMember;
-use raptor_planner::services::copies::last_copy_holders;
 use raptor_planner::services::evacuation::ClusterReachability;
+use raptor_planner::services::replication::last_copy_holders;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::os::total_memory;
 use serde::Deserialize as _;

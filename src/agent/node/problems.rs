@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use raptor_model::root_cause::innermost_message;
 use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
-use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
+use raptor_planner::services::replication::volume_groups;
 use raptor_planner::{fields, member_overview, port_rules};
 use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;

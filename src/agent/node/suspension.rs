@@ -19,14 +19,14 @@ const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
 /// One instant on both clocks. The monotonic clock stops while the host sleeps, but not while only
 /// the process is paused. The wall clock shows both, but it can jump.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClockReading {
+pub(crate) struct MonotonicAndWallTime {
     pub(crate) monotonic: Moment,
     pub(crate) wall: Timestamp,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SuspensionDetector {
-    timer_due_at: Option<ClockReading>,
+    timer_due_at: Option<MonotonicAndWallTime>,
     resumed_at: Option<Moment>,
     /// The pauses up to the last timer.
     pauses: PauseHistory,
@@ -36,7 +36,7 @@ pub(crate) struct SuspensionDetector {
 
 impl SuspensionDetector {
     /// Records that a timer has fired. A late timer reveals a pause.
-    pub(crate) fn record_timer(&mut self, now: ClockReading) {
+    pub(crate) fn record_timer(&mut self, now: MonotonicAndWallTime) {
         self.pauses = self.pauses(now);
         self.paused_for += self.current_pause(now.monotonic);
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= DELAY_MIN) {
@@ -48,7 +48,7 @@ impl SuspensionDetector {
 
     /// Records that the next timer is due `delay` after the previous one fired.
     pub(crate) fn expect_timer(&mut self, delay: Duration) {
-        self.timer_due_at = self.timer_due_at.map(|last| ClockReading {
+        self.timer_due_at = self.timer_due_at.map(|last| MonotonicAndWallTime {
             monotonic: last.monotonic + delay,
             wall: last.wall.after(delay),
         });
@@ -56,7 +56,7 @@ impl SuspensionDetector {
 
     /// Returns the history of pauses, including short pauses and a pause after which no timer has
     /// fired yet.
-    pub(crate) fn pauses(&self, now: ClockReading) -> PauseHistory {
+    pub(crate) fn pauses(&self, now: MonotonicAndWallTime) -> PauseHistory {
         let mut pauses =
             PauseHistory { running_time: self.running_time(now.monotonic), ..self.pauses };
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= PAUSE_MIN) {
@@ -90,8 +90,8 @@ impl SuspensionDetector {
 mod tests {
     use super::*;
 
-    fn reading(monotonic_seconds: u64, wall_seconds: u64) -> ClockReading {
-        ClockReading {
+    fn reading(monotonic_seconds: u64, wall_seconds: u64) -> MonotonicAndWallTime {
+        MonotonicAndWallTime {
             monotonic: Moment::at(Duration::from_secs(monotonic_seconds)),
             wall: Timestamp::from_millis(wall_seconds * 1000),
         }

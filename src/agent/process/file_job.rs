@@ -17,7 +17,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
-use crate::process::job::{JobError, JobEvent, JobProcess, JobRequest};
+use crate::process::child_process::{ChildError, ChildEvent, ChildProcess, ChildProcessRequest};
 
 /// The timeout of a file job whose duration grows with the amount of data.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -51,13 +51,13 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, FileJobError> {
         if !needs_rights || !is_systemd_unit() {
             let result = spawn_blocking(move || self.perform()).await?;
-            return result.map_err(|error| JobError::Failed(JobFailure::from_error(&*error)));
+            return result.map_err(|error| ChildError::Failed(JobFailure::from_error(&*error)));
         }
 
         let encode = Box::new(move || FileJobRequest::new(&self));
         let output = spawn(run_in_child(encode, Self::TIMEOUT)).await??;
         serde_json::from_value(output)
-            .map_err(|error| JobError::Failed(JobFailure::from_error(&error)))
+            .map_err(|error| ChildError::Failed(JobFailure::from_error(&error)))
     }
 }
 
@@ -74,13 +74,13 @@ impl FileJobRequest {
     }
 }
 
-impl JobRequest for FileJobRequest {
+impl ChildProcessRequest for FileJobRequest {
     const MODE: &'static str = "files";
     type Call = NoCall;
     type Error = JobFailure;
 }
 
-/// The [`JobRequest::Call`] type of file jobs. It has no variants, because a file job never sends a
+/// The [`ChildProcessRequest::Call`] type of file jobs. It has no variants, because a file job never sends a
 /// request back to the agent.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NoCall {}
@@ -97,7 +97,7 @@ impl JobFailure {
     }
 }
 
-pub(crate) type FileJobError = JobError<JobFailure>;
+pub(crate) type FileJobError = ChildError<JobFailure>;
 
 impl fmt::Display for FileJobError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -136,15 +136,15 @@ async fn run_in_child(
     let prepared = spawn_blocking(move || -> io::Result<_> {
         Ok((installed_binary(Path::new(OWN_BINARY))?.display().to_string(), encode()?))
     });
-    let (binary, request) = prepared.await?.map_err(JobError::NotStarted)?;
+    let (binary, request) = prepared.await?.map_err(ChildError::NotStarted)?;
 
-    let mut process = JobProcess::spawn(&binary)?;
+    let mut process = ChildProcess::spawn(&binary)?;
     let Ok(event) = timeout(limit, process.send_request(&request)).await else {
         process.terminate().await;
-        return Err(JobError::TimedOut(limit));
+        return Err(ChildError::TimedOut(limit));
     };
     match event? {
-        JobEvent::Done(output) => Ok(output),
-        JobEvent::Call { call, .. } => match call {},
+        ChildEvent::Done(output) => Ok(output),
+        ChildEvent::Call { call, .. } => match call {},
     }
 }

@@ -42,7 +42,6 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
 use crate::hooks::HookQueue;
 use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app_report};
-use crate::scheduler::copy_records::{assess_copies, leftover_check_changes, standby_changes};
 use crate::scheduler::data_records::reported_data_changes;
 use crate::scheduler::decisions::{
     Decisions, JournalEvent, RolloutId, acceptance_changes, hash_slot_changes, placement_changes,
@@ -56,6 +55,9 @@ use crate::scheduler::member_trouble::{
     security_warnings,
 };
 use crate::scheduler::membership::{ClusterMember, Membership};
+use crate::scheduler::replication_records::{
+    assess_copies, leftover_check_changes, standby_changes,
+};
 use crate::scheduler::term::{
     DeployFailure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
 };

@@ -12,7 +12,7 @@ use raptor_model::{NodeId, Purpose};
 use raptor_planner::machines::FleetView;
 use raptor_planner::machines::fleet::forecast::forecast_machines_without;
 use raptor_planner::services::plan::MemberViews;
-use raptor_planner::services::plan::forecast::{AppForecast, Outage};
+use raptor_planner::services::plan::forecast::{AppForecast, AssumedFailure};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
@@ -81,8 +81,15 @@ async fn apps_without(
         .iter()
         .map(|(app, report)| (app.as_str(), report.volumes.as_slice()))
         .collect();
-    Ok(Outage { dead, members, views, records: &records, copies, repositories: &repositories }
-        .forecast())
+    Ok(AssumedFailure {
+        dead,
+        members,
+        views,
+        records: &records,
+        copies,
+        repositories: &repositories,
+    }
+    .forecast())
 }
 
 /// Asks each reachable full member that is not among `dead` for its snapshot repositories.

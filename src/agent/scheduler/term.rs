@@ -26,12 +26,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::view::StampHistory;
 use crate::scheduler::app_status::{KnownReport, KnownReports};
-use crate::scheduler::copy_records::awaits_sync_after_boot;
 use crate::scheduler::decisions::{RecoveryRateLimiter, serving_nodes};
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::member_link::MemberLink;
 use crate::scheduler::member_trouble::with_member_name;
 use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membership};
+use crate::scheduler::replication_records::awaits_sync_after_boot;
 use crate::scheduler::spare_images::SpareImages;
 use crate::scheduler::stamps::MemberStamps;
 use crate::scheduler::worker_reports::WorkerTasks;

@@ -91,7 +91,7 @@ impl DataGuard {
         Self {
             home: home.root().to_owned(),
             volumes: home.volumes_directory(),
-            notes: home.data_notes_directory(),
+            notes: home.data_markers_directory(),
         }
     }
 

@@ -23,8 +23,8 @@ use raptor_model::service::{LifecycleCommand, Mount, Replicas, RestartCondition,
 use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::DrainState;
-use raptor_planner::services::copies::{has_volume_moved_away, needs_lease};
 use raptor_planner::services::desired::{owning_service, stops_first};
+use raptor_planner::services::replication::{has_volume_moved_away, needs_lease};
 use raptor_planner::services::volumes::name_unnamed_volumes;
 use raptor_runtime::{DEFAULT_STOP_GRACE, TaskError, TaskErrorCause};
 use raptor_sys::lease_file;

@@ -14,7 +14,7 @@ use raptor_sys::files::{outermost_home, write_atomic};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use raptor_sys::untrusted_files::{
-    LocateError, ResolvedPath, UntrustedPath, locate_below, resolve_trusted_links,
+    ResolvedPath, UntrustedPath, UntrustedPathError, locate_below, resolve_trusted_links,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -97,11 +97,11 @@ impl TaskDirectories {
             return Ok(());
         }
 
-        let opened = File::open(directory).map_err(LocateError::Io);
+        let opened = File::open(directory).map_err(UntrustedPathError::Io);
         match opened.and_then(|directory| locate_below(directory, &rest)) {
             Ok(_) => Ok(()),
             // The engine reports a missing path.
-            Err(LocateError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(UntrustedPathError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
             // This includes a directory that the agent may not read. The engine would follow a link
             // in there.
             Err(error) => reject(&error.to_string()),

@@ -6,7 +6,7 @@
 //!
 //! The copier receives one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent
 //! responds one at a time. So the agent alone decides which repository the copier reaches, and how
-//! fast. [`crate::process::job`] defines the protocol.
+//! fast. [`crate::process::child_process`] defines the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,7 +29,8 @@ use crate::host::copier::{
     CheckSnapshotsJob, CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob,
     RekeyJob, ResumeWritersJob, TakeSnapshotJob, TransferJob, UnpackVolumeJob,
 };
-use crate::process::job::{self, JobError, JobEvent, JobProcess, JobRequest};
+use crate::process::child_process;
+use crate::process::child_process::{ChildError, ChildEvent, ChildProcess, ChildProcessRequest};
 use crate::volumes::guard::{PauseGuard, WriterList};
 use crate::volumes::memory_limit;
 
@@ -68,7 +69,7 @@ pub(crate) trait CopyJob: Sized + Send {
     }
 }
 
-impl JobRequest for CopierJob {
+impl ChildProcessRequest for CopierJob {
     const MODE: &'static str = "copy";
     const CONTENT_BYTES_MAX: usize = LocalRepository::FILE_SIZE_MAX;
     type Call = CopierRequest;
@@ -86,12 +87,12 @@ impl CopierJob {
         binary: &str,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
-        let mut process = JobProcess::spawn(binary).map_err(snapshot_error)?;
+        let mut process = ChildProcess::spawn(binary).map_err(snapshot_error)?;
         let mut event = process.send_request(&self).await;
         loop {
             let (call, content) = match event.map_err(snapshot_error)? {
-                JobEvent::Done(output) => return Ok(output),
-                JobEvent::Call { call, content } => (call, content),
+                ChildEvent::Done(output) => return Ok(output),
+                ChildEvent::Call { call, content } => (call, content),
             };
             let (response, content) = match handler.handle(call, content).await {
                 Ok((value, content)) => (Ok(value), content),
@@ -102,14 +103,14 @@ impl CopierJob {
     }
 }
 
-fn snapshot_error(error: JobError<SnapshotError>) -> SnapshotError {
+fn snapshot_error(error: ChildError<SnapshotError>) -> SnapshotError {
     let cause = match error {
-        JobError::Failed(error) => return error,
+        ChildError::Failed(error) => return error,
         // `rustic_core` panics on some damaged files.
-        JobError::Panicked(message) => return SnapshotError::Damaged(message),
-        JobError::NotStarted(error) => format!("does not start: {error}"),
-        JobError::TimedOut(limit) => format!("timed out after {} s", limit.as_secs()),
-        JobError::Crashed { stderr, .. } => format!("exited early {stderr}"),
+        ChildError::Panicked(message) => return SnapshotError::Damaged(message),
+        ChildError::NotStarted(error) => format!("does not start: {error}"),
+        ChildError::TimedOut(limit) => format!("timed out after {} s", limit.as_secs()),
+        ChildError::Crashed { stderr, .. } => format!("exited early {stderr}"),
     };
     SnapshotError::Unavailable(format!("the copying process {}", cause.trim()))
 }
@@ -120,7 +121,7 @@ struct AgentConnection;
 impl AgentConnection {
     /// Sends a request with `content` to the agent, and returns the response with its content.
     fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
-        match job::call_agent::<CopierJob, Result<T, AgentError>>(call, content)? {
+        match child_process::call_agent::<CopierJob, Result<T, AgentError>>(call, content)? {
             (Ok(response), content) => Ok((response, content)),
             (Err(AgentError::NotFound(_)), _) if matches!(call, CopierRequest::Read(..)) => {
                 Err(io::ErrorKind::NotFound.into())
@@ -319,7 +320,7 @@ fn perform(job: impl CopyJob) -> Result<Value, SnapshotError> {
 ///
 /// Fails if the request cannot be read.
 pub fn serve_copier() -> io::Result<()> {
-    job::serve(dispatch)
+    child_process::serve(dispatch)
 }
 
 #[cfg(test)]
@@ -328,11 +329,11 @@ mod tests {
 
     #[test]
     fn only_a_reported_panic_marks_the_store_as_damaged() {
-        let panic = snapshot_error(JobError::Panicked("bad index".to_owned()));
+        let panic = snapshot_error(ChildError::Panicked("bad index".to_owned()));
         assert_eq!(panic, SnapshotError::Damaged("bad index".to_owned()));
 
         let crash =
-            snapshot_error(JobError::Crashed { status: Some(1), stderr: "panicked".to_owned() });
+            snapshot_error(ChildError::Crashed { status: Some(1), stderr: "panicked".to_owned() });
         assert!(matches!(crash, SnapshotError::Unavailable(_)), "{crash}");
     }
 }

@@ -1,7 +1,7 @@
 //! The guard, which is the process `raptor agent task pause`, pauses the writers of volumes during
 //! a snapshot. It resumes them in time even if the copier or the agent hangs or dies.
 //!
-//! Its messages have the format of [`crate::process::job`]. Unlike a job, the guard must outlive
+//! Its messages have the format of [`crate::process::child_process`]. Unlike a job, the guard must outlive
 //! its parent.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use raptor_sys::process::{groups_with_descendants, is_stopped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::process::job::{read_message, write_message};
+use crate::process::child_process::{read_message, write_message};
 use crate::tasks::data_guard;
 use crate::volumes::{VolumeContext, unavailable};
 

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::io;
 
 use raptor_api::{AgentError, WriteRequest};
-use raptor_machines::data_notes;
-use raptor_model::data_note::DataMarker;
+use raptor_machines::data_markers;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldChange, NodeId, Purpose};
 use raptor_planner::fields;
-use raptor_planner::services::copies::kept_volumes;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
+use raptor_planner::services::replication::kept_volumes;
 use raptor_planner::services::volumes::AppVolume;
 
 use crate::volumes::{VolumeContext, run_blocking_io};
@@ -98,7 +98,7 @@ fn is_of_former_owner(repository: &RepositoryId, apps: &AppRecords) -> bool {
 
 async fn read_notes(agent: &VolumeContext) -> Result<BTreeSet<DataMarker>, AgentError> {
     let home = agent.home.clone();
-    run_blocking_io(move || data_notes::list(&home).map_err(io::Error::other)).await
+    run_blocking_io(move || data_markers::list(&home).map_err(io::Error::other)).await
 }
 
 async fn replace_notes(
@@ -107,7 +107,8 @@ async fn replace_notes(
     new: BTreeSet<DataMarker>,
 ) -> Result<(), AgentError> {
     let home = agent.home.clone();
-    run_blocking_io(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
+    run_blocking_io(move || data_markers::replace(&home, &old, &new).map_err(io::Error::other))
+        .await
 }
 
 fn changed_snapshots(

@@ -10,7 +10,7 @@ use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, SnapshotKind};
 use raptor_model::{AppRecord, AppRecords, NodeId, Purpose, Status};
-use raptor_planner::services::copies::{
+use raptor_planner::services::replication::{
     KeptCopyState, KeptProtection, STANDBY_ABSENCE_MAX, StorageMembers, VolumeGroup,
     assess_kept_group, choose_kept_holder, holders_of_kept_volumes, is_kept_with_copies,
     kept_copy_state, kept_volume_groups,

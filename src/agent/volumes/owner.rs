@@ -16,7 +16,7 @@ use raptor_model::snapshot::{
 };
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
-use raptor_planner::services::copies::{
+use raptor_planner::services::replication::{
     VolumeGroup, copy_policy, current_epoch, destinations_for_workers, kept_volume_groups,
     volume_group,
 };

@@ -8,7 +8,7 @@ use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::manifest::{is_within, path_in_app_directory};
 use raptor_model::shell::quote_for_hint;
-use raptor_planner::services::copies::written_paths_on;
+use raptor_planner::services::replication::written_paths_on;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::restore_marker_name;
 use serde::{Deserialize, Serialize};

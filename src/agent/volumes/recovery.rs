@@ -19,11 +19,11 @@ use raptor_model::{
     AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Purpose,
     Status,
 };
-use raptor_planner::services::copies::{
-    RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
-};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
+use raptor_planner::services::replication::{
+    RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
+};
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use tokio::time::timeout;

@@ -29,10 +29,10 @@ use raptor_model::snapshot::{
 use raptor_model::time::millis;
 use raptor_model::volume_history::AppVolumeHistories;
 use raptor_model::{EventKind, NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::copies::{
+use raptor_planner::services::forks::{ForkSearch, ForkedUntil};
+use raptor_planner::services::replication::{
     RetentionInput, expire_snapshots, is_past_grace, unreplaced_copies, volume_group,
 };
-use raptor_planner::services::forks::{ForkSearch, ForkedUntil};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::{LocalRepository, is_low_on_space};

@@ -16,11 +16,11 @@ use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
 };
 use raptor_model::{EventKind, Name, TaskId};
-use raptor_planner::services::copies::ancestor_content_hashes;
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::forks::volumes_needing_fork;
 use raptor_planner::services::member_report::TaskAction;
+use raptor_planner::services::replication::ancestor_content_hashes;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_data_locations, occupying_app};
 use raptor_snapshots::{PrivilegePolicy, SourceVolume, is_disk_nearly_full};

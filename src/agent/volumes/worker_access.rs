@@ -5,7 +5,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::snapshots::SessionOutcome;
 use raptor_model::snapshot::{RepositoryId, Snapshot};
-use raptor_planner::services::copies::{UploadError, WorkerUpload};
+use raptor_planner::services::replication::{UploadError, WorkerUpload};
 
 use crate::peers::caller::Caller;
 use crate::volumes::VolumeContext;

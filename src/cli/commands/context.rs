@@ -2,7 +2,9 @@
 
 use clap::Subcommand;
 use raptor_client::connect::contexts::Contexts;
-use raptor_client::connect::known_clusters::{self, ContextChanged, ContextPlan, ShownContext};
+use raptor_client::connect::known_clusters::{
+    self, ClusterListChange, ContextChanged, ShownContext,
+};
 use raptor_model::Name;
 use raptor_model::display::abridged_list;
 
@@ -61,7 +63,7 @@ pub fn run(globals: &GlobalOptions, command: ContextCommand) -> CommandResult<'_
     })
 }
 
-impl Report for ContextPlan {
+impl Report for ClusterListChange {
     fn text(&self, text: &mut ReportText) {
         match self {
             Self::Use { r#use: name } => text.line(format!("use cluster {name}")),

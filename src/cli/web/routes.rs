@@ -169,21 +169,21 @@ pub async fn respond(
             let WatchQuery { laps } = query(&uri)?;
             let permit = server.limits.tabs.acquire().await?;
             // A read-only web UI gets no laps, because the ring's token runs hooks.
-            Ok(lines(server.relay.stream_for_tab(laps && !server.guard.is_read_only), permit))
+            Ok(lines(server.watch.stream_for_tab(laps && !server.guard.is_read_only), permit))
         }
         Route::Routes => routes(&server, query(&uri)?).await,
         Route::Logs => logs(&server, query(&uri)?).await,
         Route::Snapshots => {
             let AppQuery { app } = query(&uri)?;
             let _permit = server.limits.acquire_for_query().await?;
-            let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
+            let mut list = server.watch.connection()?.client.call(&ListSnapshots).await?;
             list.repositories.retain(|repository| repository.id.app == app);
             Ok(Json(list).into_response())
         }
         Route::Revisions => {
             let AppQuery { app } = query(&uri)?;
             let _permit = server.limits.acquire_for_query().await?;
-            Ok(Json(history(&server.relay.connection()?.client, &app).await?).into_response())
+            Ok(Json(history(&server.watch.connection()?.client, &app).await?).into_response())
         }
         Route::Usage => usage_history(&server, query(&uri)?).await,
         Route::Simulate => {
@@ -197,7 +197,7 @@ pub async fn respond(
         Route::Action => {
             let request = read(body).await?;
             let permit = server.limits.actions.acquire().await?;
-            let connection = server.relay.connection()?;
+            let connection = server.watch.connection()?;
             // Run the action on its own task, so that closing the tab cannot cancel it between
             // making a change and recording the change in the journal.
             let running = spawn(async move {
@@ -224,7 +224,7 @@ fn file(path: &str) -> Result<Response, ErrorResponse> {
 async fn routes(server: &Server, query: RoutesQuery) -> Result<Response, ErrorResponse> {
     let RoutesQuery { from } = query;
     let _permit = server.limits.routes.acquire().await?;
-    let connection = server.relay.connection()?;
+    let connection = server.watch.connection()?;
     let name = from.clone().unwrap_or_else(|| connection.status.name.to_string());
     match timeout(ROUTES_TIMEOUT, connection.client.call(&GetMesh { node: from })).await {
         Ok(view) => Ok(Json(view?).into_response()),
@@ -240,7 +240,7 @@ async fn usage_history(server: &Server, query: UsageQuery) -> Result<Response, E
     };
 
     let _permit = server.limits.acquire_for_query().await?;
-    let connection = server.relay.connection()?;
+    let connection = server.watch.connection()?;
     let history = usage::history(&connection, &scope, Duration::from_secs(query.since_s)).await?;
     Ok(Json(history).into_response())
 }
@@ -248,9 +248,9 @@ async fn usage_history(server: &Server, query: UsageQuery) -> Result<Response, E
 async fn logs(server: &Server, query: LogsQuery) -> Result<Response, ErrorResponse> {
     let LogsQuery { app, service, access } = query;
     let permit = server.limits.logs.acquire().await?;
-    let connection = server.relay.connection()?;
+    let connection = server.watch.connection()?;
     // A log stream has no heartbeats, so only the cluster watch notices a hanging member.
-    let mut lost = Box::pin(server.relay.wait_until_lost(Arc::clone(&connection)));
+    let mut lost = Box::pin(server.watch.wait_until_lost(Arc::clone(&connection)));
     let request = LogsRequest {
         app,
         service,

@@ -37,7 +37,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::apps::app_secrets::AppSecrets;
-use crate::apps::copies::{self, PreDeploySnapshot};
 use crate::apps::deploy::ports::confirm_ports;
 use crate::apps::deploy::write_size::check_write_size;
 use crate::apps::effects::ObservedEffects;
@@ -47,10 +46,12 @@ use crate::apps::image_volumes::abandoned_volume_risks;
 use crate::apps::images::{LocalImage, pin_images, push_image};
 use crate::apps::jobs::{RequestedJobs, unknown_outcome_warnings, wait_for_jobs};
 use crate::apps::project_directory::{FileChanges, MountedFiles};
-use crate::apps::second_copies::wait_for_second_copies;
+use crate::apps::safety_snapshots;
+use crate::apps::safety_snapshots::PreDeploySnapshot;
 use crate::apps::secret_forecast::SecretForecast;
 use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
 use crate::apps::unreachable::UnconfirmedMembers;
+use crate::apps::upload_replication::wait_for_second_copies;
 use crate::apps::waiting::{WaitOutcome, describe_obstacles, wait_while_advancing};
 use crate::confirm::Risk;
 use crate::connect::agent::Connection;
@@ -414,7 +415,7 @@ impl PreparedDeploy {
             revision: self.attempt.revision().clone(),
             changes,
             data: self.data.findings.clone(),
-            copies: copies::replication_plan_lines(self.record.as_ref(), &self.spec),
+            copies: safety_snapshots::replication_plan_lines(self.record.as_ref(), &self.spec),
             files: self.files.changes.clone(),
             open: self.exposure.open.clone(),
             needs_consent: self.exposure.questions.clone(),
@@ -529,7 +530,7 @@ impl PreparedDeploy {
             () = stop.raised() => return Err(CommandError::interrupted()),
         }
         let snapshot = tokio::select! {
-            saved = copies::snapshot_before_deploy(client, self.record.as_ref(), &self.spec, progress) => saved,
+            saved = safety_snapshots::snapshot_before_deploy(client, self.record.as_ref(), &self.spec, progress) => saved,
             () = stop.raised() => return Err(CommandError::interrupted()),
         };
 
@@ -584,9 +585,10 @@ impl PreparedDeploy {
                 () = stop.raised() => {}
             }
             // The deploy has succeeded, even if the connection fails now.
-            deployed.copies = copies::describe_new_replication(client, app, self.record.as_ref())
-                .await
-                .unwrap_or_default();
+            deployed.copies =
+                safety_snapshots::describe_new_replication(client, app, self.record.as_ref())
+                    .await
+                    .unwrap_or_default();
             // An unreachable member may still serve an old revision, even if the app was removed in
             // between.
             if let Ok(unconfirmed) = UnconfirmedMembers::after_update(client, app, &services).await

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::{AppRecord, FieldChange, Status};
 use raptor_planner::app_fields::IntentFields;
-use raptor_planner::services::copies::{
+use raptor_planner::services::deploy::all_app_records;
+use raptor_planner::services::replication::{
     VolumeGroup, is_kept_with_copies, kept_volume_groups, volume_groups,
 };
-use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::status::{AppStatus, TaskReport, TaskStateSummary};
 
-use crate::apps::copies::{accept_missing_snapshots, require_snapshot};
+use crate::apps::safety_snapshots::{accept_missing_snapshots, require_snapshot};
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_for_app};
 use crate::confirm::Consent;
 use crate::error::CommandError;

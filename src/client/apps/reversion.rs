@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use raptor_api::ApiClient;
 use raptor_model::{AppRecord, AppSpec};
 use raptor_planner::services::changes;
-use raptor_planner::services::copies::{VolumeGroup, volume_groups};
 use raptor_planner::services::deploy::running_spec;
+use raptor_planner::services::replication::{VolumeGroup, volume_groups};
 use raptor_planner::services::survey::{missing_data_after_rollback, shared_writes_of_revision};
 
-use crate::apps::copies::{needs_snapshot, require_snapshot, update_snapshot_name};
 use crate::apps::image_volumes::abandoned_volume_risks;
+use crate::apps::safety_snapshots::{needs_snapshot, require_snapshot, update_snapshot_name};
 use crate::confirm::{Consent, Risk};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;

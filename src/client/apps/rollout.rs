@@ -8,18 +8,18 @@ use raptor_compose::ParsedProject;
 use raptor_model::AppSpec;
 use raptor_planner::port_rules;
 use raptor_planner::services::Step;
-use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::replication::volume_groups;
 
-use crate::apps::copies::{
-    PreDeploySnapshot, needs_snapshot, require_snapshot, update_snapshot_name,
-};
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{DeployPlan, Deployed, PreparedDeploy};
 use crate::apps::exposure::renaming_advice;
 use crate::apps::images::{build_images, retain_selected_builds};
 use crate::apps::live_merge::find_live_merges;
 use crate::apps::rootless::rootless_risks;
+use crate::apps::safety_snapshots::{
+    PreDeploySnapshot, needs_snapshot, require_snapshot, update_snapshot_name,
+};
 use crate::confirm::{Consent, Risk, confirm, confirm_risks, confirm_unless_no, risk_question};
 use crate::connect::agent;
 use crate::error::CommandError;

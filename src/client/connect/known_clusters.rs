@@ -12,7 +12,7 @@ use crate::session::Session;
 /// A planned change to the list of known clusters.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum ContextPlan {
+pub enum ClusterListChange {
     /// Selects another current cluster.
     Use {
         /// The cluster that becomes the current one.
@@ -58,7 +58,7 @@ pub struct ShownContext {
 }
 
 /// A planned change to `contexts.json`, with the work that saves it.
-pub type ContextChange<'a> = PlannedChange<'a, ContextPlan, ContextChanged>;
+pub type ContextChange<'a> = PlannedChange<'a, ClusterListChange, ContextChanged>;
 
 /// Returns the known clusters, after forgetting the sockets of local machines that no longer exist.
 ///
@@ -112,7 +112,7 @@ pub fn select(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
 
     contexts.current = Some(name.clone());
     let done = ContextChanged { current: Some(name.clone()), removed: None, is_switched: false };
-    Ok(save(session, contexts, ContextPlan::Use { r#use: name }, done))
+    Ok(save(session, contexts, ClusterListChange::Use { r#use: name }, done))
 }
 
 /// Plans to forget the cluster `name`, which keeps running.
@@ -134,7 +134,8 @@ pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
     }
     let current = contexts.current.clone();
     let is_switched = current != before;
-    let plan = ContextPlan::Remove { current: current.clone(), remove: name.clone(), is_switched };
+    let plan =
+        ClusterListChange::Remove { current: current.clone(), remove: name.clone(), is_switched };
     Ok(save(session, contexts, plan, ContextChanged { current, removed: Some(name), is_switched }))
 }
 
@@ -142,7 +143,7 @@ pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
 fn save(
     session: &Session,
     contexts: Contexts,
-    plan: ContextPlan,
+    plan: ClusterListChange,
     done: ContextChanged,
 ) -> ContextChange<'_> {
     PlannedChange::new(plan, async move {

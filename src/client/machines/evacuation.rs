@@ -19,8 +19,8 @@ use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::apps::copies::take_snapshot;
 use crate::apps::moves::SizedMove;
+use crate::apps::safety_snapshots::take_snapshot;
 use crate::confirm::confirm;
 use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};

@@ -7,12 +7,12 @@ use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapsho
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
 use raptor_model::{NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_snapshots};
 use raptor_planner::services::deploy::deployed_app_records;
+use raptor_planner::services::replication::{MissingCopy, missing_copies, unprotected_snapshots};
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::wait::announce_if_slow;
 
-use crate::apps::copies::{SnapshotError, omitted_volume_warnings, take_snapshot};
+use crate::apps::safety_snapshots::{SnapshotError, omitted_volume_warnings, take_snapshot};
 use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;

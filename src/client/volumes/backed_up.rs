@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use raptor_api::ApiClient;
 use raptor_api::snapshots::ListBackedUpSnapshots;
 use raptor_model::{Name, NodeId};
-use raptor_planner::services::copies::{kept_copies, kept_volumes};
 use raptor_planner::services::deploy::all_app_records;
+use raptor_planner::services::replication::{kept_copies, kept_volumes};
 use raptor_planner::services::volumes::AppVolume;
 use serde_json::Value;
 

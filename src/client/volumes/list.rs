@@ -8,9 +8,9 @@ use raptor_api::{VolumeDriver, VolumeReport};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecords, Member, Name, NodeId};
-use raptor_planner::services::copies::{holders_of_kept_volume, kept_copies};
 use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::forks::leftovers;
+use raptor_planner::services::replication::{holders_of_kept_volume, kept_copies};
 use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
 use serde::Serialize;
 

@@ -14,14 +14,14 @@ use raptor_model::sections::CONFIG_SECTION;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Member, Name, NodeId};
 use raptor_planner::services::app_files::have_own_files;
-use raptor_planner::services::copies::{VolumeGroup, copy_exclusions_by_name, volume_groups};
 use raptor_planner::services::deploy::{deployed_app_records, running_spec};
+use raptor_planner::services::replication::{VolumeGroup, copy_exclusions_by_name, volume_groups};
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::apps::copies::{omitted_volume_warnings, take_snapshot};
+use crate::apps::safety_snapshots::{omitted_volume_warnings, take_snapshot};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
-use raptor_planner::services::copies::{paths_owned_by_author, written_paths_on};
+use raptor_planner::services::replication::{paths_owned_by_author, written_paths_on};
 use raptor_planner::services::restore::VolumeRestore;
 use raptor_planner::services::volumes::{histories_of, project_volume_name, volumes_of};
 

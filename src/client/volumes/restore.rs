@@ -7,9 +7,9 @@ use raptor_api::snapshots::VolumeRestoreResult;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::copies::volume_group;
 use raptor_planner::services::deploy::all_app_records;
 use raptor_planner::services::history_changes::KeptVolume;
+use raptor_planner::services::replication::volume_group;
 use raptor_planner::services::restore::{
     RestoreMode, RestoreSnapshots, RestoreVolumes, VolumeRestore,
 };

@@ -12,7 +12,7 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
-use crate::apps::copies::omitted_volume_warnings;
+use crate::apps::safety_snapshots::omitted_volume_warnings;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::retry::retry_until;
@@ -315,12 +315,15 @@ impl DockerDriver {
 
     /// Reads the marker files that say which data the container `id` holds, even if the container
     /// is stopped.
-    pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataMarker>, ComputeCause> {
+    pub(super) async fn read_data_markers(
+        &self,
+        id: &str,
+    ) -> Result<Vec<DataMarker>, ComputeCause> {
         /// The phrases with which Docker 20, later versions and Podman report a missing path or container.
         const MISSING: [&str; 3] =
             ["no such container", "could not find the file", "could not be found"];
 
-        let notes = Home::new(InstallPaths::default().home()).data_notes_directory();
+        let notes = Home::new(InstallPaths::default().home()).data_markers_directory();
         let source = format!("{id}:{}", notes.display());
         let archive = match self.client.run(DockerCommand::new(&["cp", &source, "-"])).await {
             Ok(archive) => archive,
@@ -331,7 +334,7 @@ impl DockerDriver {
             }
         };
 
-        notes_in_archive(&archive).map_err(|error| ComputeCause::io("read", notes, error))
+        markers_in_archive(&archive).map_err(|error| ComputeCause::io("read", notes, error))
     }
 
     /// Returns whether the container is not running, or has exited before and was restarted by the engine.
@@ -618,15 +621,18 @@ impl Driver for DockerDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
-        let found = self.read_data_notes(&machine.id).await.map(Some);
+    async fn data_markers(
+        &self,
+        machine: &Machine,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
+        let found = self.read_data_markers(&machine.id).await.map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 
 /// Returns the data markers whose files are in `archive`, the tar file that `docker cp` prints for
 /// the directory of the marker files.
-fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataMarker>> {
+fn markers_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataMarker>> {
     let mut archive = tar::Archive::new(archive);
     let mut entries = archive.entries()?;
     let top = entries.next().ok_or(std::io::ErrorKind::UnexpectedEof)??;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
@@ -29,7 +29,7 @@ use serde_json::{Map, Value};
 use crate::compute::docker::remove_service_containers;
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
 use crate::config::Home;
-use crate::data_notes;
+use crate::data_markers;
 
 /// The name prefix of a directory that is being created. It cannot collide, because machine names have no dots.
 pub(super) const STAGING_PREFIX: &str = ".new-";
@@ -225,19 +225,22 @@ impl Driver for LocalDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
-        let found = read_data_notes(&Home::new(&machine.id)).map(Some);
+    async fn data_markers(
+        &self,
+        machine: &Machine,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
+        let found = read_data_markers(&Home::new(&machine.id)).map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 
 /// Reads the marker files that say which data the member in `home` holds. This includes the markers
 /// of the `local` members whose home directories are inside `home`.
-fn read_data_notes(home: &Home) -> Result<Vec<DataMarker>, ComputeCause> {
+fn read_data_markers(home: &Home) -> Result<Vec<DataMarker>, ComputeCause> {
     let unreadable = |error| ComputeCause::io("read", home.root(), error);
     let mut notes = Vec::new();
     for home in home.with_local_machines().map_err(unreadable)? {
-        notes.extend(data_notes::list(&home).map_err(|error| unreadable(error.source))?);
+        notes.extend(data_markers::list(&home).map_err(|error| unreadable(error.source))?);
     }
     Ok(notes)
 }

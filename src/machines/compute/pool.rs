@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use raptor_api::error::format_error_chain;
 use raptor_api::fleet::VisitPurpose;
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::pool::{
     MacAddress, POOL_COMPUTE_TYPE, SPARE_HOSTS_MAX, SpareHost, SpareHosts, SpareState,
@@ -510,7 +510,10 @@ impl Driver for PoolDriver {
         })
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
+    async fn data_markers(
+        &self,
+        machine: &Machine,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let Some((name, host)) = self.host_of(machine.request_id) else { return Ok(None) };
         Ok(Some(self.inspect(name, host).await?.notes))
     }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
@@ -548,12 +548,15 @@ impl Driver for VagrantDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
+    async fn data_markers(
+        &self,
+        machine: &Machine,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let to_error = |cause| self.error(Some(&machine.name), "look for its data", cause);
         let project = Project::find(&self.root, machine.request_id).map_err(to_error)?;
         match project.and_then(|project| project.container_id()) {
             Some(container) => {
-                self.docker.read_data_notes(&container).await.map(Some).map_err(to_error)
+                self.docker.read_data_markers(&container).await.map(Some).map_err(to_error)
             }
             None => Ok(None),
         }

@@ -255,10 +255,10 @@ impl Home {
         self.root.join("services")
     }
 
-    /// Returns the directory with the [marker files](raptor_model::data_note) that say which data
+    /// Returns the directory with the [marker files](raptor_model::data_marker) that say which data
     /// this member holds. A member without any file here has no data that its destruction would
     /// lose.
-    pub fn data_notes_directory(&self) -> PathBuf {
+    pub fn data_markers_directory(&self) -> PathBuf {
         self.services_directory().join("data-notes")
     }
 

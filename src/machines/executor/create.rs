@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo};
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
 use raptor_planner::fields;
@@ -28,7 +28,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::compute::{ComputeError, FIND_EXISTING_STEP};
 use crate::config::Home;
-use crate::data_notes;
+use crate::data_markers;
 use crate::executor::batch::{
     BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
     MachineSource, MachineToAdd, record_change, write_document_changes, write_joined,
@@ -283,7 +283,7 @@ impl BatchContext {
         if is_installed_member
             && compute_type.is_some_and(|compute_type| DriverSite::is_used_by(&compute_type.driver))
         {
-            data_notes::add(home, &DataMarker::Guest(job.request_id))?;
+            data_markers::add(home, &DataMarker::Guest(job.request_id))?;
         }
         Ok(())
     }

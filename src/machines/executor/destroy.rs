@@ -16,7 +16,7 @@ use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RejectData;
 use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest};
 use raptor_gateway::client::GatewayClient;
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::gateway::{GatewayTls, RoutingTablePart};
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::snapshot::RepositoryId;
@@ -141,7 +141,7 @@ pub async fn may_have_data(
     originals: &OnceCell<OriginalVolumes>,
 ) -> anyhow::Result<bool> {
     let Some(machine) = driver.find(request_id).await? else { return Ok(false) };
-    let notes = driver.data_notes(&machine).await?;
+    let notes = driver.data_markers(&machine).await?;
 
     // Listing the volumes measures them on all members, so it is done only if it matters.
     let has_copies = notes.iter().flatten().any(|note| matches!(note, DataMarker::Copies(_)));

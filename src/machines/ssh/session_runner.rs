@@ -23,7 +23,7 @@ use crate::ssh::host::{
 };
 use crate::ssh::session::Session;
 use crate::ssh::shell::{
-    Elevation, MarkedProgram, OutputMark, agent_bridge, bridge_program, guarded_program,
+    Elevation, OutputMark, RemoteShellCommand, agent_bridge, bridge_program, guarded_program,
     program_of_command, program_of_script,
 };
 use crate::ssh::sudo::{SudoAttempt, SudoAuth};
@@ -159,7 +159,7 @@ impl SessionRunner<'_> {
     /// Starts a command. On a terminal, this asks for the sudo password if the host needs one.
     pub(crate) async fn start_session(
         self,
-        program: &MarkedProgram,
+        program: &RemoteShellCommand,
         sudo: bool,
     ) -> Result<Session, SshCause> {
         if !sudo {
@@ -184,7 +184,7 @@ impl SessionRunner<'_> {
     /// test it, and once for the real sudo.
     async fn start(
         self,
-        program: &MarkedProgram,
+        program: &RemoteShellCommand,
         sudo: Option<&SudoAttempt>,
     ) -> Result<Session, SshCause> {
         let password = sudo.and_then(|attempt| attempt.password.as_ref());

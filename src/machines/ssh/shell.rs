@@ -216,7 +216,7 @@ impl OutputMark {
 
 /// Shell code for `sh -c` and its arguments. Its command line prints an [`OutputMark`] first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MarkedProgram {
+pub(crate) struct RemoteShellCommand {
     text: &'static str,
     arguments: Vec<String>,
     /// Whether the command is covered by the sudoers rule that lets login users reach the agent
@@ -225,8 +225,12 @@ pub(crate) struct MarkedProgram {
 }
 
 /// Returns the program that reads a script of `length` bytes from standard input and runs it.
-pub(crate) fn guarded_program(length: usize) -> MarkedProgram {
-    MarkedProgram { text: GUARD, arguments: vec![length.to_string()], uses_agent_access: false }
+pub(crate) fn guarded_program(length: usize) -> RemoteShellCommand {
+    RemoteShellCommand {
+        text: GUARD,
+        arguments: vec![length.to_string()],
+        uses_agent_access: false,
+    }
 }
 
 /// Returns the program that receives an upload of `length` bytes and stores it at `destination`.
@@ -235,26 +239,26 @@ pub(crate) fn receive_program(
     mode: u32,
     length: u64,
     sha256: &str,
-) -> MarkedProgram {
+) -> RemoteShellCommand {
     let mode = format!("{:o}", mode & 0o7777);
     let arguments = [destination, &mode, &length.to_string(), sha256].map(str::to_owned).to_vec();
-    MarkedProgram { text: RECEIVE, arguments, uses_agent_access: false }
+    RemoteShellCommand { text: RECEIVE, arguments, uses_agent_access: false }
 }
 
 /// Returns the program that runs `argv` on the session's own streams. Fails if `argv` is empty or
 /// contains a NUL byte.
-pub(crate) fn bridge_program(argv: &[String]) -> Result<MarkedProgram, SshCause> {
+pub(crate) fn bridge_program(argv: &[String]) -> Result<RemoteShellCommand, SshCause> {
     program_of_command(argv, b"")?;
-    Ok(MarkedProgram { text: BRIDGE, arguments: argv.to_vec(), uses_agent_access: false })
+    Ok(RemoteShellCommand { text: BRIDGE, arguments: argv.to_vec(), uses_agent_access: false })
 }
 
 /// Returns the program that connects the session's streams to the socket of the host's agent.
-pub(crate) fn agent_bridge() -> MarkedProgram {
+pub(crate) fn agent_bridge() -> RemoteShellCommand {
     let arguments = InstallPaths::default().agent_command("connect", true).argv;
-    MarkedProgram { text: BRIDGE, arguments, uses_agent_access: true }
+    RemoteShellCommand { text: BRIDGE, arguments, uses_agent_access: true }
 }
 
-impl MarkedProgram {
+impl RemoteShellCommand {
     /// Returns shell code that runs the command through the sudoers rule that lets login users
     /// reach the agent without a password, if the host has that rule. Returns an empty string for a
     /// command that the rule does not cover.

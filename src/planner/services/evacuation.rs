@@ -22,9 +22,9 @@ use raptor_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED_COMPUTE_TYPE;
-use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
+use crate::services::replication::{latest_copy, split_by_path, volume_groups};
 use crate::services::volumes::{
     AppVolume, MODULE_DATA_KEY, app_data_locations, can_have_copies, data_name, is_internal_volume,
     volumes_of,

@@ -12,7 +12,7 @@ use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, Reason, Subject, Timestamp};
 
-use crate::services::copies::volume_groups;
+use crate::services::replication::volume_groups;
 use crate::services::volumes::{
     AppVolume, app_data_locations, can_have_copies, data_name, histories_of, volumes_of,
 };

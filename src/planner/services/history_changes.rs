@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 
 use crate::app_fields::OwnershipFields;
 use crate::fields;
-use crate::services::copies::{snapshot_origin, volume_group};
 use crate::services::deploy;
 use crate::services::forks::leftovers;
+use crate::services::replication::{snapshot_origin, volume_group};
 use crate::services::restore::{RestoreMode, RestoreVolumes};
 use crate::services::survey::DataPlan;
 use crate::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};

@@ -8,7 +8,7 @@ use raptor_api::ImageContent;
 use raptor_model::migration::{FormatVersion, convert_snapshots};
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::{AppRecords, NodeId, Timestamp};
-use raptor_planner::services::copies::{VolumeGroup, kept_copies, latest_copy, volume_groups};
+use raptor_planner::services::replication::{VolumeGroup, kept_copies, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
 use serde::{Deserialize, Serialize};
 

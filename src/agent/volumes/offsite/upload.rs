@@ -17,7 +17,7 @@ use raptor_model::{AppRecords, EventKind, Timestamp};
 use raptor_planner::services::app_files::{
     kept_manifest_digests, never_pulled_images, rollback_images,
 };
-use raptor_planner::services::copies::{KeptCopyState, kept_copies, volume_groups};
+use raptor_planner::services::replication::{KeptCopyState, kept_copies, volume_groups};
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random_bytes, wall_clock};

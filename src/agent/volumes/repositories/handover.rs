@@ -12,9 +12,11 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::{ListOwnSnapshots, SessionOutcome};
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::{EventKind, NodeId, Purpose, Status, Timestamp};
-use raptor_planner::services::copies::{history_destinations, merge_history, missing_snapshots};
 use raptor_planner::services::evacuation::HistoryCopy;
 use raptor_planner::services::forks::ForkedUntil;
+use raptor_planner::services::replication::{
+    history_destinations, merge_history, missing_snapshots,
+};
 use tokio::time::timeout;
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};

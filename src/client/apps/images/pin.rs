@@ -244,9 +244,9 @@ impl Resolver<'_> {
         if let Some(last) = self.last {
             let running = locate(self.client, &last.reference).await?;
             match choose_during_outage(&here, &name, self.policy, last, running.first()) {
-                OutageChoice::Local => {}
-                OutageChoice::Running => return Ok(last.into()),
-                OutageChoice::Undecidable => {
+                OfflineImageChoice::Local => {}
+                OfflineImageChoice::Running => return Ok(last.into()),
+                OfflineImageChoice::Undecidable => {
                     let message = format!(
                         "this computer's {} differs from the deployed image, and may be a rebuild or \
                          an outdated download: {problem}",
@@ -287,7 +287,7 @@ fn pushed_since<'a>(last: Option<&LastPin>, reports: &'a [ImageReport]) -> Optio
 
 /// Which image to deploy while the registry cannot be asked.
 #[derive(Debug, PartialEq, Eq)]
-enum OutageChoice {
+enum OfflineImageChoice {
     Local,
     Running,
     /// Either choice could deploy old code.
@@ -301,30 +301,30 @@ fn choose_during_outage(
     policy: PullPolicy,
     last: &LastPin,
     running: Option<&ImageReport>,
-) -> OutageChoice {
+) -> OfflineImageChoice {
     let is_published = here.is_known_as_published(name);
     if !is_published && last.is_uploaded() && policy != PullPolicy::Always {
-        return OutageChoice::Local;
+        return OfflineImageChoice::Local;
     }
 
     let has_same_digest =
         here.registry_digest(name).is_some_and(|digest| name.pinned(digest) == last.reference);
     let Some(running) = running else {
         return if is_published || policy != PullPolicy::Always {
-            OutageChoice::Local
+            OfflineImageChoice::Local
         } else {
-            OutageChoice::Running
+            OfflineImageChoice::Running
         };
     };
     let is_same = has_same_digest || running.identity == Some(here.identity());
     if is_same || (!is_published && policy == PullPolicy::Always) {
-        OutageChoice::Running
+        OfflineImageChoice::Running
     } else if here.created_at() > running.created_at {
-        OutageChoice::Local
+        OfflineImageChoice::Local
     } else if is_published {
-        OutageChoice::Running
+        OfflineImageChoice::Running
     } else {
-        OutageChoice::Undecidable
+        OfflineImageChoice::Undecidable
     }
 }
 
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn outage_of_the_registry_never_leads_to_the_older_image() {
-        use OutageChoice::{Local, Running, Undecidable};
+        use OfflineImageChoice::{Local, Running, Undecidable};
         use PullPolicy::{Always, Missing, Never};
 
         let name = ImageReference::parse("me/app:1");

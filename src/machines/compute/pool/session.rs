@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::shell::quote;
 use raptor_model::{ClusterId, Name, RequestId};
 
@@ -198,7 +198,7 @@ impl SpareSession {
             "home={}\nmachine_file={}\nnotes={}\n{}\n{command}\nreport\n",
             home.root().display(),
             home.machine_file().display(),
-            home.data_notes_directory().display(),
+            home.data_markers_directory().display(),
             include_str!("host.sh")
         );
 

@@ -1,11 +1,11 @@
 //! Decides when the disk of an unreachable machine must be read before the machine is destroyed,
-//! and what its data notes mean (`docs/internals/fleet.md`). Removal commands and scaling rules
+//! and what its data markers mean (`docs/internals/fleet.md`). Removal commands and scaling rules
 //! share these decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
     AppRecords, FleetLimits, MachineRecord, MachineRecords, NodeId, RequestId, Status, Timestamp,

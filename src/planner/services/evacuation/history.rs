@@ -6,8 +6,8 @@ use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot, SnapshotK
 use raptor_model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::{RetentionInput, kept_copies, unique_snapshots};
 use crate::services::evacuation::{Departure, LeavingMember, LossReason};
+use crate::services::replication::{RetentionInput, kept_copies, unique_snapshots};
 
 /// The age up to which only the final plan waits for a scheduled snapshot. A standby receives such
 /// snapshots until that plan is made, so an earlier wait for the newest would never finish.

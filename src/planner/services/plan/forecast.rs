@@ -6,14 +6,14 @@ use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Purpose, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::{latest_copy, volume_groups};
 use crate::services::plan::dry_run::simulate_until_settled;
 use crate::services::plan::placement::able_members;
 use crate::services::plan::{AppView, MemberViews, ServicePlan};
+use crate::services::replication::{latest_copy, volume_groups};
 use crate::services::volumes::{app_data_locations, data_name};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
-pub struct Outage<'a> {
+pub struct AssumedFailure<'a> {
     /// The members that are assumed to die.
     pub dead: &'a BTreeSet<NodeId>,
     /// All members, including those in `dead`.
@@ -28,7 +28,7 @@ pub struct Outage<'a> {
     pub repositories: &'a [RepositoryReport],
 }
 
-/// The services and volumes that an [`Outage`] affects.
+/// The services and volumes that an [`AssumedFailure`] affects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppForecast {
     /// The services whose tasks would move or stay down.
@@ -48,9 +48,9 @@ pub struct ServiceForecast {
     pub app: String,
     /// The name of the service within the app.
     pub service: String,
-    /// The member of each task before the outage, sorted by name.
+    /// The member of each task before the failure, sorted by name.
     pub before: Vec<Name>,
-    /// The member of each task after the outage, sorted by name.
+    /// The member of each task after the failure, sorted by name.
     pub after: Vec<Name>,
     /// The reason why tasks would be missing, or `None` if the service would not have to wait.
     pub waits: Option<String>,
@@ -75,7 +75,7 @@ pub struct VolumeForecast {
     pub obstacle: Option<String>,
 }
 
-/// A snapshot of a volume that would survive an [`Outage`].
+/// A snapshot of a volume that would survive an [`AssumedFailure`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurvivingCopy {
     /// The name of the member or the backup target that stores the snapshot.
@@ -86,8 +86,8 @@ pub struct SurvivingCopy {
     pub copied_at: Timestamp,
 }
 
-impl Outage<'_> {
-    /// Predicts the effects of the outage, by running the planner without the dead members until it
+impl AssumedFailure<'_> {
+    /// Predicts the effects of the failure, by running the planner without the dead members until it
     /// has nothing to do.
     pub fn forecast(&self) -> AppForecast {
         let mut views = self.views.clone();

@@ -7,11 +7,11 @@ use raptor_model::service::paths_overlap;
 use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::unmanaged_reason;
 use crate::services::desired::owning_service;
 use crate::services::plan::drain::DrainForecast;
 use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
+use crate::services::replication::unmanaged_reason;
 use crate::services::volumes::{
     AppVolume, app_volumes, data_name, is_used_globally, occupying_app, volumes_of,
 };

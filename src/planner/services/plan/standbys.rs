@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use raptor_model::lease::Grantors;
 use raptor_model::{NodeId, Purpose};
 
-use crate::services::copies::VolumeGroup;
 use crate::services::plan::placement::{MemberView, MemberViews};
 use crate::services::plan::view::{AppView, ServiceTarget};
+use crate::services::replication::VolumeGroup;
 
 /// Members with the same value of this label may fail together.
 pub(crate) const ZONE_LABEL: &str = "zone";
@@ -147,8 +147,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::services::copies::volume_groups;
     use crate::services::plan::placement::testing::{members, node};
+    use crate::services::replication::volume_groups;
 
     /// Builds a cluster of `count` members in which member 1 has a volume. `change` is called for
     /// each member.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecords, MachineRecord, RemovalMark, Status};

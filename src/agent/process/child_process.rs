@@ -40,7 +40,7 @@ const PANIC_LENGTH_MAX: usize = 1000;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The request that one mode of `raptor agent task` accepts.
-pub(crate) trait JobRequest: Serialize + DeserializeOwned + Sync {
+pub(crate) trait ChildProcessRequest: Serialize + DeserializeOwned + Sync {
     /// The subcommand of `raptor agent task`.
     const MODE: &'static str;
 
@@ -56,7 +56,7 @@ pub(crate) trait JobRequest: Serialize + DeserializeOwned + Sync {
 
 /// The reason why a job produced no output. Each mode implements `Display` with its own wording.
 #[derive(Debug)]
-pub(crate) enum JobError<E> {
+pub(crate) enum ChildError<E> {
     NotStarted(io::Error),
     /// The child was terminated because it exceeded this timeout.
     TimedOut(Duration),
@@ -125,22 +125,25 @@ pub(crate) fn read_message<T: DeserializeOwned>(
 }
 
 /// The next message from a child: a call to the agent, or the job's output.
-pub(crate) enum JobEvent<C> {
-    /// The child waits for [`JobProcess::respond`].
+pub(crate) enum ChildEvent<C> {
+    /// The child waits for [`ChildProcess::respond`].
     Call { call: C, content: Bytes },
     /// The job has succeeded with this output.
     Done(Value),
 }
 
 /// The result of waiting for a child's next message. After anything but a call, the child has
-/// exited, and its [`JobProcess`] must not be used again.
-type JobProgress<R> = Result<JobEvent<<R as JobRequest>::Call>, JobError<<R as JobRequest>::Error>>;
+/// exited, and its [`ChildProcess`] must not be used again.
+type JobProgress<R> = Result<
+    ChildEvent<<R as ChildProcessRequest>::Call>,
+    ChildError<<R as ChildProcessRequest>::Error>,
+>;
 
 /// The agent's connection to a child process that performs a job.
 ///
 /// Dropping it terminates the child, but not the processes that the child has started. The guard
 /// that resumes paused containers must outlive the copier that started it.
-pub(crate) struct JobProcess<R> {
+pub(crate) struct ChildProcess<R> {
     /// The child and its pipes, or `None` once the child has exited.
     running: Option<RunningChild>,
     /// The tokio task that reads the child's standard error until the child exits.
@@ -154,15 +157,15 @@ struct RunningChild {
     output: BufReader<ChildStdout>,
 }
 
-impl<R: JobRequest> JobProcess<R> {
+impl<R: ChildProcessRequest> ChildProcess<R> {
     /// Starts `binary` outside the agent's sandbox. The child waits for [`Self::send_request`].
     ///
     /// # Errors
     ///
     /// Fails if the process cannot be started.
-    pub(crate) fn spawn(binary: &str) -> Result<Self, JobError<R::Error>> {
+    pub(crate) fn spawn(binary: &str) -> Result<Self, ChildError<R::Error>> {
         let argv = [binary, "agent", "task", R::MODE].map(str::to_owned);
-        Self::spawn_program(&argv).map_err(JobError::NotStarted)
+        Self::spawn_program(&argv).map_err(ChildError::NotStarted)
     }
 
     fn spawn_program(argv: &[String]) -> io::Result<Self> {
@@ -205,7 +208,7 @@ impl<R: JobRequest> JobProcess<R> {
         content: &[u8],
     ) -> JobProgress<R> {
         // Only a request can fail to be encoded: it may have a path that is not UTF-8.
-        let line = header_line(message, content).map_err(JobError::NotStarted)?;
+        let line = header_line(message, content).map_err(ChildError::NotStarted)?;
 
         // Sending fails if the child has exited. One of its threads may have reported an error or a
         // panic while another thread waited for this response, so the child's output must be read
@@ -213,20 +216,22 @@ impl<R: JobRequest> JobProcess<R> {
         let _ = self.send(&line, content).await;
 
         let result = match self.receive().await {
-            Ok((ChildMessage::Call(call), content)) => return Ok(JobEvent::Call { call, content }),
-            Ok((ChildMessage::Done(result), _)) => result.map_err(JobError::Failed),
+            Ok((ChildMessage::Call(call), content)) => {
+                return Ok(ChildEvent::Call { call, content });
+            }
+            Ok((ChildMessage::Done(result), _)) => result.map_err(ChildError::Failed),
             Ok((ChildMessage::Panicked(message), _)) => {
                 let message = printable_prefix(&message.replace('\n', " "), PANIC_LENGTH_MAX);
-                Err(JobError::Panicked(message))
+                Err(ChildError::Panicked(message))
             }
             Err(_) => {
                 let (status, stderr) = self.wait_for_exit().await;
-                return Err(JobError::Crashed { status, stderr });
+                return Err(ChildError::Crashed { status, stderr });
             }
         };
 
         self.wait_for_exit().await;
-        result.map(JobEvent::Done)
+        result.map(ChildEvent::Done)
     }
 
     async fn receive(&mut self) -> io::Result<(ChildMessage<R::Call, R::Error>, Bytes)> {
@@ -275,7 +280,7 @@ impl<R: JobRequest> JobProcess<R> {
     }
 }
 
-impl<R> JobProcess<R> {
+impl<R> ChildProcess<R> {
     /// Closes the pipes and kills the child, but not the processes that the child has started.
     fn release(&mut self) {
         if let Some(running) = self.running.take() {
@@ -284,7 +289,7 @@ impl<R> JobProcess<R> {
     }
 }
 
-impl<R> Drop for JobProcess<R> {
+impl<R> Drop for ChildProcess<R> {
     fn drop(&mut self) {
         self.release();
     }
@@ -299,7 +304,7 @@ static CALL_LOCK: Mutex<()> = Mutex::new(());
 /// # Errors
 ///
 /// Fails if the agent is gone, or if its response is not a `T`.
-pub(crate) fn call_agent<R: JobRequest, T: DeserializeOwned>(
+pub(crate) fn call_agent<R: ChildProcessRequest, T: DeserializeOwned>(
     call: &R::Call,
     content: &[u8],
 ) -> io::Result<(T, Bytes)> {
@@ -314,7 +319,7 @@ pub(crate) fn call_agent<R: JobRequest, T: DeserializeOwned>(
 /// # Errors
 ///
 /// Returns only if the request cannot be read.
-pub(crate) fn serve<R: JobRequest>(
+pub(crate) fn serve<R: ChildProcessRequest>(
     perform: impl FnOnce(R) -> Result<Value, R::Error>,
 ) -> io::Result<()> {
     std::thread::Builder::new().spawn(exit_with_agent)?;
@@ -354,7 +359,7 @@ mod tests {
     #[derive(Serialize, Deserialize)]
     struct Request;
 
-    impl JobRequest for Request {
+    impl ChildProcessRequest for Request {
         const MODE: &'static str = "test";
         const CONTENT_BYTES_MAX: usize = 3;
         type Call = String;
@@ -369,11 +374,11 @@ mod tests {
         format!("printf %s '{line}{content}'")
     }
 
-    fn child(script: &str) -> JobProcess<Request> {
-        JobProcess::spawn_program(&["sh", "-c", script].map(str::to_owned)).unwrap()
+    fn child(script: &str) -> ChildProcess<Request> {
+        ChildProcess::spawn_program(&["sh", "-c", script].map(str::to_owned)).unwrap()
     }
 
-    async fn error_of(script: &str) -> JobError<u32> {
+    async fn error_of(script: &str) -> ChildError<u32> {
         child(script).send_request(&Request).await.err().unwrap()
     }
 
@@ -383,31 +388,31 @@ mod tests {
         let done = sends(&Message::Done(Ok(json!(7))), "");
         let mut job = child(&format!("read request; {call}; read response && {done}"));
 
-        let Ok(JobEvent::Call { call, content }) = job.send_request(&Request).await else {
+        let Ok(ChildEvent::Call { call, content }) = job.send_request(&Request).await else {
             panic!()
         };
         assert_eq!((call.as_str(), &content[..]), ("read", &b"abc"[..]));
 
-        assert!(matches!(job.respond(&(), &[]).await, Ok(JobEvent::Done(output)) if output == 7));
+        assert!(matches!(job.respond(&(), &[]).await, Ok(ChildEvent::Done(output)) if output == 7));
     }
 
     #[tokio::test]
     async fn failure_of_the_job_differs_from_a_crash_of_its_process() {
         let failed = error_of(&sends(&Message::Done(Err(5)), "")).await;
-        assert!(matches!(failed, JobError::Failed(5)), "{failed:?}");
+        assert!(matches!(failed, ChildError::Failed(5)), "{failed:?}");
 
         let killed = error_of("kill -KILL $$").await;
-        assert!(matches!(killed, JobError::Crashed { status: Some(137), .. }), "{killed:?}");
+        assert!(matches!(killed, ChildError::Crashed { status: Some(137), .. }), "{killed:?}");
 
         let too_long = error_of(&sends(&Message::Call(String::new()), "abcd")).await;
-        assert!(matches!(too_long, JobError::Crashed { .. }), "{too_long:?}");
+        assert!(matches!(too_long, ChildError::Crashed { .. }), "{too_long:?}");
     }
 
     #[tokio::test]
     async fn text_on_standard_error_is_not_a_report_of_a_panic() {
         let error = error_of("echo cannot read the file panicked >&2; exit 1").await;
 
-        let JobError::Crashed { status, stderr } = error else { panic!("{error:?}") };
+        let ChildError::Crashed { status, stderr } = error else { panic!("{error:?}") };
         assert_eq!((status, stderr.as_str()), (Some(1), "cannot read the file panicked"));
     }
 
@@ -417,9 +422,9 @@ mod tests {
         let panic = sends(&Message::Panicked("at a.rs:\nbad index".to_owned()), "");
         let mut job = child(&format!("exec <&-; {call}; {panic}"));
 
-        assert!(matches!(job.send_request(&Request).await, Ok(JobEvent::Call { .. })));
+        assert!(matches!(job.send_request(&Request).await, Ok(ChildEvent::Call { .. })));
 
         let error = job.respond(&(), &[]).await.err().unwrap();
-        assert!(matches!(&error, JobError::Panicked(text) if text == "at a.rs: bad index"));
+        assert!(matches!(&error, ChildError::Panicked(text) if text == "at a.rs: bad index"));
     }
 }

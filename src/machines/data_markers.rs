@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use raptor_model::data_note::DataMarker;
+use raptor_model::data_marker::DataMarker;
 use raptor_sys::files::{
     FileError, create_directory, list_directory, open_or_create, sync_directory,
 };
@@ -17,7 +17,7 @@ use crate::config::Home;
 ///
 /// Fails if their directory exists, but cannot be read.
 pub fn list(home: &Home) -> Result<BTreeSet<DataMarker>, FileError> {
-    let directory = home.data_notes_directory();
+    let directory = home.data_markers_directory();
     let files = list_directory(&directory).map_err(FileError::new("read", &directory))?;
     let names = files.iter().filter_map(|file| file.file_name());
     Ok(names.map(|name| DataMarker::from_file_name(&name.to_string_lossy())).collect())
@@ -30,7 +30,7 @@ pub fn list(home: &Home) -> Result<BTreeSet<DataMarker>, FileError> {
 ///
 /// Fails if the file cannot be created.
 pub fn add(home: &Home, note: &DataMarker) -> Result<(), FileError> {
-    let directory = home.data_notes_directory();
+    let directory = home.data_markers_directory();
     let file = directory.join(note.to_string());
     create_directory(&directory)?;
     open_or_create(&file).map_err(FileError::new("create", &file))?;
@@ -52,7 +52,7 @@ pub fn replace(
         add(home, note)?;
     }
     for note in old.difference(new) {
-        let file = home.data_notes_directory().join(note.to_string());
+        let file = home.data_markers_directory().join(note.to_string());
         fs::remove_file(&file).map_err(FileError::new("remove", &file))?;
     }
     Ok(())

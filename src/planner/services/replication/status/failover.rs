@@ -8,7 +8,7 @@ use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Problem, Reason, Timestamp};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
-use crate::services::copies::{VolumeGroup, effective_failover_ms, has_fresh_copies};
+use crate::services::replication::{VolumeGroup, effective_failover_ms, has_fresh_copies};
 
 /// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use raptor_model::{
     AppRecord, AppRecords, AppSpec, AttemptFailure, NodeId, ServiceSpec, TaskId, Timestamp,
 };
 
-use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_group};
 use crate::services::plan::{BlockedService, ServicePlan, Step};
+use crate::services::replication::{VolumeGroup, latest_copy, split_by_path, volume_group};
 use crate::services::volumes::{app_volumes, occupying_app};
 
 /// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if

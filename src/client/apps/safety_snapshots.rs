@@ -7,13 +7,13 @@ use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, Revision, ServiceSpec};
-use raptor_planner::services::copies::{
-    VolumeGroup, configured_failover_ms, copy_exclusions_by_name, effective_failover_ms,
-    protecting_standbys, volume_groups,
-};
 use raptor_planner::services::deploy::{deployed_app_records, running_spec};
 use raptor_planner::services::desired::job_kind;
 use raptor_planner::services::plan::JobKind;
+use raptor_planner::services::replication::{
+    VolumeGroup, configured_failover_ms, copy_exclusions_by_name, effective_failover_ms,
+    protecting_standbys, volume_groups,
+};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;

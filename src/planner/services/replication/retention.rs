@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind};
 use raptor_model::{AppRecord, Timestamp};
 
-use crate::services::copies::{kept_copies, latest_copy, split_by_path, volume_groups};
+use crate::services::replication::{kept_copies, latest_copy, split_by_path, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 

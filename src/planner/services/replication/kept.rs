@@ -8,7 +8,7 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind, SnapshotP
 use raptor_model::{AppRecord, NodeId};
 
 use crate::host_groups::HostGroups;
-use crate::services::copies::{VolumeGroup, current_epoch, latest_copy};
+use crate::services::replication::{VolumeGroup, current_epoch, latest_copy};
 use crate::services::volumes::{AppVolume, can_have_copies, data_name, volumes_of};
 
 /// The last snapshot of a kept volume, or of one path of a kept project directory.

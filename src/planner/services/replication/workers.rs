@@ -11,8 +11,8 @@ use raptor_model::snapshot::{
 };
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
-use crate::services::copies::{current_epoch, generations, kept_volumes};
 use crate::services::forks::leftovers;
+use crate::services::replication::{current_epoch, generations, kept_volumes};
 use crate::services::volumes::{AppVolume, volumes_of};
 use crate::workers::Worker;
 

@@ -7,10 +7,10 @@ use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::{
+use crate::services::forks::{has_leftover, leftovers};
+use crate::services::replication::{
     SWITCHED_OFF, declaring_spec, exclusion_reason, latest_copy, split_by_path,
 };
-use crate::services::forks::{has_leftover, leftovers};
 use crate::services::volumes::{
     AppVolume, app_data_locations, app_volumes, data_name, occupying_app, volumes_of,
 };

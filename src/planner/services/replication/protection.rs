@@ -9,7 +9,7 @@ use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
 use crate::host_groups::HostGroups;
-use crate::services::copies::{
+use crate::services::replication::{
     MemberWithCopyReport, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
 };
 use crate::services::volumes::AppVolume;

@@ -9,10 +9,12 @@ use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Purpose, Status, Timestamp};
 use raptor_planner::app_fields::OwnershipFields;
 use raptor_planner::services::AppView;
-use raptor_planner::services::copies::{self, MemberWithCopyReport, may_fail_over, volume_groups};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
+use raptor_planner::services::replication::{
+    self, MemberWithCopyReport, may_fail_over, volume_groups,
+};
 
 use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::membership::{ClusterMember, Membership};
@@ -39,7 +41,7 @@ pub(super) fn standby_changes(
 
     let mut absent = BTreeSet::new();
     for (node, member) in &seen.members {
-        if !member.is_reachable() && member.status_for >= copies::STANDBY_ABSENCE_MAX {
+        if !member.is_reachable() && member.status_for >= replication::STANDBY_ABSENCE_MAX {
             absent.insert(*node);
         }
     }
@@ -287,8 +289,9 @@ pub(super) fn assess_copies(
         );
     }
 
-    let (mut statuses, mut problems) = copies::assess_replication((app, record), &members, now);
-    problems.extend(copies::assess_protection(
+    let (mut statuses, mut problems) =
+        replication::assess_replication((app, record), &members, now);
+    problems.extend(replication::assess_protection(
         app,
         record,
         &members,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::{AppRecord, NodeId};
 
-use crate::services::copies::{RetentionInput, expire_snapshots, volume_groups};
+use crate::services::replication::{RetentionInput, expire_snapshots, volume_groups};
 
 /// Returns the standbys that must get the snapshots in `repository`, because its holder is drained
 /// or owns the volumes itself.

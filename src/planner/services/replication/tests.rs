@@ -1,7 +1,6 @@
 //! Tests of replication, retention, recovery and failover, with an app `shop` that has one
 //! replicated volume.
 
-use raptor_model::{AppIntent, AppObservations, DataOwnership};
 use std::sync::Arc;
 
 use raptor_model::identity::testing::key;
@@ -12,7 +11,9 @@ use raptor_model::snapshot::{
     SnapshotVolume,
 };
 use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, RestoredFork};
-use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
+use raptor_model::{
+    AppIntent, AppObservations, DataOwnership, MemberAttributes, Name, Role, ServiceSpec, Timestamp,
+};
 use serde_json::json;
 
 use super::*;

@@ -52,7 +52,7 @@ enum ConnectionState {
 /// The link between the cluster and the browser tabs. It holds the connection and the latest
 /// cluster state.
 #[derive(Default)]
-pub struct Relay {
+pub struct SharedWatch {
     board: watch::Sender<Board>,
     /// The connection to a member, or `None` while no member is reachable.
     connection: watch::Sender<Option<Arc<Connection>>>,
@@ -71,15 +71,15 @@ struct ReceivedUpdates {
     has_members: bool,
 }
 
-impl Relay {
+impl SharedWatch {
     pub fn new(globals: &GlobalOptions, is_read_only: bool) -> Self {
-        let relay = Self::default();
+        let shared = Self::default();
         let session = json!({
             "read_only": is_read_only, "operator": operator_name(), "build": RELEASE_VERSION, "command": globals.command_prefix(),
         });
-        relay.set(Topic::Session, &session);
-        relay.set_state(ConnectionState::Connecting, None, None, None);
-        relay
+        shared.set(Topic::Session, &session);
+        shared.set_state(ConnectionState::Connecting, None, None, None);
+        shared
     }
 
     pub fn connection(&self) -> Result<Arc<Connection>, ErrorResponse> {
@@ -130,7 +130,7 @@ impl Relay {
                         () = self.wait_until_lost(Arc::clone(&connection)) => {}
                         // The error can be ignored, because the cluster watch tells the tabs if the
                         // member is gone.
-                        _ = self.relay_laps(&connection) => {}
+                        _ = self.forward_laps(&connection) => {}
                     }
                 }
                 sleep(POLL_INTERVAL).await;
@@ -138,7 +138,7 @@ impl Relay {
         }
     }
 
-    async fn relay_laps(&self, connection: &Connection) -> Result<(), ClientError> {
+    async fn forward_laps(&self, connection: &Connection) -> Result<(), ClientError> {
         let mut laps = connection.client.stream_json_lines(&WatchRing::default()).await?;
         while let Some(lap) = laps.next().await? {
             self.lap.send_replace(encode_update_line(Topic::Lap, &lap));

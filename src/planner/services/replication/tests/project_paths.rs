@@ -1,7 +1,8 @@
 //! Tests with a project directory whose paths have been on different members.
 
-use super::*;
 use raptor_model::AppIntent;
+
+use super::*;
 
 /// Returns an app whose path `./a` starts on member 1, and `./b` on member 2. If `has_moved`,
 /// member 2 now has both.

@@ -15,8 +15,8 @@ use raptor_model::{
 };
 
 use self::failover::FailoverOutlook;
-use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::forks::{has_leftover, is_fork_restored, unpacking_remedy};
+use crate::services::replication::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::volumes::{AppVolume, project_volume_name, volumes_of};
 
 /// The most names that one message lists.
