@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::StreamExt as _;
 use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::backups::schedule::BackupState;

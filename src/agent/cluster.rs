@@ -14,7 +14,9 @@ pub(crate) mod view;
 use std::sync::Arc;
 
 use raptor_api::{AgentError, AgentStatus, WriteRequest};
-use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, SchedulingStamp};
+use raptor_model::{
+    AppRecords, ClusterId, Genesis, Member, Name, NodeId, Purpose, SchedulingStamp,
+};
 use serde_json::Value;
 
 use crate::cluster::document::DocumentView;

@@ -18,10 +18,9 @@ use raptor_model::{
 };
 use raptor_planner::fields;
 use raptor_planner::machines::Rewrap;
-use raptor_store::secrets::{AppKey, BACKUP_MAC_KEY_SECRET, Decryptor, Vault, seal};
+use raptor_store::secrets::{AppKey, BACKUP_MAC_KEY_SECRET, Vault, seal};
 use raptor_sys::clock;
 use serde_json::Value;
-use zeroize::Zeroizing;
 
 /// How long to wait for the keys of secrets to reach a member that has just joined.
 const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -95,7 +95,7 @@ pub(crate) struct VolumeState {
     /// changed. The app's scheduled snapshot is then cancelled and scheduled again.
     restored: watch::Sender<String>,
     /// The snapshots that have been unpacked for a move to this member, keyed by app name.
-    staged: Mutex<BTreeMap<String, restore::StagedSnapshots>>,
+    staged: Mutex<BTreeMap<String, restore::staging::StagedSnapshots>>,
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
@@ -145,9 +145,9 @@ impl VolumeState {
 /// Runs all background work on volumes for as long as the agent runs.
 pub(crate) async fn run(agent: &VolumeContext) {
     tokio::join!(
-        owner::run(agent),
+        owner::schedule::run(agent),
         repositories::rekey::run(agent),
-        agent.driver.run(repositories::RepositoryUpkeep::new(agent)),
+        agent.driver.run(repositories::upkeep::RepositoryUpkeep::new(agent)),
         agent.driver.run(repositories::handover::HistoryHandover { agent: agent.clone() }),
         agent.driver.run(kept::KeptVolumeCopier::new(agent)),
         failover::run(agent),

@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use crate::configuration;
-use crate::doctor::diagnosis::{ClusterEvidence, MachineEvidence};
+use crate::doctor::diagnosis::evidence::{ClusterEvidence, MachineEvidence};
 use crate::error::CommandError;
 use crate::machines::machine_shell::{Shell, Target, Targets, find_target_index};
 use crate::network::port_check::PortCheck;

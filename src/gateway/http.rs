@@ -36,14 +36,14 @@ use tokio_rustls::server::TlsStream;
 
 use crate::client_address::{CallerRole, Client};
 use crate::connections::ConnectionGuard;
-use crate::http::forward::ResponseBody;
+use crate::http::forward::bodies::ResponseBody;
 use crate::http::headers::Visitor;
 use crate::route::{ClientKind, Routes};
 use crate::stream::Stream;
 use crate::target::BackendGuard;
 use crate::tls;
 
-pub(crate) use forward::BackendConnections;
+pub(crate) use forward::pool::BackendConnections;
 pub(crate) use logins::{AcceptedLogin, FailedLogins};
 
 /// How long a client may take to send the headers of a request, including the idle time before

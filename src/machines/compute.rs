@@ -36,7 +36,8 @@ use zeroize::Zeroizing;
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::docker::{DockerDriver, DockerSettings};
+use crate::compute::docker::DockerDriver;
+use crate::compute::docker::settings::DockerSettings;
 use crate::compute::local::{LocalDriver, LocalSettings};
 use crate::compute::plugin::{PluginCause, PluginDriver, PluginSettings};
 use crate::compute::pool::{PoolDriver, PoolError, PoolSettings};

@@ -60,10 +60,12 @@ use crate::provision::{ProvisionCause, ProvisionError};
 use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
 
-pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
+pub use batch::BatchReport;
+pub use batch::job::{MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
 pub use binaries::ConfirmCallback;
 pub(crate) use destroy::evict_member;
-pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, may_have_data};
+pub use destroy::uninstall::UninstallError;
+pub use destroy::{DestroyContext, DestroyResult, destroy_instance, may_have_data};
 pub use pending_cluster::PendingCluster;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};

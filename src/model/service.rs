@@ -6,28 +6,36 @@
 //! Values that equal their default are left out of the JSON, so that adding a field does not change
 //! the hash of an old revision.
 
+mod mounts;
+mod placement;
+mod policies;
+mod ports;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
+use sha2::{Digest as _, Sha256};
 
 use crate::app::Revision;
-use crate::exposure::PortLimits;
 use crate::hash_key::HashKey;
 use crate::image::BuildRecord;
 use crate::json::Json;
-use crate::label::Selector;
 use crate::member::MemberAttributes;
-use crate::migration::{ListedFiles, RemovedKey};
+use crate::migration::RemovedKey;
 use crate::name::Name;
 use crate::purpose::Purpose;
-use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotPolicy;
+
+pub use mounts::{Mount, MountSource, SecretMount, paths_overlap};
+pub use placement::{Constraint, ConstraintSubject, Placement, is_architecture_compatible};
+pub use policies::{
+    FailureAction, HealthTest, Healthcheck, RestartCondition, RestartPolicy, UpdateOrder,
+    UpdatePolicy,
+};
+pub use ports::{HttpRoute, PortProtocol, PublishedPort, UserCertificate};
 
 /// The placeholder in the command or environment of a process service that is replaced with a free
 /// port number.
@@ -205,99 +213,6 @@ pub enum Replicas {
     Count(u32),
     /// One task runs on every eligible member.
     Global,
-}
-
-/// The rules that decide which members may run the tasks of a service.
-#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Placement {
-    /// The conditions that a member must all satisfy.
-    pub constraints: Vec<Constraint>,
-    /// The names of the members that may run the service. Empty means all members.
-    pub members: BTreeSet<String>,
-    /// The keys of the labels over whose values tasks are spread, the most important first.
-    pub spread: Vec<String>,
-    /// The maximum number of the service's tasks on one member. 0 means no limit.
-    pub max_per_member: u32,
-    /// The CPU architectures for which the image exists, by Docker's names, as found during the
-    /// deploy. Empty means any.
-    pub architectures: BTreeSet<String>,
-    /// The workers that may run the service, in addition to those that `members` or a constraint
-    /// names.
-    pub workers: Option<Selector>,
-    /// The workers that publish the service's ports without running it.
-    pub ingress_workers: Option<Selector>,
-}
-
-impl Placement {
-    /// Returns whether `member`, whose CPU has this `architecture`, may run the service. An empty
-    /// `architecture` is unknown, and satisfies every constraint on the architecture.
-    pub fn allows(&self, member: &MemberAttributes, architecture: &str) -> bool {
-        let is_met = |constraint: &Constraint| {
-            let value = match &constraint.subject {
-                ConstraintSubject::Name => member.name.to_string(),
-                ConstraintSubject::Id => member.id.to_string(),
-                ConstraintSubject::Role => member.role.to_string(),
-                ConstraintSubject::Architecture if architecture.is_empty() => return true,
-                ConstraintSubject::Architecture => architecture.to_owned(),
-                ConstraintSubject::OperatingSystem => "linux".to_owned(),
-                ConstraintSubject::Label(key) => {
-                    member.labels.get(key).cloned().unwrap_or_default()
-                }
-            };
-            (value == constraint.value) != constraint.negated
-        };
-        (self.members.is_empty() || self.members.contains(member.name.as_str()))
-            && self.constraints.iter().all(is_met)
-            && member.role.may_with_grant(Purpose::RunTasks, || self.may_run_on_worker(member))
-    }
-
-    /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the
-    /// constraints. A constraint on a label is not enough, because the file's author may never have
-    /// thought of workers.
-    fn may_run_on_worker(&self, worker: &MemberAttributes) -> bool {
-        use ConstraintSubject::{Id, Name, Role};
-
-        let is_explicit = |constraint: &Constraint| {
-            !constraint.negated && matches!(constraint.subject, Name | Id | Role)
-        };
-        !self.members.is_empty()
-            || self.constraints.iter().any(is_explicit)
-            || self.workers.as_ref().is_some_and(|workers| workers.matches(worker))
-    }
-}
-
-/// A placement constraint, such as `node.labels.zone == home`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Constraint {
-    /// The attribute of the member that is compared.
-    pub subject: ConstraintSubject,
-    /// Whether the attribute must differ from the value (`!=`) instead of being equal to it.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub negated: bool,
-    /// The value that the attribute is compared with.
-    pub value: String,
-}
-
-/// The attribute of a member that a [`Constraint`] compares.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ConstraintSubject {
-    /// The member's name: `node.hostname` or `node.name`.
-    Name,
-    /// The member's id: `node.id`.
-    Id,
-    /// The CPU architecture by Docker's name, such as `amd64`: `node.platform.arch`.
-    Architecture,
-    /// The operating system, which is always `linux`: `node.platform.os`.
-    OperatingSystem,
-    /// The value of the label with this key: `node.labels.KEY`.
-    Label(String),
-    /// The member's role, `full` or `worker`: `node.role`. A constraint on the role is never
-    /// negated.
-    Role,
 }
 
 /// The network that the tasks of a service use: Compose's `network_mode`.
@@ -598,12 +513,6 @@ impl ServiceSpec {
     }
 }
 
-/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs
-/// its 32-bit form.
-pub fn is_architecture_compatible(member: &str, image: &str) -> bool {
-    member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
-}
-
 /// Returns whether `value` equals its default, so that serde can omit it.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -616,234 +525,6 @@ const fn yes() -> bool {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
 const fn is_true(value: &bool) -> bool {
     *value
-}
-
-/// The check that decides whether a task is ready. A field that is `None` comes from the image, or
-/// else has Docker's default: an interval of 30 s, a timeout of 30 s and 3 retries.
-#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Healthcheck {
-    /// The probe to run.
-    pub test: HealthTest,
-    /// The milliseconds between two probes.
-    pub interval_ms: Option<u64>,
-    /// The milliseconds after which a probe counts as failed.
-    pub timeout_ms: Option<u64>,
-    /// The number of consecutive failures after which the task is unhealthy.
-    pub retries: Option<u32>,
-    /// The milliseconds after the task's start during which failures do not count.
-    pub start_period_ms: Option<u64>,
-    /// The milliseconds between two probes during the start period.
-    pub start_interval_ms: Option<u64>,
-}
-
-/// The probe of a [`Healthcheck`].
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum HealthTest {
-    /// The image's health check is used. If the image has none, the task is ready when its port
-    /// accepts connections.
-    #[default]
-    Default,
-    /// The image's health check is ignored. The task is ready when its port accepts connections.
-    Disabled,
-    /// This executable with its arguments must succeed inside the task.
-    Command(Vec<String>),
-    /// This command line must succeed in the task's shell.
-    Shell(String),
-    /// A `GET` request for this path on the task's port must return a status below 400.
-    Http(String),
-}
-
-/// When and how often a task is restarted after it exits.
-#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RestartPolicy {
-    /// The exits that lead to a restart.
-    pub condition: RestartCondition,
-    /// The milliseconds to wait before a restart. `None` means exponential backoff from 0.5 s to 1
-    /// min.
-    pub delay_ms: Option<u64>,
-    /// The maximum number of restarts. `None` means no limit.
-    pub max_attempts: Option<u32>,
-    /// The milliseconds for which a task must run before its restart count is reset.
-    pub window_ms: Option<u64>,
-}
-
-/// The exits after which a task is restarted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RestartCondition {
-    /// The Compose file sets no policy: a server is restarted when it fails, and a job runs once.
-    #[default]
-    Unset,
-    /// The task is never restarted.
-    Never,
-    /// The task is restarted if its exit status is not 0.
-    OnFailure,
-    /// The task is restarted after every exit (`always` or `unless-stopped`).
-    Always,
-}
-
-/// The settings of a rolling update: Compose's `update_config`.
-#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct UpdatePolicy {
-    /// The order that the Compose file sets, if any. [`ServiceSpec::update_order`] returns the
-    /// effective order.
-    pub order: Option<UpdateOrder>,
-    /// The number of tasks that are replaced at once. 0 means all.
-    #[serde_with(skip_apply)]
-    pub parallelism: u32,
-    /// The milliseconds to wait between two batches of tasks.
-    pub delay_ms: u64,
-    /// The milliseconds for which a new task is monitored after it has become ready. `None` means
-    /// the planner's default.
-    pub monitor_ms: Option<u64>,
-    /// What happens when a new task does not become ready.
-    pub failure_action: FailureAction,
-}
-
-impl Default for UpdatePolicy {
-    fn default() -> Self {
-        Self {
-            order: None,
-            parallelism: 1,
-            delay_ms: 0,
-            monitor_ms: None,
-            failure_action: FailureAction::Rollback,
-        }
-    }
-}
-
-/// The order in which a rolling update starts a new task and stops the old task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum UpdateOrder {
-    /// The new task starts and becomes ready before the old task stops.
-    StartFirst,
-    /// The old task stops before the new task starts.
-    StopFirst,
-}
-
-/// What a rolling update does when a new task does not become ready.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum FailureAction {
-    /// The previous revision is restored.
-    #[default]
-    Rollback,
-    /// The update stops, and leaves the tasks as they are.
-    Pause,
-    /// The update continues with the remaining tasks.
-    Continue,
-}
-
-/// A port of a service that the gateways open to clients: one entry of Compose's `ports`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PublishedPort {
-    /// The address to listen on. `None` means all addresses, and `0.0.0.0` or `::` means all
-    /// addresses of that family.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub host_ip: Option<IpAddr>,
-    /// The port to listen on. `None` means any free port, or the standard HTTP ports if there is an
-    /// HTTP route.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub published: Option<u16>,
-    /// The port on which the task listens.
-    pub target: u16,
-    /// Whether the port uses TCP or UDP.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub protocol: PortProtocol,
-    /// The HTTP requests that are routed to this port. With `None`, all traffic is forwarded
-    /// without parsing it.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub http: Option<HttpRoute>,
-    /// The restrictions on which members open the port and which clients may connect.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub limits: PortLimits,
-    /// Whether the task expects a header of the PROXY protocol on `target`.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub proxy_protocol: bool,
-}
-
-impl PublishedPort {
-    /// Returns whether the port is published on `::`, which means all IPv6 addresses and no IPv4
-    /// address.
-    pub fn is_ipv6_only(&self) -> bool {
-        self.host_ip == Some(Ipv6Addr::UNSPECIFIED.into())
-    }
-}
-
-/// The transport protocol of a [`PublishedPort`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PortProtocol {
-    /// TCP, which includes HTTP and HTTPS.
-    #[default]
-    Tcp,
-    /// UDP.
-    Udp,
-}
-
-/// The host name and path prefix of the HTTP requests that a published port receives.
-#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct HttpRoute {
-    /// The host name to match. Empty matches any host.
-    pub host: String,
-    /// The path prefix to match. Empty matches any path.
-    pub path: String,
-    /// Whether the gateway terminates TLS, with a certificate for the host.
-    pub https: bool,
-    /// The user's own certificate. With `None`, the cluster obtains a certificate for the host.
-    pub certificate: Option<UserCertificate>,
-    /// The redirects, authentication and path rewriting to apply to the requests.
-    pub options: RouteOptions,
-}
-
-/// A user-provided TLS certificate, stored in PEM format in secrets of the cluster. One secret may
-/// hold both parts.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct UserCertificate {
-    /// The name of the secret that holds the certificate chain.
-    pub chain: String,
-    /// The name of the secret that holds the private key.
-    pub key: String,
-}
-
-impl HttpRoute {
-    /// Returns the names of the secrets that the route needs for its certificate and for basic
-    /// authentication.
-    pub fn secrets(&self) -> impl Iterator<Item = &str> {
-        let certificate = self.certificate.iter().flat_map(|own| [&own.chain, &own.key]);
-        let logins = self.options.basic_auth.iter().map(|auth| &auth.secret);
-        certificate.chain(logins).map(String::as_str)
-    }
-
-    /// Returns mutable references to the names that [`Self::secrets`] returns, so that they can be
-    /// replaced.
-    pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        let certificate =
-            self.certificate.iter_mut().flat_map(|own| [&mut own.chain, &mut own.key]);
-        let logins = self.options.basic_auth.iter_mut().map(|auth| &mut auth.secret);
-        certificate.chain(logins)
-    }
-}
-
-impl fmt::Display for PortProtocol {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        })
-    }
 }
 
 /// The prefix of `secret://NAME`, with which an environment variable refers to a secret of the
@@ -959,151 +640,6 @@ impl AppSpec {
         let routes = self.services.values().flat_map(ServiceSpec::http_routes);
         routes.filter_map(|route| Some(route.options.basic_auth.as_ref()?.secret.as_str()))
     }
-}
-
-/// A volume, directory or file that is mounted into each task of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Mount {
-    /// The path at which the task sees the mount. For a process service, a relative path is below
-    /// its working directory.
-    pub target: String,
-    /// The volume, path or content that is mounted.
-    pub source: MountSource,
-    /// Whether the task is prevented from writing to the mount.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub read_only: bool,
-    /// Docker's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of
-    /// `--mount`, such as `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub options: Vec<String>,
-}
-
-/// The origin of the content of a [`Mount`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
-pub enum MountSource {
-    /// A named or anonymous volume.
-    Volume {
-        /// The volume's key in [`AppSpec::volumes`]. Empty for an anonymous volume, of which each
-        /// replica has its own.
-        name: String,
-        /// The directory inside the volume to mount. `None` means the whole volume.
-        #[serde(default, skip_serializing_if = "is_default")]
-        subpath: Option<String>,
-    },
-    /// A file or directory that each machine provides itself, such as `/etc/localtime`.
-    HostPath {
-        /// The absolute path on the machine.
-        path: String,
-    },
-    /// A file or directory from the app's project directory.
-    Project {
-        /// The normalised relative path, such as `.`, `./data` or `../shared`. It has `.` or `..`
-        /// only at its start, and no trailing `/`.
-        path: String,
-        /// The hash of the user's files at this path. A change of the hash replaces the tasks.
-        #[serde(default, skip_serializing_if = "is_default")]
-        digest: String,
-        /// Whether a service writes to this path, or has done so. Writes to a parent directory or
-        /// to a path inside it count too. Such a path is data that one member owns.
-        #[serde(default, skip_serializing_if = "is_default")]
-        is_written: bool,
-    },
-    /// A config file whose content is in the Compose file or in an environment variable.
-    Inline {
-        /// The content of the file.
-        text: String,
-        /// The Unix permission bits of the file.
-        mode: u32,
-        /// The numeric id of the file's owner, if the Compose file sets it.
-        #[serde(default, skip_serializing_if = "is_default")]
-        uid: Option<u32>,
-        /// The numeric id of the file's group, if the Compose file sets it.
-        #[serde(default, skip_serializing_if = "is_default")]
-        gid: Option<u32>,
-    },
-    /// A temporary file system in memory.
-    Tmpfs {
-        /// The maximum size in bytes. 0 means Docker's default.
-        #[serde(default, skip_serializing_if = "is_default")]
-        size_bytes: u64,
-        /// The Unix permission bits. 0 means Docker's default.
-        #[serde(default, skip_serializing_if = "is_default")]
-        mode: u32,
-    },
-    /// Project files in a stored revision that has no manifest. No deploy writes this source.
-    #[serde(untagged)]
-    Listed(ListedFiles),
-}
-
-/// A secret of the cluster that is mounted into a task as a file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SecretMount {
-    /// The name of the secret.
-    pub secret: String,
-    /// The absolute path of the file in the task.
-    pub target: String,
-    /// The numeric id of the file's owner. `None` means the user that the task runs as, who could
-    /// not read the file otherwise.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub uid: Option<u32>,
-    /// The numeric id of the file's group. `None` means the group of the user that the task runs
-    /// as.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub gid: Option<u32>,
-    /// The Unix permission bits of the file.
-    pub mode: u32,
-    /// Whether the secret holds a binary file in base64.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_base64: bool,
-}
-
-impl Mount {
-    /// Returns whether the mount's source is in the project directory.
-    pub fn is_of_project(&self) -> bool {
-        matches!(self.source, MountSource::Project { .. })
-    }
-
-    /// Returns the key of the named volume that is mounted, or `None` for an anonymous volume or
-    /// any other source.
-    pub fn volume(&self) -> Option<&str> {
-        match &self.source {
-            MountSource::Volume { name, .. } if !name.is_empty() => Some(name),
-            _ => None,
-        }
-    }
-
-    /// Returns whether a task writes data to this mount that must not be lost.
-    pub fn is_local_data(&self) -> bool {
-        !self.read_only
-            && match &self.source {
-                MountSource::Volume { .. } => true,
-                MountSource::Project { is_written, .. } => *is_written,
-                // Sockets and devices hold no data.
-                MountSource::HostPath { path } => {
-                    !["/var/run/", "/run/", "/dev/", "/proc/", "/sys/"]
-                        .iter()
-                        .any(|prefix| path.starts_with(prefix))
-                }
-                MountSource::Inline { .. } | MountSource::Tmpfs { .. } | MountSource::Listed(_) => {
-                    false
-                }
-            }
-    }
-}
-
-/// Returns whether two paths are equal, or one is inside the other. Both paths must be absolute, or
-/// both must be normalised as in [`MountSource::Project`].
-pub fn paths_overlap(path: &str, other: &str) -> bool {
-    let is_inside = |inner: &str, outer: &str| {
-        let rest = inner.strip_prefix(outer.trim_end_matches('/'));
-        rest.is_some_and(|rest| {
-            rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../"))
-        })
-    };
-    is_inside(path, other) || is_inside(other, path)
 }
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ fn watch(volume: &ScannedVolume) -> Option<Watch> {
 /// The state of a volume's writers while its files are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteActivity {
-    Running,
+    Ongoing,
     /// The writers are paused or stopped, so any change to a file is an error.
     Halted,
 }

@@ -17,7 +17,6 @@ use raptor_machines::operator_logins::{LOGINS_MAX, Logins, recorded};
 use raptor_model::Timestamp;
 use raptor_store::bans::LOGIN_PROTECTION_TTL;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::process;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncSeekExt as _, BufReader};
 use tokio::time::{Instant, timeout};
 

@@ -11,24 +11,26 @@
 //! Every full member has the images that exist only in the cluster: see [`keeper`].
 
 mod archive;
+pub(crate) mod cleaner;
+mod fetched;
 pub(crate) mod keeper;
 mod layers;
+pub(crate) mod registry_login;
+mod transfer;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use std::{fs, io};
 
 use async_trait::async_trait;
-use data_encoding::{BASE64, BASE64URL};
-use futures_util::future::join_all;
 use raptor_api::blobs::BlobKind;
 use raptor_api::error::format_error_chain;
 use raptor_api::{
-    AgentError, AppImage, ClientError, CopyImage, ExportImage, FindImages, ImageContent,
-    ImageReport, LoadReport, PinImage, PinnedImage, Request, TagImage,
+    AgentError, AppImage, ClientError, CopyImage, ExportImage, ImageContent, ImageReport,
+    LoadReport, PinImage, PinnedImage, Request, TagImage,
 };
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::ArtefactDirectory;
@@ -49,19 +51,16 @@ use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::{SystemError, mentions_full_disk};
-use raptor_sys::files::{create_directory, write_atomic};
+use raptor_sys::files::create_directory;
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use tokio::sync::RwLock;
-use tokio::time::{Instant, sleep, timeout};
-use zeroize::Zeroizing;
 
-use crate::blobs::fetch::{Blob, Blobs, DownloadError};
+use crate::blobs::fetch::Blobs;
 use crate::blobs::images::archive::ImageArchive;
+use crate::blobs::images::fetched::FetchedImages;
+use crate::blobs::images::registry_login::{RegistryLogin, write_client_config};
 use crate::cluster::Cluster;
-use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::view::ClusterView;
 use crate::host::disk_space;
 use crate::peers::client::PeerClient;
 
@@ -76,9 +75,6 @@ const EXPORTED_BYTES_MAX: u64 = 4 << 30;
 const IN_USE_FOR: Duration = Duration::from_secs(60 * 60);
 /// How long an exported layer is kept.
 const LAYER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// How often unused images and layers are removed.
-const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 /// How often the free space of Docker's disk is checked while there are images that could be
 /// removed.
@@ -668,70 +664,6 @@ impl Images {
         }
         Ok(list)
     }
-
-    async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
-        let Shared { artefacts, archive, fetched, docker, cluster, .. } = &*self.shared;
-        let archived = archive.digests();
-        let kept = archived.iter().map(String::as_str).collect();
-        artefacts
-            .prune(&kept, before(now, LAYER_RETENTION))
-            .and_then(|()| artefacts.shrink_to(EXPORTED_BYTES_MAX, &kept, before(now, IN_USE_FOR)))
-            .map_err(|error| unavailable(&error))?;
-
-        if fetched.is_empty() {
-            return Ok(());
-        }
-        let apps = cluster.apps();
-        let Some(needed) = needed_images(&apps) else { return Ok(()) };
-        for name in fetched.unneeded(&needed, now) {
-            if docker.remove(&name).await.map_err(engine_error)? {
-                tracing::info!(image = name, "an image that no app needs was removed");
-                fetched.forget(&name);
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Removes the images and layers that no app needs.
-pub(crate) struct ImageCleaner {
-    images: Images,
-    next_cleaning: Instant,
-    cleaning_error: Option<AgentError>,
-}
-
-impl ImageCleaner {
-    pub(crate) fn new(images: Images) -> Self {
-        Self { images, next_cleaning: Instant::now() + CLEAN_INTERVAL, cleaning_error: None }
-    }
-}
-
-impl Controller for ImageCleaner {
-    const NAME: &'static str = "image-cleanup";
-    type Input = ();
-
-    fn input(_: &ClusterView) {}
-
-    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
-        self.images.free_images(0).await;
-        if Instant::now() >= self.next_cleaning {
-            self.cleaning_error = self.images.clean_once(wall_clock()).await.err();
-            self.next_cleaning = Instant::now() + CLEAN_INTERVAL;
-        }
-        Ok(Requeue::After(SPACE_CHECK_INTERVAL))
-    }
-
-    fn lasting_failure(&self) -> Option<String> {
-        self.cleaning_error.as_ref().map(|error| format!("cannot remove unneeded images: {error}"))
-    }
-}
-
-/// Creates a temporary configuration directory for the Docker client, which contains `login`.
-fn write_client_config(login: &RegistryLogin) -> io::Result<tempfile::TempDir> {
-    let directory = tempfile::tempdir()?;
-    let path = directory.path().join("config.json");
-    write_atomic(&path, login.client_config().as_bytes()).map_err(io::Error::other)?;
-    Ok(directory)
 }
 
 fn report(image: &str, local: &Image) -> ImageReport {
@@ -801,336 +733,8 @@ fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     uses.find(|(used, _)| *used == image).map_or_default(|(_, policy)| policy)
 }
 
-/// How long an image is kept after the last app needed it.
-const UNUSED_IMAGE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// When each image was last needed, keyed by its name in Docker.
-type LastNeeded = BTreeMap<String, Timestamp>;
-
-/// The persistent list of the images that raptor has fetched, and may therefore remove.
-struct FetchedImages {
-    path: PathBuf,
-    known: Mutex<LastNeeded>,
-    /// When each image that no revision uses yet was fetched or requested. Its deploy may still be
-    /// running.
-    reserved: Mutex<BTreeMap<String, Timestamp>>,
-}
-
-impl FetchedImages {
-    fn read(directory: &Path) -> Self {
-        let path = directory.join("fetched.json");
-        let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Self { path, known: Mutex::new(known.unwrap_or_default()), reserved: Mutex::default() }
-    }
-
-    /// Records that raptor has fetched an image. An image without a digest in its name is not
-    /// recorded and thus never removed, because other users of Docker may need it too.
-    fn note(&self, name: &str, now: Timestamp) {
-        if digest_of(name).is_some() {
-            lock(&self.reserved).insert(name.to_owned(), now);
-            self.change(|known| known.insert(name.to_owned(), now));
-        }
-    }
-
-    /// Protects a fetched image from removal for [`IN_USE_FOR`], because a deploy is about to use
-    /// it.
-    fn reserve(&self, image: &str, now: Timestamp) {
-        let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
-        names.retain(|name| digest_of(name) == digest_of(image));
-        lock(&self.reserved).extend(names.into_iter().map(|name| (name, now)));
-    }
-
-    /// Returns the images that can be removed immediately if space is short: those that are not
-    /// `needed` or reserved.
-    fn dispensable(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
-
-        let mut reserved = lock(&self.reserved);
-        reserved.retain(|name, at| !is_needed(name, needed) && now.since(*at) < IN_USE_FOR);
-        names.retain(|name| !is_needed(name, needed) && !reserved.contains_key(name));
-        names
-    }
-
-    fn forget(&self, name: &str) {
-        self.change(|known| known.remove(name));
-    }
-
-    fn is_empty(&self) -> bool {
-        lock(&self.known).is_empty()
-    }
-
-    /// Marks the images in `needed` as used at `now`, and returns those that have been unused for a
-    /// day.
-    fn unneeded(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        self.change(|known| unneeded(known, needed, now))
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut LastNeeded) -> T) -> T {
-        let mut known = lock(&self.known);
-        let before = known.clone();
-        let result = change(&mut known);
-        if *known != before {
-            let written = serde_json::to_vec(&*known).map(|text| write_atomic(&self.path, &text));
-            if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "the record of fetched images cannot be written");
-            }
-        }
-        result
-    }
-}
-
 fn digest_of(name: &str) -> Option<&str> {
     ImageReference::parse(name).digest_or_copied_digest()
-}
-
-/// Returns whether the fetched image `name` is one of the `needed` images. Only the digest counts,
-/// because an app also finds its image under the name that another app has given it.
-fn is_needed(name: &str, needed: &BTreeSet<String>) -> bool {
-    needed.iter().any(|image| digest_of(image) == digest_of(name))
-}
-
-fn unneeded(known: &mut LastNeeded, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-    for (_, last) in known.iter_mut().filter(|(name, _)| is_needed(name, needed)) {
-        *last = now;
-    }
-    let limit = u64::try_from(UNUSED_IMAGE_RETENTION.as_millis()).unwrap_or(u64::MAX);
-    let is_old = |last: &Timestamp| now.as_millis().saturating_sub(last.as_millis()) >= limit;
-    known.iter().filter(|(_, last)| is_old(last)).map(|(name, _)| name.clone()).collect()
-}
-
-/// The credentials for a container registry.
-pub(crate) struct RegistryLogin {
-    pub(crate) host: String,
-    login: Zeroizing<String>,
-}
-
-impl RegistryLogin {
-    /// Returns the login for the registry of `image`, or `None` if this member has no such secret.
-    pub(crate) fn for_image(vault: &Vault, image: &str) -> Option<Self> {
-        let reference = ImageReference::parse(image);
-        let login = vault.decrypt(&reference.login_secret()).ok()?;
-        let host = reference.registry().to_owned();
-        Some(Self { host, login: Zeroizing::new(login.trim_end().to_owned()) })
-    }
-
-    /// Returns the server address under which Docker stores the login for this registry.
-    fn server(&self) -> &str {
-        // Docker Hub still uses this legacy address.
-        if self.host == "docker.io" { "https://index.docker.io/v1/" } else { &self.host }
-    }
-
-    /// Returns the content of a `config.json` that logs the Docker client in to this registry.
-    pub(crate) fn client_config(&self) -> Zeroizing<String> {
-        let auth = BASE64.encode(self.login.as_bytes());
-        Zeroizing::new(json!({"auths": {self.server(): {"auth": auth}}}).to_string())
-    }
-
-    /// Returns the value of the `X-Registry-Auth` header for Docker's API.
-    pub(crate) fn auth_header(&self) -> Zeroizing<String> {
-        let (user, password) = self.login.split_once(':').unwrap_or((&self.login, ""));
-        let login = json!({"username": user, "password": password, "serveraddress": self.server()});
-        Zeroizing::new(BASE64URL.encode(login.to_string().as_bytes()))
-    }
-}
-
-/// How long a member may take to report whether it has an image.
-const FIND_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How often the download of one image file is attempted.
-const DOWNLOAD_ATTEMPTS: u32 = 5;
-
-/// The delay between two attempts to download an image file.
-const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-fn no_holder() -> AgentError {
-    AgentError::NotFound("no reachable full member has it".to_owned())
-}
-
-impl Images {
-    /// Returns the members from which an image may be copied. The list is empty until the document
-    /// has arrived.
-    async fn source_members(&self) -> Vec<Member> {
-        self.shared.blobs.source_members().await.unwrap_or_default()
-    }
-
-    /// Asks the other full members which of `images` they have. An unreachable member reports none.
-    async fn reports(&self, images: &[String]) -> Vec<(Member, Vec<ImageReport>)> {
-        let responses = self.reports_of(self.source_members().await, images).await;
-        responses.into_iter().filter_map(|(member, reports)| Some((member, reports?))).collect()
-    }
-
-    /// Asks `members` which of `images` they have. The result is `None` for a member that does not
-    /// respond.
-    async fn reports_of(
-        &self,
-        members: Vec<Member>,
-        images: &[String],
-    ) -> Vec<(Member, Option<Vec<ImageReport>>)> {
-        let request = &FindImages { images: images.to_vec() };
-        let asked = members.into_iter().map(|member| async move {
-            let client = self.shared.client.api(member.id);
-            let response = client.call(request);
-            let reports = timeout(FIND_TIMEOUT, response).await.ok().and_then(Result::ok);
-            (member, reports)
-        });
-        join_all(asked).await
-    }
-
-    /// Forwards a pin request to the other members. Returns `None` if none of them can look the
-    /// image up.
-    async fn pin_elsewhere(&self, request: &PinImage) -> Option<Result<PinnedImage, AgentError>> {
-        let forwarded = PinImage { is_forwarded: true, ..request.clone() };
-        for member in self.source_members().await {
-            let response = self.shared.client.api(member.id).call(&forwarded).await;
-            let response = response.map_err(AgentError::from);
-            if matches!(response, Ok(_) | Err(AgentError::NotFound(_))) {
-                return Some(response);
-            }
-        }
-        None
-    }
-
-    /// Collects the files of an image in [`Self::artefacts`], from this member or another. The
-    /// layers in `known`, which is keyed by diff id, are skipped.
-    pub(crate) async fn gather_files(
-        &self,
-        image: &str,
-        known: &BTreeMap<String, ImageBlob>,
-    ) -> Result<ImageContent, AgentError> {
-        let holders = self.holders(image).await;
-        let (node, report) = holders.first().ok_or_else(no_holder)?;
-        let content = self.export_on(*node, report, known).await?;
-
-        self.ensure_space(&content).await?;
-        self.download_all(*node, content, known).await
-    }
-
-    /// Returns whether [`Self::gather_files`] would find a member with `image`.
-    pub(crate) async fn has_holder(&self, image: &str) -> bool {
-        !self.holders(image).await.is_empty()
-    }
-
-    /// Returns the full members that have `image`, with their reports. This member is first if it
-    /// is among them.
-    async fn holders(&self, image: &str) -> Vec<(NodeId, ImageReport)> {
-        let names = [image.to_owned()];
-        let (mut own, others) = tokio::join!(self.find(&names), self.reports(&names));
-        let others = others.into_iter();
-        let others = others.filter_map(|(member, mut reports)| Some((member.id, reports.pop()?)));
-        own.pop().map(|report| (self.shared.me, report)).into_iter().chain(others).collect()
-    }
-
-    /// Makes `node` export the image of its `report`, without the layers in `known`.
-    async fn export_on(
-        &self,
-        node: NodeId,
-        report: &ImageReport,
-        known: &BTreeMap<String, ImageBlob>,
-    ) -> Result<ImageContent, AgentError> {
-        let layers = report.layers.iter().filter(|layer| !known.contains_key(*layer));
-        let request =
-            ExportImage { image: report.image.clone(), layers: layers.cloned().collect() };
-        self.request_export(node, &request).await
-    }
-
-    async fn request_export(
-        &self,
-        node: NodeId,
-        request: &ExportImage,
-    ) -> Result<ImageContent, AgentError> {
-        if node == self.shared.me {
-            return self.export(request).await;
-        }
-        Ok(self.shared.client.api(node).call(request).await?)
-    }
-
-    /// Downloads the files of `content` from `node`, and completes it with the layers in `known`.
-    async fn download_all(
-        &self,
-        node: NodeId,
-        mut content: ImageContent,
-        known: &BTreeMap<String, ImageBlob>,
-    ) -> Result<ImageContent, AgentError> {
-        for blob in content.blobs() {
-            self.download(node, blob).await?;
-        }
-        for layer in content.layers.iter_mut().filter(|layer| layer.blob.is_none()) {
-            layer.blob = known.get(&layer.diff_id).cloned();
-        }
-        Ok(content)
-    }
-
-    async fn copy_from(
-        &self,
-        node: NodeId,
-        image: &str,
-        stage: ProgressCallback<'_>,
-    ) -> Result<(), LoadError> {
-        if node == self.shared.me {
-            let archived = self.shared.archive.find(image).ok_or_else(no_holder)?;
-            stage("loading the image from this member's archive");
-            return self.load_files(&archived.content).await.map(drop);
-        }
-
-        let request = FindImages { images: vec![image.to_owned()] };
-        let found: Vec<ImageReport> = self.shared.client.api(node).call(&request).await?;
-        let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
-        let layers = found.into_iter().next().ok_or_else(gone)?.layers;
-        let own = self.own_layers(&layers).await.holders;
-        let mut missing = layers.clone();
-        missing.retain(|layer| !own.contains_key(layer));
-        match self.copy_layers(node, image, missing, stage).await {
-            // The engine may be unable to export a layer that it has. What was copied is not sent
-            // again.
-            Err(LoadError::Request(AgentError::Refused(_))) if !own.is_empty() => {
-                self.copy_layers(node, image, layers, stage).await
-            }
-            copied => copied,
-        }
-    }
-
-    async fn copy_layers(
-        &self,
-        node: NodeId,
-        image: &str,
-        layers: Vec<String>,
-        stage: ProgressCallback<'_>,
-    ) -> Result<(), LoadError> {
-        stage("waiting for another member's copy of the image");
-        let request = ExportImage { image: image.to_owned(), layers };
-        let content: ImageContent = self.shared.client.api(node).call(&request).await?;
-        self.ensure_space(&content).await?;
-        let _transfer = self.shared.transfers.read().await;
-        let count = content.blobs().count();
-        for (number, blob) in content.blobs().enumerate() {
-            let megabytes = blob.bytes.div_ceil(1_000_000);
-            stage(&format!(
-                "copying the image from another member: file {} of {count}, {megabytes} MB",
-                number + 1
-            ));
-            self.download(node, blob).await?;
-        }
-        self.load_files(&content).await.map(drop)
-    }
-
-    /// Downloads a file that `node` has exported. No other member has that file, so a failed
-    /// download is resumed.
-    async fn download(&self, node: NodeId, file: &ImageBlob) -> Result<(), AgentError> {
-        let blob = Blob::with_size(BlobKind::ImageFile, &file.sha256, file.bytes);
-        let mut attempt = 1;
-        loop {
-            match self.shared.blobs.get_or_fetch_from(node, &blob).await {
-                Ok(_) => return Ok(()),
-                Err(error @ DownloadError::Missing) => return Err(error.into()),
-                Err(error) if attempt == DOWNLOAD_ATTEMPTS => return Err(error.into()),
-                Err(error) => {
-                    tracing::info!(node = %node.short(), %error, "the download of a layer continues");
-                    sleep(DOWNLOAD_RETRY_DELAY).await;
-                }
-            }
-            attempt += 1;
-        }
-    }
 }
 
 #[async_trait]
@@ -1257,9 +861,12 @@ impl Images {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use raptor_model::AppIntent;
     use raptor_model::service::Runtime;
     use raptor_planner::services::app_files::rollback_images;
+    use serde_json::json;
 
     use super::*;
 
@@ -1325,40 +932,6 @@ mod tests {
         let apps = AppRecords::from([("shop".to_owned(), record.into())]);
         assert_eq!(never_pulled_images(&apps), ["own".to_owned()].into());
         assert_eq!(pull_policy_of(&apps, "own"), PullPolicy::Never);
-    }
-
-    #[test]
-    fn image_is_dispensable_after_its_last_revision_but_not_before_its_first() {
-        let directory = tempfile::tempdir().unwrap();
-        let images = FetchedImages::read(directory.path());
-        let now = Timestamp::from_millis(0);
-        let nothing = BTreeSet::new();
-
-        images.note("a:sha256-0a", now);
-        assert!(images.dispensable(&nothing, now).is_empty());
-        assert!(images.dispensable(&["a:1@sha256:0a".to_owned()].into(), now).is_empty());
-        assert_eq!(images.dispensable(&nothing, now), ["a:sha256-0a"]);
-
-        images.reserve("a:sha256-0a", now);
-        assert!(images.dispensable(&nothing, now).is_empty());
-    }
-
-    #[test]
-    fn fetched_images_go_a_day_after_no_app_needs_them() {
-        let directory = tempfile::tempdir().unwrap();
-        let at = |hours: u64| Timestamp::from_millis(hours * 60 * 60 * 1000);
-        let images = FetchedImages::read(directory.path());
-        for name in ["a:1@sha256:0a", "b:sha256-0b", "c:1"] {
-            images.note(name, at(0));
-        }
-        // The second image is needed under another name.
-        let needed = BTreeSet::from(["other:2@content:0b".to_owned()]);
-        assert_eq!(images.unneeded(&needed, at(23)), Vec::<String>::new());
-        assert_eq!(images.unneeded(&needed, at(24)), ["a:1@sha256:0a"]);
-        images.forget("a:1@sha256:0a");
-        let images = FetchedImages::read(directory.path());
-        assert_eq!(images.unneeded(&BTreeSet::new(), at(47)), Vec::<String>::new());
-        assert_eq!(images.unneeded(&BTreeSet::new(), at(48)), ["b:sha256-0b"]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::format_error_chain;
-use raptor_model::{ErrorWithAdvice, Health, Name, TaskId, TaskStatus};
+use raptor_model::{ErrorWithAdvice, Name, TaskId, TaskStatus};
 use raptor_planner::services::member_report::RuntimeProblem;
 use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::saved_listing::{load_listing, read_listing, save_listing};
@@ -338,7 +338,7 @@ fn failure(error: &TaskError) -> ErrorWithAdvice {
 #[cfg(test)]
 mod tests {
 
-    use raptor_model::TaskPhase;
+    use raptor_model::{Health, TaskPhase};
 
     use super::*;
 

@@ -18,7 +18,7 @@ use raptor_sys::memory_directory;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 
-use crate::blobs::images::RegistryLogin;
+use crate::blobs::images::registry_login::RegistryLogin;
 use crate::process::file_job::{FileJob, FileJobError};
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::{KnownTask, architecture};

@@ -19,7 +19,7 @@ use crate::cluster::faults::Fault;
 use crate::scheduler::membership::ClusterMember;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::owner::SnapshotPlan;
-use crate::volumes::restore::tasks_using_volumes;
+use crate::volumes::restore::stopping::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
 /// How long one attempt waits for the coordinator to stop the old tasks.

@@ -40,7 +40,8 @@ use crate::volumes::failover::lease_holder::suspend_failover;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
-use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_using_volumes};
+use crate::volumes::restore::is_needed_here;
+use crate::volumes::restore::stopping::{stop_tasks, tasks_using_volumes};
 use crate::volumes::session::Session;
 
 /// A move stops sending draft snapshots once a draft takes less than this time, because little data

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::tasks::project_directory::parts::{PathSelection, SelectionMismatch};
 use crate::volumes::local::OwnVolumes;
-use crate::volumes::restore::staging_volume_name;
+use crate::volumes::restore::staging::staging_volume_name;
 use crate::volumes::unavailable;
 
 const PATHS_SHOWN_MAX: usize = 5;

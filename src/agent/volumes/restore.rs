@@ -5,6 +5,9 @@
 //! at any point, a volume has either its old data or the new. If only some paths of a project
 //! directory are replaced, they are exchanged one by one.
 
+pub(crate) mod staging;
+pub(crate) mod stopping;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,27 +20,22 @@ use raptor_model::snapshot::{
 };
 use raptor_model::{EventKind, Name, TaskId};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
-use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::forks::volumes_needing_fork;
-use raptor_planner::services::member_report::TaskAction;
 use raptor_planner::services::replication::ancestor_content_hashes;
 use raptor_planner::services::restore::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_planner::services::volumes::{AppVolume, app_data_locations, occupying_app};
 use raptor_snapshots::{PrivilegePolicy, SourceVolume, is_disk_nearly_full};
-use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::host::copier::UnpackVolumeJob;
 use crate::host::disk_space::MeasureSpace;
-use crate::process::file_job::FileJob;
+use crate::process::file_job::FileJob as _;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::data_directories::FindObstructingMount;
-use crate::tasks::known_task::OwnTasks;
-use crate::volumes::copier::CopyJob;
+use crate::volumes::copier::CopyJob as _;
 use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::{OwnVolumes, VolumeLocation, check_name};
@@ -46,104 +44,19 @@ use crate::volumes::offsite::download::BackedUpRepository;
 use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::rejection::check_accepts_data;
+use crate::volumes::restore::staging::{
+    StagedSnapshots, expire, remove_staged, stage, staged_list_path, staging_volume_name,
+};
 use crate::volumes::session::Session;
-use crate::volumes::{VolumeContext, kept, unavailable, write_json};
-
-/// How long a restore waits for tasks to stop. This is longer than any usual `stop_grace_period`.
-const STOP_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// How often the removal of abandoned staged volumes is attempted. After a boot, the Docker engine
-/// may start later than the agent.
-const CLEAN_UP_TRIES: usize = 30;
-const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
+use crate::volumes::{VolumeContext, kept, unavailable};
 
 /// How long the last step of a move waits for the app's lock. This is short, because the services
 /// are down meanwhile, and a move in the opposite direction may hold the lock while it waits for
 /// this move's source.
 const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the staged volumes of a move are kept after the last request from the move's source.
-const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// The snapshots that an app's staged volumes contain, complete and unmodified, and when they were
-/// unpacked.
-pub(crate) struct StagedSnapshots {
-    volumes: Vec<VolumeRestore>,
-    at: Instant,
-}
-
-impl StagedSnapshots {
-    /// Returns the id of the snapshot that was last unpacked for `volume` from the same repository,
-    /// if there is one.
-    fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
-        let earlier = self.volumes.iter().find(|earlier| {
-            staging_volume_name(earlier) == staging_volume_name(volume)
-                && earlier.is_container == volume.is_container
-                && earlier.repository == volume.repository
-                && earlier.holder == volume.holder
-        })?;
-        Some(earlier.snapshot.clone())
-    }
-}
-
 fn driver(volume: &VolumeRestore) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Directory }
-}
-
-/// Returns the name of the temporary volume into which the snapshot for `volume` is unpacked.
-pub(super) fn staging_volume_name(volume: &VolumeRestore) -> String {
-    format!("{}.raptor-unpacking", volume.name)
-}
-
-/// Returns the path of the file that lists an app's staged volumes, so that the next agent finds
-/// them after a crash.
-pub(super) fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
-    agent.copies.scratch(app).join("staged.json")
-}
-
-async fn write_staged_list(
-    agent: &VolumeContext,
-    request: &RestoreSnapshots,
-) -> Result<(), AgentError> {
-    let volumes: Vec<_> = request
-        .volumes
-        .iter()
-        .map(|volume| (driver(volume), staging_volume_name(volume)))
-        .collect();
-    write_json(staged_list_path(agent, &request.app), volumes).await
-}
-
-/// Removes the staged volumes that the file `list` names, and then that file. The caller must hold
-/// the app's lock. Returns `false` if something could not be removed. `volume ls` shows such a
-/// volume.
-async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
-    let json = async_fs::read(list).await.unwrap_or_default();
-    let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
-    let mut are_gone = true;
-    for (driver, name) in volumes {
-        are_gone &= own.remove(driver, &name).await.is_ok()
-            || matches!(own.locate_files(driver, &name).await, Ok(None));
-    }
-    are_gone && async_fs::remove_file(list).await.is_ok()
-}
-
-/// Removes the staged volumes of `app` that were left behind when the previous agent or the source
-/// of a move died.
-pub(super) async fn remove_staged_volumes(agent: VolumeContext, app: String) {
-    let list = staged_list_path(&agent, &app);
-    let attempt = || async {
-        if !list.exists() {
-            return Ok(());
-        }
-        let _app_lock = agent.copies.work.lock(&app).await;
-        if lock(&agent.copies.staged).contains_key(&app) {
-            return Ok(());
-        }
-        let own = OwnVolumes::of(&agent);
-        if remove_staged(&own, &list).await { Ok(()) } else { Err(()) }
-    };
-    let delays = Backoff::constant(CLEAN_UP_INTERVAL).delays().take(CLEAN_UP_TRIES - 1);
-    let _ = attempt.retry(delays).await;
 }
 
 /// Unpacks the snapshots in `request` on this member. Unless the request only stages them for a
@@ -217,33 +130,6 @@ async fn restore_with(
     Ok(restored)
 }
 
-/// Unpacks each snapshot beside its volume. No task stops, and no volume that is in use changes.
-async fn stage(
-    agent: &VolumeContext,
-    own: &OwnVolumes,
-    request: &RestoreSnapshots,
-    earlier: Option<&StagedSnapshots>,
-    restored: &mut VolumeRestoreResult,
-) -> Result<(), AgentError> {
-    if earlier.is_none() {
-        remove_staged(own, &staged_list_path(agent, &request.app)).await;
-        if request.mode == RestoreMode::Stage {
-            remove_unused(agent, own, request, restored).await?;
-        }
-        write_staged_list(agent, request).await?;
-    }
-
-    for volume in &request.volumes {
-        let base = earlier.and_then(|earlier| earlier.snapshot_of(volume));
-        let mut unpacked = unpack(agent, own, request, volume, base.clone()).await;
-        if unpacked.is_err() && base.is_some() {
-            unpacked = unpack(agent, own, request, volume, None).await;
-        }
-        restored.warnings.extend(unpacked?);
-    }
-    Ok(())
-}
-
 /// Adds advice on freeing space to an `error` of [`stage`] if the disk of a volume is nearly full.
 /// Call this before the staged files are removed.
 ///
@@ -276,14 +162,6 @@ async fn explain_full_disk(
         }
     }
     error
-}
-
-/// Waits for [`STAGE_TIMEOUT`], and then removes the app's staged volumes unless the move has used
-/// them again. The source of a move may die without asking for that.
-async fn expire(agent: VolumeContext, app: String) {
-    sleep(STAGE_TIMEOUT).await;
-    lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
-    remove_staged_volumes(agent, app).await;
 }
 
 /// Returns whether an app needs the volume `name` on this member. That includes a project directory
@@ -576,43 +454,6 @@ async fn restage_permanently(
     }
     own.replace_content(driver(volume), &name, &staging_volume_name(volume), None).await?;
     Ok(name)
-}
-
-/// Returns this member's tasks of the services that use the volumes in `uses`.
-pub(super) fn tasks_using_volumes(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
-    let is_user = |id: &&TaskId| {
-        let service = owning_service(id.service());
-        uses.iter().any(|volume| {
-            volume.app == id.app() && volume.services.iter().any(|name| name == service)
-        })
-    };
-    agent.tasks.own.borrow().tasks.keys().filter(is_user).cloned().collect()
-}
-
-/// Stops this member's tasks that use the volumes in `uses`, and waits until they are gone. The
-/// coordinator orders new tasks at once, which wait at the app's closed gate.
-pub(super) async fn stop_tasks(
-    agent: &VolumeContext,
-    uses: &[AppVolume],
-) -> Result<(), AgentError> {
-    let mut own = agent.tasks.own.subscribe();
-    let tasks = tasks_using_volumes(agent, uses);
-    if tasks.is_empty() {
-        return Ok(());
-    }
-
-    let stop = async {
-        agent
-            .tasks
-            .perform_own_actions(
-                tasks.iter().cloned().map(|task| TaskAction::Stop { task }).collect(),
-            )
-            .await?;
-        let are_gone = |own: &OwnTasks| tasks.iter().all(|id| !own.tasks.contains_key(id));
-        own.wait_for(are_gone).await.map(drop).map_err(|_| AgentError::stopping())
-    };
-    let late = |_| Err(AgentError::Unavailable("the tasks that use it do not stop".to_owned()));
-    timeout(STOP_TIMEOUT, stop).await.unwrap_or_else(late)
 }
 
 /// The result of saving volumes that are about to be replaced.

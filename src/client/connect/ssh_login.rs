@@ -8,7 +8,7 @@ use raptor_machines::ssh::{Host, HostError, OpenSshHost, SshCause, SshTarget};
 use raptor_model::{RequestId, SshDestination};
 
 use crate::configuration;
-use crate::connect::agent::FailureCause;
+use crate::connect::agent::error::FailureCause;
 use crate::connect::contexts::Context;
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::endpoint_cache;

@@ -25,7 +25,8 @@ use raptor_planner::services::status::AppStatus;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::doctor::diagnosis::{ClusterEvidence, Diagnosis};
+use crate::doctor::diagnosis::Diagnosis;
+use crate::doctor::diagnosis::evidence::ClusterEvidence;
 use crate::error::CommandError;
 use crate::machines::machine_shell::Targets;
 use crate::session::Session;

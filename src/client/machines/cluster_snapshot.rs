@@ -276,7 +276,7 @@ impl ClusterSnapshot {
         &self,
         session: &Session,
         plan: &Plan,
-        outcomes: &[batch::MachineOutcome],
+        outcomes: &[batch::job::MachineOutcome],
     ) -> Vec<Endpoint> {
         // The home is gone if the plan destroyed the machine that this command ran on.
         if !session.home.exists() {
@@ -420,7 +420,7 @@ fn machine_record(machine: &Machine, compute_type: &str) -> MachineRecord {
 }
 
 /// Returns the endpoint of a machine that has just joined, or `None` if it has not joined.
-pub(crate) fn joined_machine_endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
+pub(crate) fn joined_machine_endpoint(outcome: &batch::job::MachineOutcome) -> Option<Endpoint> {
     outcome.node?;
     let request_id = if outcome.is_adopted { None } else { outcome.request_id };
     Some(endpoint_for(outcome.access.as_ref()?, request_id))

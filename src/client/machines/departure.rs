@@ -105,12 +105,12 @@ pub async fn plan_machine_destruction(
     // An earlier `destroy --all` may have been interrupted: remove what it left.
     let clear_remains = async move |error: CommandError| {
         if is_all && error.kind() == ErrorKind::Remote {
-            return removal::plan_uninstall_over_ssh(session, error, force).await;
+            return removal::uninstall::plan_uninstall_over_ssh(session, error, force).await;
         }
         Err(error)
     };
     // With --force, a driver that fails must not keep the cluster from being forgotten.
-    let is_nothing_left = async || match removal::is_nothing_left(session).await {
+    let is_nothing_left = async || match removal::uninstall::is_nothing_left(session).await {
         Err(_) if force => Ok(false),
         result => result,
     };

@@ -18,7 +18,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
-use crate::connect::agent::{self, Connection, FailureCause};
+use crate::connect::agent::error::FailureCause;
+use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::read_contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoint_for;

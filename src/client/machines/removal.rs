@@ -3,50 +3,40 @@
 //! `prune` checks missing members independently of the other members, so that it never removes a
 //! healthy one. If no member is reachable for `destroy --all`, raptor is uninstalled over SSH.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod driver_check;
+pub(crate) mod uninstall;
+
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
-use raptor_api::error::format_error_chain;
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_machines::compute::{SecretLookup, no_secrets};
 use raptor_machines::config::Home;
-use raptor_machines::executor::destroy::uninstall_on;
-use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster, UninstallError};
-use raptor_machines::machine_file::MachineFile;
+use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster};
 use raptor_machines::needs::BASIC_MODULE;
-use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
-use raptor_model::pool::POOL_COMPUTE_TYPE;
-use raptor_model::{
-    ClusterId, FieldPath, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId,
-    Status, Timestamp,
-};
+use raptor_model::{FieldPath, Name, Plan, PlanAction, RequestId};
 use raptor_planner::fields;
 use raptor_planner::fields::settings;
-use raptor_planner::machines::DirectCheckResult;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::change::PlannedChange;
-use crate::configuration::{self, trust};
+use crate::configuration::trust;
 use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::{Context, read_contexts};
-use crate::connect::endpoint::{Endpoint, SshEndpoint};
-use crate::connect::reconnect_members::{connect_to_other_members, warn_if_cut_off};
-use crate::connect::ssh_login;
+use crate::connect::contexts::read_contexts;
+use crate::connect::endpoint::Endpoint;
+use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::interrupt::Interrupt;
-use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_host_keys};
+use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::machines::cordon::Cordon;
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
 use crate::machines::pool::{check_last_member_releasable, remove_all_keys};
-use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, OutcomeVerbs, RunReport, expiry};
+use crate::machines::removal::driver_check::{ask_drivers, check_missing_members, has_vanished};
+use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, OutcomeVerbs, RunReport};
 use crate::session::Session;
 use crate::volumes::add_data_loss_to_prompt;
 
@@ -462,320 +452,9 @@ async fn remove_rules_and_pause(client: &ApiClient) -> Result<(), CommandError> 
     }
 }
 
-/// The machines of a cluster, as one driver lists them.
-struct DriverListing {
-    /// The engine, account or host in which the driver looked.
-    scope: String,
-    existing: BTreeSet<RequestId>,
-    running: BTreeSet<RequestId>,
-}
-
-/// Checks each member that has failed or left, and notes in `known` whether it is reachable after
-/// all or its machine is not running.
-async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
-    let is_gone = |node: &NodeId| {
-        let member = known.state.members.get(node);
-        member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
-    };
-    let gone: BTreeSet<NodeId> = known.state.members.keys().copied().filter(is_gone).collect();
-    let Some(connection) = &known.connection else { return };
-    if gone.is_empty() {
-        return;
-    }
-
-    let reachable: BTreeSet<NodeId> = connect_to_other_members(session, connection)
-        .await
-        .iter()
-        .map(|other| other.status.node)
-        .collect();
-    let stopped = ask_drivers(session, known, &gone, is_stopped).await;
-    for (node, member) in known.state.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
-        if reachable.contains(node) {
-            member.checked = DirectCheckResult::Reachable;
-        } else if stopped.contains(node) {
-            member.checked = DirectCheckResult::NotRunning;
-        }
-    }
-}
-
-/// Returns the members in `gone` whose machines meet `condition`, according to the listing of their
-/// driver.
-async fn ask_drivers(
-    session: &Session,
-    known: &ClusterSnapshot,
-    gone: &BTreeSet<NodeId>,
-    condition: fn(&DriverListing, RequestId, &MachineRecord) -> bool,
-) -> BTreeSet<NodeId> {
-    let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(session)) else {
-        return BTreeSet::new();
-    };
-    let machines = &known.state.machines;
-    let of_gone = || {
-        machines.iter().filter(|(_, record)| record.node.is_some_and(|node| gone.contains(&node)))
-    };
-    let compute_types: BTreeSet<&str> =
-        of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
-
-    let mut lists = BTreeMap::new();
-    for compute_type in compute_types {
-        let listed = list_running(session, known, compute_type, cluster, secrets.clone()).await;
-        if let Some(listed) = listed {
-            lists.insert(compute_type, listed);
-        }
-    }
-
-    let matching = of_gone().filter(|(request_id, record)| {
-        let listed = lists.get(record.compute_type.as_str());
-        listed.is_some_and(|listed| condition(listed, **request_id, record))
-    });
-    matching.filter_map(|(_, record)| record.node).collect()
-}
-
-/// Returns whether the driver has looked in the scope where the machine was created, and found it
-/// not running.
-fn is_stopped(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
-    record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
-        && !listed.running.contains(&request_id)
-}
-
-/// Returns whether the driver has looked in the scope where the machine was created, and found that
-/// it no longer exists.
-fn has_vanished(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
-    is_stopped(listed, request_id, record) && !listed.existing.contains(&request_id)
-}
-
-async fn list_running(
-    session: &Session,
-    known: &ClusterSnapshot,
-    compute_type: &str,
-    cluster: ClusterId,
-    secrets: SecretLookup,
-) -> Option<DriverListing> {
-    // The pool leaves out unreachable hosts, so its list does not prove that a machine has stopped.
-    if compute_type == POOL_COMPUTE_TYPE {
-        return None;
-    }
-
-    let driver = configuration::open_driver(session, &known.config, compute_type, secrets).ok()?;
-    let scope = driver.scope().await.ok()?;
-    let machines = driver.list(cluster).await.ok()?;
-    let existing = machines.iter().map(|machine| machine.request_id).collect();
-    let running = machines.into_iter().filter(|machine| machine.running);
-    Some(DriverListing {
-        scope,
-        existing,
-        running: running.map(|machine| machine.request_id).collect(),
-    })
-}
-
-/// What a login to a host reveals about its membership.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum HostMembership {
-    /// The host is a member. Its machine file tells whether two endpoints lead to the same host.
-    Member(Box<MachineFile>),
-    /// The host is not a member of the cluster.
-    NotMember,
-    /// The host could not be checked, for the given reason.
-    Unknown(String),
-}
-
-/// Plans to complete a `destroy --all` for which no member is reachable, by uninstalling raptor
-/// from the known hosts over SSH. Returns `failure` if no host can be checked.
-pub(crate) async fn plan_uninstall_over_ssh(
-    session: &Session,
-    failure: CommandError,
-    force: bool,
-) -> Result<PlannedChange<'_, machines::TextPlan, RunReport>, CommandError> {
-    let contexts = read_contexts(session)?;
-    let Some(name) = session.cluster.clone().or_else(|| contexts.current.clone()) else {
-        return Err(failure);
-    };
-    let context = contexts.contexts.get(&name);
-    let Some((genesis, endpoints)) = context.and_then(ssh_endpoints) else { return Err(failure) };
-    let checks = endpoints.into_iter().map(|endpoint| {
-        let genesis = &genesis;
-        async move { (check_host(session, &endpoint, genesis).await, endpoint) }
-    });
-    let checks = stream::iter(checks).buffer_unordered(DESTROY_CONCURRENT);
-    let found: Vec<(HostMembership, SshEndpoint)> = checks.collect().await;
-    if !force && found.iter().all(|(found, _)| matches!(found, HostMembership::Unknown(_))) {
-        return Err(failure
-            .with_detail("if its machines are gone for good, add --force to forget the cluster"));
-    }
-
-    // Later, these addresses may belong to other machines with other keys.
-    let host = |endpoint: &SshEndpoint| {
-        SshTarget::new(endpoint.destination.clone(), session.known_hosts_path()).known_hosts_name()
-    };
-    let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
-
-    let found = without_repeated_hosts(found);
-    let text = uninstall_steps(&found, &name);
-    let plan = machines::TextPlan { steps: text.lines().map(str::to_owned).collect() };
-    Ok(PlannedChange::new(plan, async move {
-        session.note(&format!("no member is reachable\n{}", text.trim_end()));
-        confirm(session, &format!("run these {} steps", text.lines().count())).await?;
-        let work =
-            found.into_iter().map(|(found, endpoint)| uninstall_host(session, found, endpoint));
-        let done = stream::iter(work).buffer_unordered(DESTROY_CONCURRENT);
-        let outcomes: Vec<MachineResult> =
-            done.map(|host| host.into_warning_if_forced(force)).collect().await;
-        if force {
-            session.note("machines that no compute type could list may still exist and cost money");
-        }
-        if outcomes.iter().all(|outcome| outcome.error.is_none()) {
-            forget_host_keys(session, hosts);
-            forget_cluster(session, &name)?;
-        }
-        Ok(RunReport::from(outcomes))
-    }))
-}
-
-/// Returns whether this home directory knows nothing of the cluster, or only machines that have
-/// expired or were never created. Call it only after neither a member nor a driver has listed a
-/// machine.
-pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
-    if !agent::means_listed_cluster(session) {
-        return Ok(false);
-    }
-    let config = configuration::load_trusted(session, None)?.config;
-    let name = session.cluster.clone().or(read_contexts(session)?.current);
-    let name = name.unwrap_or_else(|| config.cluster.name.clone());
-    if session.yes {
-        expiry::destroy_expired(session, &name, Timestamp::from_millis(u64::MAX)).await?;
-    }
-    let pending = PendingCluster::load(&Home::new(&session.home), &name)?;
-    for (request_id, record) in pending.into_iter().flat_map(|pending| pending.machines) {
-        let driver =
-            configuration::open_driver(session, &config, &record.compute_type, no_secrets());
-        let found = driver?.find(request_id).await;
-        if found.map_err(|error| to_user_error(&error).with_hint(error.hint()))?.is_some() {
-            return Ok(false);
-        }
-    }
-    Ok(!read_contexts(session)?.contexts.contains_key(&name))
-}
-
-/// Returns the genesis of the cluster in `context`, and the SSH endpoints of its members. Returns
-/// `None` if the genesis is unknown.
-fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
-    let known = context.connections.iter().chain(&context.endpoints);
-    let endpoints = known.filter_map(|endpoint| match endpoint {
-        Endpoint::Ssh(endpoint) => Some(endpoint.clone()),
-        _ => None,
-    });
-    Some((context.genesis.clone()?, endpoints.collect()))
-}
-
-async fn check_host(
-    session: &Session,
-    endpoint: &SshEndpoint,
-    genesis: &Genesis,
-) -> HostMembership {
-    let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
-        Ok(host) => host,
-        Err(cause) => return HostMembership::Unknown(cause.message),
-    };
-    let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
-    let mut command = Command::new(["cat", path.as_str()]);
-    command.sudo = sudo;
-    match host.run(command).await {
-        Ok(output) if output.status == 0 => {
-            match serde_json::from_slice::<MachineFile>(&output.stdout) {
-                Ok(file) if file.genesis.as_ref() == Some(genesis) => {
-                    HostMembership::Member(Box::new(file))
-                }
-                _ => HostMembership::NotMember,
-            }
-        }
-        Ok(_) => HostMembership::NotMember,
-        Err(error) => HostMembership::Unknown(format_error_chain(&error.cause)),
-    }
-}
-
-/// Keeps only one endpoint for each member in `found`, because two concurrent uninstalls on one
-/// host disturb each other.
-fn without_repeated_hosts(
-    found: Vec<(HostMembership, SshEndpoint)>,
-) -> Vec<(HostMembership, SshEndpoint)> {
-    let mut distinct: Vec<(HostMembership, SshEndpoint)> = Vec::new();
-    for (state, endpoint) in found {
-        let is_repeated = matches!(state, HostMembership::Member(_))
-            && distinct.iter().any(|(earlier, _)| *earlier == state);
-        if !is_repeated {
-            distinct.push((state, endpoint));
-        }
-    }
-    distinct
-}
-
-fn uninstall_steps(found: &[(HostMembership, SshEndpoint)], cluster: &Name) -> String {
-    let members = found.iter().filter(|(found, _)| matches!(found, HostMembership::Member(_)));
-    let steps =
-        members.map(|(_, endpoint)| format!("uninstall raptor from {}", endpoint.destination));
-    let last = format!("forget the cluster {cluster} on this computer\n");
-    steps.chain([last]).collect::<Vec<_>>().join("\n")
-}
-
-async fn uninstall_host(
-    session: &Session,
-    found: HostMembership,
-    endpoint: SshEndpoint,
-) -> MachineResult {
-    let mut details = Vec::new();
-    let failure = match found {
-        HostMembership::NotMember => None,
-        HostMembership::Unknown(reason) => Some(reason),
-        HostMembership::Member(_) => match ssh_login::open_host(session, &endpoint).await {
-            Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
-                Ok(report) => {
-                    details = report.notes();
-                    None
-                }
-                Err(UninstallError::Raptor(reason)) => Some(reason),
-                Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
-            },
-            Err(cause) => Some(cause.message),
-        },
-    };
-    let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };
-    let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; add --force to forget it";
-    MachineResult {
-        machine: endpoint.destination.to_string(),
-        step: if failure.is_none() { done } else { "uninstall raptor" }.to_owned(),
-        hint: failure.is_some().then(|| hint.to_owned()),
-        error: failure,
-        details,
-        ..MachineResult::default()
-    }
-}
-
 fn forget_cluster(session: &Session, cluster: &Name) -> Result<(), CommandError> {
     let mut contexts = read_contexts(session)?;
     contexts.remove_cluster(cluster);
     PendingCluster::forget(&Home::new(&session.home), cluster);
     contexts.save_cluster(&session.home, cluster).map_err(CommandError::from)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn machine_is_stopped_only_if_its_own_place_lists_no_running_one() {
-        let request_id = RequestId::from_bytes([1; 10]);
-        let record: MachineRecord = serde_json::from_value(serde_json::json!({
-            "name": "a", "compute_type": "docker", "server_type": "headless",
-            "created_at": "2026-11-21T07:30:00Z", "driver_scope": "here",
-        }))
-        .unwrap();
-        let listed = |scope: &str, running: &[RequestId]| DriverListing {
-            existing: running.iter().copied().collect(),
-            scope: scope.to_owned(),
-            running: running.iter().copied().collect(),
-        };
-        assert!(is_stopped(&listed("here", &[]), request_id, &record));
-        assert!(!is_stopped(&listed("here", &[request_id]), request_id, &record));
-        assert!(!is_stopped(&listed("elsewhere", &[]), request_id, &record));
-    }
 }

@@ -24,7 +24,8 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
-use crate::connect::agent::{self, Connection, FailureCause};
+use crate::connect::agent::error::FailureCause;
+use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::Context;
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::ssh_login;

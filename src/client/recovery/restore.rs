@@ -1,26 +1,23 @@
 //! Restores a backup: into the running cluster, or into a new cluster if the old cluster is gone or
 //! given up.
 
+mod destination;
+mod drill;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use data_encoding::BASE64;
-use futures_util::StreamExt;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
-use raptor_machines::ssh::shell::quote;
-use raptor_machines::{backups, recovery_key};
-use raptor_model::pool::POOL_COMPUTE_TYPE;
-use raptor_model::sections::{CONFIG_SECTION, RESTORING_SECTION};
+use raptor_machines::recovery_key;
+use raptor_model::sections::RESTORING_SECTION;
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{ClusterId, FieldChangeError, Machine, Member, Name, Status, Timestamp};
-use raptor_planner::app_fields::IntentFields;
+use raptor_model::{ClusterId, Member, Name, Timestamp};
 use raptor_planner::fields;
 use raptor_planner::services::deploy::deployed_app_records;
-use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_store::backup::{
     Archive, ArchiveError, ArchiveHeader, BackupLocation, FoundArchive, backend, catalog,
 };
@@ -32,9 +29,8 @@ use serde_json::{Value, json};
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
-use crate::confirm::{Consent, Risk, confirm, confirm_risks, risk_question};
+use crate::confirm::Risk;
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::read_contexts;
 use crate::display;
 use crate::error::{CommandError, ErrorKind, ExitStatus, format_distinct_causes, to_user_error};
 use crate::interrupt::Interrupt;
@@ -43,11 +39,17 @@ use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::with_quarantined_pool;
 use crate::recovery::app_data::recover_apps;
 use crate::recovery::backup::{read_credentials, target_access_settings};
-use crate::recovery::overwrite_data::{reversions, write_with_data};
+use crate::recovery::overwrite;
+use crate::recovery::overwrite_data::write_with_data;
+use crate::recovery::restore::destination::{
+    Overwrite, RestoreDestination, destroy_old_machines, find_destination,
+};
+use crate::recovery::restore::drill::{
+    DRILL_COMPUTE_TYPE, disable_automation, drill_name, drill_next_steps,
+};
 use crate::recovery::restore_changes::{
     RestoreTarget, UnfinishedRestore, install_modules, restore_changes,
 };
-use crate::recovery::{overwrite, survivors};
 use crate::session::Session;
 use crate::volumes::offsite::{VolumeRecoveryReport, replicated_volume_groups};
 
@@ -459,343 +461,6 @@ async fn write(
     Ok(())
 }
 
-const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::CURRENT.default_compute_type();
-
-const DRILL_SUFFIX: &str = "-drill";
-
-/// The length at which the cluster's name is truncated, so that the name with [`DRILL_SUFFIX`] is
-/// still valid.
-const MAX_STEM_LENGTH: usize = 57;
-
-/// Returns the name of the cluster that a drill of `cluster` creates.
-fn drill_name(cluster: &Name) -> Name {
-    let stem: String = cluster.as_str().chars().take(MAX_STEM_LENGTH).collect();
-    Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
-}
-
-/// Turns off in `document` everything that members do by themselves: stops the services, pauses
-/// the rules, removes hooks, backup targets and notification targets, and orders no certificates
-/// from others.
-fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
-    // Hooks in the user's own configuration file would run too.
-    let own = configuration::load_trusted(session, None)?.config.hooks;
-    disable_in_document(document, own.keys());
-    stop_all_services(document).map_err(|error| to_user_error(&error))
-}
-
-/// Stops every service and job in `document`. They have their real secrets, with which they could
-/// send e-mail or write to a production database.
-fn stop_all_services(document: &mut Value) -> Result<(), FieldChangeError> {
-    for (app, record) in deployed_app_records(document) {
-        // A requested run of a job starts even if the job is stopped.
-        IntentFields(&app).job_triggers().unset().apply(document)?;
-        for spec in record.all_specs() {
-            for service in with_pre_start_jobs(spec).services.keys() {
-                IntentFields(&app).stopped().entry(service).set(&true).apply(document)?;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it
-/// overrides.
-fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
-    let config = ensure_object(document, CONFIG_SECTION);
-    if let Some(config) = config.as_object_mut() {
-        config.remove("backup");
-        // A drill must not wake anybody, and its heartbeat must not hide the death of the real
-        // cluster.
-        config.remove("notify");
-    }
-    // The spare hosts belong to the real cluster.
-    if let Some(compute_types) = config.get_mut("compute_types").and_then(Value::as_object_mut) {
-        compute_types.remove(POOL_COMPUTE_TYPE);
-    }
-    // The real cluster orders the certificates of public names.
-    ensure_object(config, "certificates")["issuer"] = json!("internal");
-    config["hooks"] = own_hooks.map(|name| (name.clone(), Value::Null)).collect();
-    ensure_object(config, "fleet")["paused"] = json!(true);
-}
-
-/// Returns the object at `key`, after replacing any other value there with an empty object.
-fn ensure_object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
-    let slot = &mut value[key];
-    if !slot.is_object() {
-        *slot = json!({});
-    }
-    slot
-}
-
-/// Returns the message that explains the drill, and how to remove it.
-fn drill_next_steps(session: &Session) -> String {
-    let command = drill_command(session);
-    format!(
-        "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
-         its services are stopped, because they would run with their real secrets\n\
-         `{command} status` shows its status\n`{}` removes it",
-        drill_removal_command(session)
-    )
-}
-
-/// Returns the command that removes the drill's cluster.
-fn drill_removal_command(session: &Session) -> String {
-    format!("{} destroy --all --yes", drill_command(session))
-}
-
-/// Returns `raptor` with the options that select the drill's cluster.
-fn drill_command(session: &Session) -> String {
-    let home = quote(&session.home.display().to_string());
-    let cluster = session.cluster.as_ref().map_or_default(Name::as_str);
-    format!("raptor --home {home} -c {cluster}")
-}
-
-/// The maximum number of machines that one message lists.
-const MAX_LISTED_LINES: usize = 10;
-
-/// The maximum number of old machines that are destroyed at the same time.
-const MAX_CONCURRENT_DESTROYS: usize = 8;
-
-/// Where a backup is restored to, and what remains of the old cluster.
-#[derive(Default)]
-struct RestoreDestination {
-    /// A connection to the running cluster, or `None` if a new cluster must be created.
-    running_cluster: Option<Connection>,
-    /// The interrupted restore that created the running cluster, if this command continues it.
-    unfinished: Option<UnfinishedRestore>,
-    /// What the backup replaces in the running cluster, unless this command continues a restore.
-    overwrite: Option<Overwrite>,
-    /// The machines of the old cluster that drivers still list, each with its driver.
-    old: Vec<(Arc<dyn Driver>, Machine)>,
-    /// Whether `contexts.json` lists the old cluster, which must then be forgotten.
-    is_known: bool,
-}
-
-impl RestoreDestination {
-    /// Forgets the old cluster. Asks for confirmation first if its machines are going to be
-    /// destroyed.
-    async fn forget_old_cluster(
-        &self,
-        session: &Session,
-        cluster: &Name,
-        destroy_old: bool,
-    ) -> Result<(), CommandError> {
-        if destroy_old && !self.old.is_empty() {
-            confirm(session, &format!("destroy {} machines of the old cluster", self.old.len()))
-                .await?;
-        }
-        if self.is_known {
-            let mut contexts = read_contexts(session)?;
-            contexts.remove_cluster(cluster);
-            contexts.save(&session.home)?;
-        }
-        Ok(())
-    }
-}
-
-/// Decides where to restore the backup. Fails if the old cluster is unreachable but anything
-/// remains of it, unless `--force` is given.
-async fn find_destination(
-    session: &Session,
-    backup: &Backup,
-    options: &RestoreOptions,
-) -> Result<RestoreDestination, CommandError> {
-    let head = &backup.archive.head;
-    let known = agent::open_if_known(session).await;
-    if let Ok(Some(connection)) = &known
-        && let Some(unfinished) = find_unfinished(connection, backup).await?
-    {
-        return Ok(RestoreDestination {
-            running_cluster: known?,
-            unfinished: Some(unfinished),
-            ..RestoreDestination::default()
-        });
-    }
-    if options.drill {
-        return match known {
-            Ok(None) => Ok(RestoreDestination::default()),
-            _ => Err(CommandError::user("a drill of this cluster already exists")
-                .with_hint(format!("`{}` removes it", drill_removal_command(session)))),
-        };
-    }
-    if let Ok(Some(connection)) = known {
-        return Ok(RestoreDestination {
-            overwrite: Some(Overwrite::plan(session, &connection, &backup.archive).await?),
-            running_cluster: Some(connection),
-            ..RestoreDestination::default()
-        });
-    }
-
-    let document = Some(&backup.archive.content.document);
-    trust::confirm_and_load_config(session, document, |setting| {
-        trust::is_for_drivers(setting) || setting.section() == "ssh"
-    })
-    .await?;
-    session.detail("looking for machines of the old cluster");
-    let survivors = survivors::find(session, &backup.archive, &backup.key).await;
-
-    let cluster = &head.cluster;
-    let made_at = head.created_at;
-    if !options.force {
-        for reason in truncate_list(&survivors.unchecked) {
-            session.note(&format!("could not check {reason}"));
-        }
-        if !survivors.found.is_empty() {
-            let count = survivors.found.len();
-            let error =
-                CommandError::user(format!("cluster {cluster} still exists: {count} found"));
-            let found: Vec<String> =
-                survivors.found.iter().map(|machine| machine.description.clone()).collect();
-            let found = truncate_list(&found);
-            let is_stopped = survivors.found.iter().any(|machine| machine.is_stopped);
-            let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
-            return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
-                "{start}use --drill to test the backup without affecting the cluster, or --force to \
-                 create a new cluster without these machines and without what they wrote after {made_at}"
-            )));
-        }
-        if let Err(error) = known {
-            return Err(error
-                .with_detail(format!(
-                    "cluster {cluster} is known in this home directory: members that are merely switched \
-                     off may have newer data than the backup"
-                ))
-                .with_hint("add --force to restore anyway, without these members"));
-        }
-        return Ok(RestoreDestination::default());
-    }
-
-    if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
-        session.note(&format!("lost: everything that cluster {cluster} wrote after {made_at}"));
-    }
-    for machine in &survivors.found {
-        let fate = if options.destroy_old && machine.is_listed {
-            "to be destroyed"
-        } else {
-            "left as it is"
-        };
-        session.note(&format!("old machine, {fate}: {}", machine.description));
-    }
-    for reason in truncate_list(&survivors.unchecked) {
-        session.note(&format!("ignored, because it could not be checked: {reason}"));
-    }
-    Ok(RestoreDestination {
-        running_cluster: None,
-        unfinished: None,
-        overwrite: None,
-        old: survivors.machines,
-        is_known: known.is_err(),
-    })
-}
-
-/// Returns the first [`MAX_LISTED_LINES`] of `lines`, followed by a count of the rest.
-fn truncate_list(lines: &[String]) -> Vec<String> {
-    let mut shown: Vec<String> = lines.iter().take(MAX_LISTED_LINES).cloned().collect();
-    let more = lines.len().saturating_sub(MAX_LISTED_LINES);
-    if more > 0 {
-        shown.push(format!("{more} more"));
-    }
-    shown
-}
-
-/// The replacement of a running cluster's apps and settings with those of a backup.
-struct Overwrite {
-    /// A sentence about the state of the running cluster.
-    state: String,
-    differences: Vec<String>,
-    risk: Risk,
-    /// The effects on the apps' data that need their own consent.
-    data_risks: Vec<Risk>,
-}
-
-impl Overwrite {
-    fn risks(&self) -> Vec<Risk> {
-        [std::slice::from_ref(&self.risk), &self.data_risks].concat()
-    }
-
-    /// Compares the cluster of `connection` with `archive`. Fails if the two are unrelated.
-    async fn plan(
-        session: &Session,
-        connection: &Connection,
-        archive: &Archive,
-    ) -> Result<Self, CommandError> {
-        let Archive { head, content } = archive;
-        let status = &connection.status;
-        let document = connection.client.document().await?;
-        let is_related = status.cluster_id == head.cluster_id
-            || UnfinishedRestore::from_document(&document)
-                .is_some_and(|unfinished| !unfinished.has_document)
-            || head.ancestors.contains_key(&status.cluster_id)
-            || backups::ancestor_clusters(&document).contains_key(&head.cluster_id);
-        if !is_related {
-            return Err(CommandError::user(format!(
-                "this home directory already has another cluster named {} (id {})",
-                status.cluster, status.cluster_id
-            ))
-            .with_hint("use another home directory: --home DIR"));
-        }
-
-        let members = connection.client.members().await?;
-        let alive = members.iter().filter(|member| member.status == Status::Alive).count();
-        let state = format!(
-            "cluster {} is running: {alive} of {} members are reachable; its document has {} updates, the \
-             backup has {}",
-            status.cluster,
-            members.len(),
-            status.document_updates,
-            content.document_updates,
-        );
-        let restored = overwrite::restorable_part(&content.document, &document);
-        let reversions =
-            reversions(session, &connection.client, &content.document, &document).await;
-        let action =
-            format!("replace the apps and settings of the running cluster {}", status.cluster);
-        Ok(Self {
-            state,
-            differences: overwrite::describe_differences(&restored, &document),
-            risk: Risk::new(Consent::Overwrite, action),
-            data_risks: reversions.into_iter().flat_map(|reversion| reversion.risks).collect(),
-        })
-    }
-
-    /// Shows the differences, and asks for the user's consent.
-    async fn confirm(&self, session: &Session) -> Result<(), CommandError> {
-        let risks = std::slice::from_ref(&self.risk);
-        if !session.ui.can_confirm() && risk_question(session, risks).is_some() {
-            let error = CommandError::user(&self.state).with_hint(format!(
-                "use --drill to test the backup without affecting the cluster, or {} to {}",
-                self.risk.consent.flag(),
-                self.risk.action
-            ));
-            return Err(self.differences.iter().fold(error, CommandError::with_detail));
-        }
-
-        session.alert(&self.state);
-        for line in &self.differences {
-            session.alert(&format!("  {line}"));
-        }
-        confirm_risks(session, &self.risks()).await
-    }
-}
-
-/// Destroys the machines of the old cluster. Returns how many are left.
-async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Machine)>) -> usize {
-    let destroying = old.iter().map(|(driver, machine)| async {
-        let failed = driver.destroy(machine).await.err()?;
-        Some(format!("cannot destroy {}: {}", machine.name, format_distinct_causes(&failed)))
-    });
-    let left: Vec<_> = futures_util::stream::iter(destroying)
-        .buffer_unordered(MAX_CONCURRENT_DESTROYS)
-        .collect()
-        .await;
-    let left: Vec<String> = left.into_iter().flatten().collect();
-    for message in &left {
-        session.alert(message);
-    }
-    session.note(&format!("destroyed {} old machines", old.len() - left.len()));
-    left.len()
-}
-
 /// A backup that has been read and decrypted.
 struct Backup {
     /// The file name of the backup.
@@ -910,57 +575,8 @@ fn summary(backup: &Backup) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::service::LifecycleCommand;
-    use raptor_model::{AppSpec, ServiceSpec};
-    use raptor_planner::services::deploy::jobs::trigger_changes;
 
     use super::*;
-
-    #[test]
-    fn restore_drill_pauses_the_fleet_and_disables_hooks_and_backups() {
-        let mut document = json!({"later": 1, "config": {
-            "hooks": {"dns": {"command": "x"}}, "backup": {"every_ms": 5}, "rules": {"r": {"min": 3}},
-            "fleet": {"max": 9},
-        }});
-        disable_in_document(&mut document, ["mine".to_owned()].iter());
-        let expected = json!({"later": 1, "config": {
-            "hooks": {"mine": null}, "rules": {"r": {"min": 3}}, "fleet": {"max": 9, "paused": true},
-            "certificates": {"issuer": "internal"},
-        }});
-        assert_eq!(document, expected);
-        let mut bare = json!({});
-        disable_in_document(&mut bare, [].iter());
-        assert_eq!(bare["config"]["fleet"]["paused"], true);
-    }
-
-    #[test]
-    fn restore_drill_stops_every_service_and_job() {
-        let web =
-            ServiceSpec { pre_start: vec![LifecycleCommand::default()], ..ServiceSpec::default() };
-        let services = [("web".to_owned(), web), ("mailer".to_owned(), ServiceSpec::default())];
-        let spec =
-            AppSpec { name: "shop".to_owned(), services: services.into(), ..AppSpec::default() };
-        let revision = spec.revision();
-        let mut document = json!({"apps": {"shop": {
-            "desired": revision, "revisions": {revision.as_str(): spec.to_canonical_json()},
-        }}});
-        for change in trigger_changes("shop", "mailer", &revision, Timestamp::from_millis(1)) {
-            change.apply(&mut document).unwrap();
-        }
-
-        stop_all_services(&mut document).unwrap();
-
-        let record = &deployed_app_records(&document)["shop"];
-        assert!(["web", "web.pre-start-1", "mailer"].iter().all(|name| record.is_stopped(name)));
-        assert!(record.intent.job_triggers.is_empty());
-    }
-
-    #[test]
-    fn restore_drill_uses_another_cluster_name() {
-        let name = |text: &str| drill_name(&text.parse().unwrap()).to_string();
-        assert_eq!(name("default"), "default-drill");
-        assert!(name(&"a".repeat(63)).ends_with("a-drill"));
-    }
 
     #[test]
     fn backup_name_is_inserted_before_the_query_of_the_address() {

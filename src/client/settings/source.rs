@@ -62,7 +62,8 @@ impl ConfigSource {
     ///
     /// Fails if there is no cluster.
     pub fn client(&self) -> Result<ApiClient, CommandError> {
-        let connection = self.connection.as_ref().ok_or(agent::ConnectError::NoCluster(None))?;
+        let connection =
+            self.connection.as_ref().ok_or(agent::error::ConnectError::NoCluster(None))?;
         Ok(connection.client.clone())
     }
 

@@ -1,36 +1,36 @@
 //! Forwards an HTTP request to a backend, and the response back to the client. Bodies are streamed,
 //! and connections to backends are pooled.
 
-use std::error::Error;
-use std::future::poll_fn;
+pub(crate) mod bodies;
+pub(crate) mod pool;
+
 use std::io;
 use std::net::IpAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
-use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::body::{Body as _, Bytes, Incoming};
+use hyper::client::conn::TrySendError;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::http::uri::Scheme;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, StatusCode, Version};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::io::copy_bidirectional;
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::Instant;
 
 use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::hashing::hash_request;
+use crate::http::forward::bodies::{BackendBody, RequestBody, ResponseBody};
+use crate::http::forward::pool::Sender;
 use crate::http::framing::{frame_request, frame_response};
 use crate::http::headers;
-use crate::http::http2::{SHARED_CONNECTION_WINDOW, STREAM_WINDOW, set_waiting_for_client};
 use crate::http::refused::Rejection;
-use crate::http::{HEADERS_MAX, HttpConnection, admission, logins, own_response, redirect};
+use crate::http::{HttpConnection, admission, logins, own_response, redirect};
 use crate::picker::Picker;
 use crate::route::{ActiveRoute, BACKEND_WAIT_TIMEOUT, ClientKind, RouteSettings, Upstream};
 use crate::stream::Stream;
@@ -50,17 +50,6 @@ const RETRIES_MAX: u32 = 2;
 /// The header that distinguishes a gateway's [`Rejection::NotHere`] response from a task's response
 /// with the same status.
 const NOT_HERE_HEADER: &str = "raptor-not-here";
-
-/// How long a client may pause in the middle of a body.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How much extra time a client may pause for each byte of the body that it sends, up to
-/// [`STALL_TIMEOUT`]. This keeps a slow trickle of bytes from holding a request open for ever.
-const PAUSE_EARNED_PER_BYTE: Duration = Duration::from_millis(10);
-
-/// The maximum size in bytes of a request body that is buffered, so that the request can be
-/// retried.
-const BUFFERED_MAX: u64 = 16 * 1024;
 
 /// Handles one request: responds to it directly or forwards it, and records it in the access log
 /// and the totals.
@@ -432,395 +421,4 @@ async fn relay_upgraded(
         }
     };
     guard.until_evicted(copying).await;
-}
-
-type BoxError = Box<dyn Error + Send + Sync>;
-
-/// The body of a request on its way to a backend.
-#[derive(Debug)]
-pub(super) enum RequestBody {
-    /// A short body that has been read completely.
-    Buffered(Bytes),
-    Stream(ClientBody),
-}
-
-/// A request body that is streamed from the client, with a timeout for stalls.
-#[derive(Debug)]
-pub(super) struct ClientBody {
-    body: Incoming,
-    /// The protocol in which the client sends the body.
-    version: Version,
-    /// How long the client may currently pause. `None` means that there is no limit.
-    allowed_pause: Option<Duration>,
-    /// The timer that runs while the client is pausing.
-    pause: Option<Pin<Box<Sleep>>>,
-    /// The client's error, if the body failed. The connection to the task only learns that the body
-    /// was cut off.
-    fault: Arc<OnceLock<Rejection>>,
-}
-
-impl ClientBody {
-    fn poll_frame(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Rejection>>> {
-        let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.allowed_pause) {
-            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not
-            // mistake a partial upload for a complete one.
-            (Poll::Ready(None), _)
-                if self.version == Version::HTTP_2 && !self.body.is_end_stream() =>
-            {
-                Rejection::BodyBroken
-            }
-            (Poll::Ready(None), _) => return Poll::Ready(None),
-            (Poll::Ready(Some(Ok(frame))), allowed_pause) => {
-                if let Some(allowed_pause) = allowed_pause {
-                    let left =
-                        |timer: Pin<Box<Sleep>>| timer.deadline().duration_since(Instant::now());
-                    let bytes = frame.data_ref().map_or(0, Bytes::len);
-                    let earned = PAUSE_EARNED_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
-                    *allowed_pause =
-                        STALL_TIMEOUT.min(self.pause.take().map_or(*allowed_pause, left) + earned);
-                }
-                return Poll::Ready(Some(Ok(frame)));
-            }
-            (Poll::Ready(Some(Err(_))), _) => Rejection::BodyBroken,
-            (Poll::Pending, None) => return Poll::Pending,
-            (Poll::Pending, Some(allowed_pause)) => {
-                let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(*allowed_pause)));
-                ready!(pause.as_mut().poll(context));
-                Rejection::BodyStalled
-            }
-        };
-        Poll::Ready(Some(Err(*self.fault.get_or_init(|| fault))))
-    }
-}
-
-impl RequestBody {
-    /// Buffers a short body, so that the request can be retried and no task sees a body of the
-    /// wrong length. Longer bodies are streamed.
-    ///
-    /// A streamed gRPC body has no stall timeout, because a gRPC client may send one message and
-    /// then listen for hours.
-    async fn new(body: Incoming, version: Version, is_grpc: bool) -> Result<Self, Rejection> {
-        if body.is_end_stream() {
-            return Ok(Self::Buffered(Bytes::new()));
-        }
-
-        let is_short = body.size_hint().upper().is_some_and(|size| size <= BUFFERED_MAX);
-        let allowed_pause = if is_short || !is_grpc { Some(STALL_TIMEOUT) } else { None };
-        let mut body =
-            ClientBody { body, version, allowed_pause, pause: None, fault: Arc::default() };
-        if !is_short {
-            return Ok(Self::Stream(body));
-        }
-
-        let mut buffer = Vec::new();
-        while let Some(frame) = poll_fn(|context| body.poll_frame(context)).await {
-            if let Ok(data) = frame?.into_data() {
-                buffer.extend_from_slice(&data);
-            }
-        }
-        Ok(Self::Buffered(buffer.into()))
-    }
-
-    fn fault(&self) -> Option<Arc<OnceLock<Rejection>>> {
-        match self {
-            Self::Buffered(_) => None,
-            Self::Stream(body) => Some(Arc::clone(&body.fault)),
-        }
-    }
-
-    /// Returns a copy of a buffered body, or `None` for a streamed body.
-    pub(super) fn copy(&self) -> Option<Self> {
-        match self {
-            Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
-            Self::Stream(..) => None,
-        }
-    }
-}
-
-impl Body for RequestBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match &mut *self {
-            Self::Buffered(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Stream(body) => {
-                body.poll_frame(context).map_err(|rejection| rejection.message().into())
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Buffered(bytes) => bytes.is_empty(),
-            Self::Stream(stream) => stream.body.is_end_stream(),
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Stream(stream) => stream.body.size_hint(),
-        }
-    }
-}
-
-/// The body of a response on its way to the client.
-pub(crate) enum ResponseBody {
-    /// A body that the gateway has generated itself.
-    Text(Bytes),
-    Backend(BackendBody),
-}
-
-/// The body of a backend's response. The request counts as in flight until this is dropped.
-pub(crate) struct BackendBody {
-    body: Incoming,
-    is_complete: bool,
-    /// The HTTP/1.1 connection that the body arrives on. It returns to the pool once the body is
-    /// complete.
-    sender: Option<Http1Sender>,
-    backend_guard: BackendGuard,
-    /// A future that resolves when the backend's traffic is aborted. It is created when the body
-    /// first has to wait, which most bodies never do.
-    abort: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-}
-
-impl BackendBody {
-    pub(super) fn new(
-        body: Incoming,
-        sender: Option<Http1Sender>,
-        backend_guard: BackendGuard,
-    ) -> Self {
-        Self { body, is_complete: false, sender, backend_guard, abort: None }
-    }
-
-    fn poll_frame(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            self.is_complete |= frame.is_none();
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
-        }
-        let abort = self.abort.get_or_insert_with(|| Box::pin(self.backend_guard.wait_for_abort()));
-        ready!(abort.as_mut().poll(context));
-        self.abort = None;
-        Poll::Ready(Some(Err("the task's machine has become unreachable".into())))
-    }
-}
-
-impl Drop for BackendBody {
-    fn drop(&mut self) {
-        if (self.is_complete || self.body.is_end_stream())
-            && let Some(sender) = self.sender.take()
-        {
-            self.backend_guard.target().return_to_pool(sender, Instant::now());
-        }
-    }
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let frame = match &mut *self {
-            Self::Text(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Self::Text(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Backend(backend) => backend.poll_frame(context),
-        };
-        set_waiting_for_client(frame.is_ready());
-        frame
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Text(bytes) => bytes.is_empty(),
-            Self::Backend(backend) => backend.body.is_end_stream(),
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Text(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Backend(backend) => backend.body.size_hint(),
-        }
-    }
-}
-
-/// How long an idle backend connection is kept. Some servers close theirs after 5 seconds, and a
-/// request must not race with that.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// The maximum idle time of a pooled connection that is used for a request which cannot be retried.
-const IDLE_TIMEOUT_WITHOUT_RETRY: Duration = Duration::from_secs(1);
-
-/// The maximum number of idle connections to one backend.
-const IDLE_MAX: usize = 256;
-
-/// How long a pooled connection may take to become ready for the next request.
-const READY_TIMEOUT: Duration = Duration::from_millis(20);
-
-/// The maximum buffer size of a backend connection in bytes, which also limits the size of a
-/// response's headers.
-const BUFFER_MAX: usize = 64 * 1024;
-
-pub(super) type Http1Sender = http1::SendRequest<RequestBody>;
-type Http2Sender = http2::SendRequest<RequestBody>;
-
-/// The pool of reusable HTTP connections to one backend.
-#[derive(Debug, Default)]
-pub(crate) struct BackendConnections {
-    idle: Mutex<IdlePool>,
-    /// The HTTP/2 connection that gRPC requests share.
-    http2: Mutex<Option<Http2Sender>>,
-}
-
-#[derive(Debug, Default)]
-struct IdlePool {
-    /// The idle connections, each with the time at which it became idle.
-    connections: Vec<(Http1Sender, Instant)>,
-    /// Whether a background task is running that closes old connections.
-    is_swept: bool,
-}
-
-/// A backend connection that is ready to send one request.
-pub(super) enum Sender {
-    Http1(Http1Sender),
-    Http2(Http2Sender),
-}
-
-impl Sender {
-    /// Sends a request. The error contains the request if none of it was written.
-    #[expect(clippy::result_large_err, reason = "this is hyper's own result")]
-    pub(super) async fn send(
-        &mut self,
-        request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
-        match self {
-            Self::Http1(sender) => sender.try_send_request(request).await,
-            Self::Http2(sender) => sender.try_send_request(request).await,
-        }
-    }
-
-    /// Returns the connection if it uses HTTP/1.1, so that it can be pooled after the response.
-    pub(super) fn into_http1(self) -> Option<Http1Sender> {
-        match self {
-            Self::Http1(sender) => Some(sender),
-            Self::Http2(_) => None,
-        }
-    }
-}
-
-impl BackendConnections {
-    pub(crate) fn close_idle(&self) {
-        lock(&self.idle).connections.clear();
-        *lock(&self.http2) = None;
-    }
-
-    /// Takes the most recently used idle connection. Returns `None` if there is none, or if it has
-    /// been idle for `idle_timeout`.
-    fn take(&self, idle_timeout: Duration) -> Option<Http1Sender> {
-        let (sender, since) = lock(&self.idle).connections.pop()?;
-        if since.elapsed() < idle_timeout { Some(sender) } else { None }
-    }
-}
-
-impl BackendGuard {
-    /// Returns a connection to the backend, and whether that connection is new. A pooled connection
-    /// is used only if `may_reuse` is set.
-    pub(super) async fn connect_http(
-        &self,
-        is_http2: bool,
-        is_retryable: bool,
-        may_reuse: bool,
-    ) -> io::Result<(Sender, bool)> {
-        if is_http2 {
-            return self.connect_http2(may_reuse).await;
-        }
-        let idle_timeout = if is_retryable { IDLE_TIMEOUT } else { IDLE_TIMEOUT_WITHOUT_RETRY };
-        while may_reuse && let Some(mut sender) = self.target().http.take(idle_timeout) {
-            let is_ready = sender.is_ready()
-                || (!sender.is_closed()
-                    && matches!(timeout(READY_TIMEOUT, sender.ready()).await, Ok(Ok(()))));
-            if is_ready {
-                return Ok((Sender::Http1(sender), false));
-            }
-        }
-
-        let stream = self.connect(&Client::PROXY).await?;
-        let mut builder = http1::Builder::new();
-        builder
-            .max_buf_size(BUFFER_MAX)
-            .max_headers(HEADERS_MAX)
-            .title_case_headers(true)
-            .allow_obsolete_multiline_headers_in_responses(true)
-            .allow_spaces_after_header_name_in_responses(true);
-        let (sender, connection) =
-            builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // Errors of the connection are reported to whoever sent a request on it.
-        spawn(async move { connection.with_upgrades().await.ok() });
-        Ok((Sender::Http1(sender), true))
-    }
-
-    async fn connect_http2(&self, may_reuse: bool) -> io::Result<(Sender, bool)> {
-        let target = self.target();
-        let shared = lock(&target.http.http2).clone().filter(|sender| !sender.is_closed());
-        if may_reuse && let Some(sender) = shared {
-            return Ok((Sender::Http2(sender), false));
-        }
-
-        let stream = self.connect(&Client::PROXY).await?;
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(SHARED_CONNECTION_WINDOW);
-        let (sender, connection) =
-            builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        spawn(async move { connection.await.ok() });
-        if !target.is_draining() {
-            *lock(&target.http.http2) = Some(sender.clone());
-        }
-        Ok((Sender::Http2(sender), true))
-    }
-}
-
-impl Target {
-    /// Returns a connection to the pool, unless it is closed, the backend is draining, or the pool
-    /// is full.
-    pub(super) fn return_to_pool(self: &Arc<Self>, sender: Http1Sender, now: Instant) {
-        let mut idle = lock(&self.http.idle);
-        if sender.is_closed() || self.is_draining() || idle.connections.len() >= IDLE_MAX {
-            return;
-        }
-        idle.connections.push((sender, now));
-        if !std::mem::replace(&mut idle.is_swept, true) {
-            spawn(close_expired_connections(Arc::clone(self)));
-        }
-    }
-}
-
-/// Regularly closes the backend's expired idle connections. Returns when none are left.
-async fn close_expired_connections(target: Arc<Target>) {
-    loop {
-        sleep(IDLE_TIMEOUT / 2).await;
-        let mut idle = lock(&target.http.idle);
-        idle.connections
-            .retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
-        if idle.connections.is_empty() {
-            idle.connections = Vec::new();
-            idle.is_swept = false;
-            return;
-        }
-    }
 }

@@ -5,30 +5,28 @@
 //! `raptor-<request id>`, so the engine itself prevents two containers for one request.
 
 mod container;
+mod image;
 mod published_ssh;
 mod service_containers;
+pub mod settings;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use data_encoding::HEXLOWER;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use raptor_model::data_marker::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
-use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
+use raptor_sys::docker::{DockerClient, DockerCommand};
 use raptor_sys::retry::retry_until;
-use raptor_sys::task::spawn_blocking;
-use raptor_sys::text_file;
-use serde::Deserialize;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::compute::docker::container::Container;
+use crate::compute::docker::image::DockerImage;
+use crate::compute::docker::settings::DockerSettings;
 use crate::compute::{
     Availability, ComputeCause, ComputeError, Driver, FailedStep, container_rights, host_key_parser,
 };
@@ -700,200 +698,6 @@ fn is_too_old(version: &str) -> bool {
     let plain = version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<u64> = plain.split('.').map_while(|part| part.parse().ok()).collect();
     parts.len() == ENGINE_VERSION_MIN.len() && parts[..] < ENGINE_VERSION_MIN[..]
-}
-
-/// The settings of a compute type with the `docker` driver, which runs each machine as a container.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(default, deny_unknown_fields)]
-pub struct DockerSettings {
-    /// The container client to run: `docker`, `podman`, or the path of an executable.
-    pub program: String,
-    /// The name of an existing image for the machines, which must contain `/bin/sh`, `sshd` and `ssh-keygen`. It is
-    /// pulled if the engine lacks it. If this is not set, raptor builds an image from a Dockerfile.
-    pub image: Option<String>,
-    /// The path of a Dockerfile to use instead of the built-in one. It is built without a build context.
-    pub dockerfile: Option<PathBuf>,
-    /// The image on which the machines' image is based. The Dockerfile receives it as the build argument `BASE`.
-    pub base_image: String,
-    /// The Docker network to which the machines are attached. If this is not set, the engine's default is used.
-    pub network: Option<String>,
-    /// Additional arguments for `docker run`, such as `--memory=1g` or `--cap-add=NET_ADMIN`.
-    pub run_arguments: Vec<String>,
-    /// Whether raptor connects to a machine through a published port on 127.0.0.1 instead of the container's address.
-    /// By default it does so on a Mac, with Docker Desktop, and with a rootless engine.
-    pub publish_ssh: Option<bool>,
-}
-
-impl Default for DockerSettings {
-    fn default() -> Self {
-        Self {
-            program: "docker".to_owned(),
-            image: None,
-            dockerfile: None,
-            base_image: "debian:trixie".to_owned(),
-            network: None,
-            run_arguments: Vec::new(),
-            publish_ssh: None,
-        }
-    }
-}
-
-impl DockerSettings {
-    /// Returns two image names: the image from which a member starts machines, and the image that
-    /// the member must pull first. They are equal if `image` is set. Otherwise the first is built
-    /// from the second.
-    ///
-    /// The setting `dockerfile` is ignored, because members do not have that file.
-    pub fn run_and_pull_images(&self) -> (String, String) {
-        match &self.image {
-            Some(image) => (image.clone(), image.clone()),
-            None => (built_image_name(DOCKERFILE, &self.base_image), self.base_image.clone()),
-        }
-    }
-
-    /// Rejects names that are empty or malformed, or that the Docker client would mistake for options.
-    pub(crate) fn check(&self) -> Result<(), ComputeCause> {
-        let reject = |path: &str, value: &str, what: &str| {
-            let message = format!("{value:?} is not a valid {what}");
-            Err(ComputeCause::Settings { path: path.to_owned(), message })
-        };
-        let is_unsafe_argument = |word: &str| {
-            word.is_empty()
-                || word.starts_with('-')
-                || word.chars().any(|character| character.is_whitespace() || character.is_control())
-        };
-        if self.program.is_empty() {
-            return reject("program", &self.program, "program");
-        }
-        for (path, image) in
-            [("image", self.image.as_ref()), ("base_image", Some(&self.base_image))]
-        {
-            if let Some(image) = image.filter(|image| is_unsafe_argument(image)) {
-                return reject(path, image, "image name");
-            }
-        }
-        if let Some(network) = self.network.as_ref().filter(|network| is_unsafe_argument(network)) {
-            return reject("network", network, "network name");
-        }
-        Ok(())
-    }
-}
-
-const DOCKERFILE: &str = include_str!("../../../compute_types/docker/Dockerfile");
-
-/// The timeout for pulling or building an image. A slow connection needs minutes for 120 MB.
-const PULL_OR_BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
-/// The image from which machines start, which is pulled or built on demand.
-#[derive(Debug)]
-struct DockerImage {
-    source: ImageSource,
-    /// The lock that lets only one of several concurrent creations pull or build the image, while the others wait.
-    fetch_lock: Mutex<()>,
-}
-
-#[derive(Debug)]
-enum ImageSource {
-    /// An existing image, which is pulled from its registry.
-    Ready { image: String },
-    /// An image that is built from `dockerfile`, or from the built-in Dockerfile if that is `None`.
-    Built { dockerfile: Option<PathBuf>, base_image: String },
-}
-
-impl DockerImage {
-    fn new(settings: &DockerSettings) -> Self {
-        let source = match &settings.image {
-            Some(image) => ImageSource::Ready { image: image.clone() },
-            None => ImageSource::Built {
-                dockerfile: settings.dockerfile.clone(),
-                base_image: settings.base_image.clone(),
-            },
-        };
-        Self { source, fetch_lock: Mutex::new(()) }
-    }
-
-    /// Returns the name of the image. The name of a built image contains a hash of its Dockerfile and base image
-    /// name, so an existing image with that name is always up to date.
-    async fn name(&self) -> Result<String, ComputeCause> {
-        match &self.source {
-            ImageSource::Ready { image } => Ok(image.clone()),
-            ImageSource::Built { dockerfile, base_image } => {
-                Ok(built_image_name(&read_dockerfile(dockerfile.as_ref()).await?, base_image))
-            }
-        }
-    }
-
-    /// Pulls or builds the image, unless the engine already has it.
-    async fn ensure(&self, client: &DockerClient) -> Result<(), ComputeCause> {
-        let _guard = self.fetch_lock.lock().await;
-        let name = self.name().await?;
-        if has_image(client, &name).await? {
-            return Ok(());
-        }
-        let result = match &self.source {
-            ImageSource::Ready { image } => {
-                let arguments = ["pull", "--quiet", image];
-                client.run(DockerCommand::new(&arguments).timeout(PULL_OR_BUILD_TIMEOUT)).await
-            }
-            ImageSource::Built { dockerfile, base_image } => {
-                let text = read_dockerfile(dockerfile.as_ref()).await?;
-                let base = format!("BASE={base_image}");
-                let arguments = ["build", "--quiet", "--tag", &name, "--build-arg", &base, "-"];
-                let command = DockerCommand::new(&arguments)
-                    .input(text.as_bytes())
-                    .timeout(PULL_OR_BUILD_TIMEOUT);
-                client.run(command).await
-            }
-        };
-        let Err(error) = result else { return Ok(()) };
-        Err(ComputeCause::Docker(match error.rejection_message() {
-            Some(why) => DockerError::ImageUnavailable {
-                image: name,
-                message: without_deprecation_notice(why).to_owned(),
-            },
-            None => error,
-        }))
-    }
-
-    /// Returns a phrase for users with the name of the image and whether the engine already has it.
-    async fn describe(&self, client: &DockerClient) -> Result<String, ComputeCause> {
-        let name = self.name().await?;
-        let state = match (&self.source, has_image(client, &name).await?) {
-            (_, true) => "is ready",
-            (ImageSource::Ready { .. }, false) => "will be pulled",
-            (ImageSource::Built { .. }, false) => "will be built",
-        };
-        Ok(format!("image {name} {state}"))
-    }
-}
-
-/// Removes the deprecation notice that `docker build` prints without `buildx`, which would hide the actual error.
-fn without_deprecation_notice(output: &str) -> &str {
-    match output.split_once("\n\n") {
-        Some((notice, rest)) if notice.starts_with("DEPRECATED:") => rest,
-        _ => output,
-    }
-}
-
-async fn has_image(client: &DockerClient, name: &str) -> Result<bool, ComputeCause> {
-    let arguments = ["image", "inspect", name];
-    let found: Vec<Value> = client.inspect(DockerCommand::new(&arguments)).await?;
-    Ok(!found.is_empty())
-}
-
-async fn read_dockerfile(path: Option<&PathBuf>) -> Result<String, ComputeCause> {
-    let Some(path) = path else { return Ok(DOCKERFILE.to_owned()) };
-    let file = path.clone();
-    let reading = spawn_blocking(move || text_file::read(&file, text_file::SIZE_MAX));
-    let text = reading.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    text.map_err(|source| ComputeCause::io("read", path, source))
-}
-
-fn built_image_name(dockerfile: &str, base_image: &str) -> String {
-    let digest = Sha256::new().chain_update(base_image).chain_update([0]).chain_update(dockerfile);
-    let digest = HEXLOWER.encode(&digest.finalize());
-    format!("raptor-machine:{}", &digest[..16])
 }
 
 #[cfg(test)]

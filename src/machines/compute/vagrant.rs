@@ -36,7 +36,8 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::OnceCell;
 
-use crate::compute::docker::{DockerDriver, DockerSettings};
+use crate::compute::docker::DockerDriver;
+use crate::compute::docker::settings::DockerSettings;
 use crate::compute::local::lock_machines;
 use crate::compute::vagrant::boxes::{BoxChoice, BoxState, CATALOGS_URL};
 use crate::compute::vagrant::definition::{DockerHostFacts, HostFacts, vagrant_json};

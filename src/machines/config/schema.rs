@@ -715,7 +715,7 @@ mod tests {
 
     use super::*;
     use crate::compute::cloud::{CloudSettings, DRIVERS as CLOUDS};
-    use crate::compute::docker::DockerSettings;
+    use crate::compute::docker::settings::DockerSettings;
     use crate::compute::local::LocalSettings;
     use crate::compute::plugin::PluginSettings;
     use crate::compute::pool::PoolSettings;

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::compute::cloud::{CloudSettings, DRIVERS as CLOUDS};
-use crate::compute::docker::DockerSettings;
+use crate::compute::docker::settings::DockerSettings;
 use crate::compute::local::LocalSettings;
 use crate::compute::plugin::PluginSettings;
 use crate::compute::vagrant::VagrantSettings;

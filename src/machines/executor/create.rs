@@ -29,9 +29,11 @@ use tokio::sync::OwnedMutexGuard;
 use crate::compute::{ComputeError, FIND_EXISTING_STEP};
 use crate::config::Home;
 use crate::data_markers;
+use crate::executor::batch::job::{
+    INTERRUPTED, MachineFailure, MachineOutcome, MachineSource, MachineToAdd,
+};
 use crate::executor::batch::{
-    BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
-    MachineSource, MachineToAdd, record_change, write_document_changes, write_joined,
+    BatchContext, InFlightGuard, JoinMode, record_change, write_document_changes, write_joined,
 };
 use crate::executor::batching_client::with_batching;
 use crate::executor::destroy::{DestroyResult, destroy_instance};

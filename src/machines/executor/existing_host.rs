@@ -24,9 +24,8 @@ use tokio::time::Instant;
 
 use crate::binary::own_architecture;
 use crate::compute::pool::has_pool_key;
-use crate::executor::batch::{
-    BatchContext, JoinMode, MachineSource, MachineToAdd, write_document_changes,
-};
+use crate::executor::batch::job::{MachineSource, MachineToAdd};
+use crate::executor::batch::{BatchContext, JoinMode, write_document_changes};
 use crate::executor::create::{RollbackState, admit_request, request_admission};
 use crate::executor::failed_requests::fetch_remote_log_tail;
 use crate::executor::machine_records::{

@@ -14,9 +14,8 @@ use raptor_planner::fields;
 use raptor_sys::clock::wall_clock;
 
 use crate::compute::LOCAL_DRIVER;
-use crate::executor::batch::{
-    BootstrapGate, MachineOutcome, MachineToAdd, tombstone_changes, write_document_changes,
-};
+use crate::executor::batch::job::{MachineOutcome, MachineToAdd};
+use crate::executor::batch::{BootstrapGate, tombstone_changes, write_document_changes};
 use crate::executor::{MachineExecutor, PendingCluster};
 use crate::provision::{Leftover, Rollback};
 use crate::ssh::{Command, Host, InstallPaths};

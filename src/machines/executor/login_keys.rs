@@ -21,7 +21,8 @@ use sha2::Digest;
 
 use crate::cluster_key::{self, is_valid_public_key};
 use crate::executor::MachineExecutor;
-use crate::executor::batch::{BatchContext, MachineToAdd, write_document_changes};
+use crate::executor::batch::job::MachineToAdd;
+use crate::executor::batch::{BatchContext, write_document_changes};
 use crate::executor::create::RollbackState;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};

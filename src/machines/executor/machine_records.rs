@@ -14,7 +14,8 @@ use raptor_planner::{fields, member_overview};
 use serde_json::Value;
 
 use crate::executor::WithHint;
-use crate::executor::batch::{MachineSource, MachineToAdd, record_change};
+use crate::executor::batch::job::{MachineSource, MachineToAdd};
+use crate::executor::batch::record_change;
 use crate::provision::RemoteAgentInitResponse;
 
 /// Returns the machine records in `document`, keyed by request id. Skips records that cannot be
@@ -145,7 +146,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::executor::batch::machine_jobs;
+    use crate::executor::batch::job::machine_jobs;
     use crate::executor::error_cause;
 
     fn id(number: u8) -> RequestId {

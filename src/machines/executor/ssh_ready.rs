@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::error::format_error_chain;
-use raptor_model::Progress;
+use raptor_model::{Progress, Role};
 
 use crate::executor::WithHint;
-use crate::executor::batch::{BatchContext, MachineSource, MachineToAdd};
+use crate::executor::batch::BatchContext;
+use crate::executor::batch::job::{MachineSource, MachineToAdd};
 use crate::provision::runner::wait_for_cloud_init;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, OpenSshHost, SshCause, SshTarget};

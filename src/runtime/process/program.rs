@@ -322,6 +322,7 @@ pub(crate) fn parse_signal(text: &str) -> Option<Signal> {
 
 #[cfg(test)]
 mod tests {
+
     use raptor_model::service::PublishedPort;
 
     use super::*;

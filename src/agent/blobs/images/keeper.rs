@@ -14,9 +14,8 @@ use raptor_model::{AppRecords, AppSpec, ImageReference, NodeId, Purpose};
 use raptor_sys::docker::DockerError;
 use tokio::time::Instant;
 
-use crate::blobs::images::{
-    Images, LOW_SPACE_BYTES, leaves_reserve, needed_images, no_holder, unavailable,
-};
+use crate::blobs::images::transfer::no_holder;
+use crate::blobs::images::{Images, LOW_SPACE_BYTES, leaves_reserve, needed_images, unavailable};
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;

@@ -13,7 +13,8 @@ use raptor_model::NodeId;
 use raptor_model::image::ImageBlob;
 use tokio::time::timeout;
 
-use crate::blobs::images::{FIND_TIMEOUT, Images, LoadError, engine_error};
+use crate::blobs::images::transfer::FIND_TIMEOUT;
+use crate::blobs::images::{Images, LoadError, engine_error};
 
 impl Images {
     /// Returns which of the requested layers the reachable full members have.

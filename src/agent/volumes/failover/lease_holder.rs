@@ -35,7 +35,7 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::tasks::gate::lease_path;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::task_spec::with_memory_directory;
-use crate::volumes::restore::tasks_using_volumes;
+use crate::volumes::restore::stopping::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
 /// How often a [`LeaseKeeper`] without a lease checks whether a lease can begin, and whether the

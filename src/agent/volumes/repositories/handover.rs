@@ -23,8 +23,10 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::view::ClusterView;
 use crate::host::copier::TransferJob;
 use crate::volumes::VolumeContext;
+use crate::volumes::repositories::Repositories;
+use crate::volumes::repositories::catalog::Catalog;
 use crate::volumes::repositories::isolation::{author_role, job_timeout};
-use crate::volumes::repositories::{Catalog, Repositories, UPKEEP_INTERVAL};
+use crate::volumes::repositories::upkeep::UPKEEP_INTERVAL;
 use crate::volumes::session::Session;
 
 /// The longest delay before a failed copy is tried again.

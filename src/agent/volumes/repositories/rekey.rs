@@ -23,11 +23,10 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
 use crate::host::copier::RekeyJob;
-use crate::volumes::repositories::Notice;
+use crate::volumes::repositories::catalog::{Catalog, Notice};
 use crate::volumes::repositories::isolation::{TURN_TIMEOUT, author_role};
-use crate::volumes::repositories::{
-    Catalog, Repositories, SESSION_POLL_INTERVAL, UPKEEP_INTERVAL, random_text,
-};
+use crate::volumes::repositories::upkeep::UPKEEP_INTERVAL;
+use crate::volumes::repositories::{Repositories, SESSION_POLL_INTERVAL, random_text};
 use crate::volumes::{VolumeContext, run_blocking_io, unavailable};
 
 /// The name of the directory, beside the repositories, in which a re-encrypted repository is built.

@@ -1,12 +1,16 @@
 //! Tests for the checks of `raptor doctor`, which each break one thing in a healthy cluster.
 
+use raptor_api::MeshView;
+use raptor_machines::config::Config;
 use raptor_machines::ssh::{HostError, SshCause};
 use raptor_model::identity::testing::key;
-use raptor_model::{Genesis, Role};
+use raptor_model::{Genesis, RELEASE_VERSION, Role, Subject};
 use raptor_planner::workers::WORKER_MARK;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
+use crate::machines::machine_shell::Target;
+use crate::network::port_check::PortCheck;
 
 const NOW_S: u64 = 1_800_000_000;
 

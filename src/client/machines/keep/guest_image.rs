@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_api::PinImage;
-use raptor_machines::compute::docker::DockerSettings;
+use raptor_machines::compute::docker::settings::DockerSettings;
 use raptor_machines::compute::no_secrets;
 use raptor_machines::config::error::LayerSource;
 use raptor_machines::needs::modules_of;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_api::fleet::VisitPurpose;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_machines::executor::batch::machine_jobs;
+use raptor_machines::executor::batch::job::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::sections::{MACHINES_SECTION, TOMBSTONES_SECTION};

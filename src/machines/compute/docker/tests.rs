@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
+use crate::compute::docker::image::built_image_name;
 
 pub(super) fn test_image() -> String {
     std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {

@@ -12,7 +12,7 @@ use crate::compute::docker::CLUSTER_LABEL;
 use crate::compute::pool::PoolError;
 use crate::compute::pool::keyring::COMMENT_PREFIX;
 use crate::config::Home;
-use crate::executor::destroy::{UNINSTALL_TIMEOUT, belongs_to_another_cluster};
+use crate::executor::destroy::uninstall::{UNINSTALL_TIMEOUT, belongs_to_another_cluster};
 use crate::provision::install::uninstall_script;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, Script, SshTarget};

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::compute::ComputeCause;
-use crate::compute::docker::DockerSettings;
+use crate::compute::docker::settings::DockerSettings;
 use crate::compute::vagrant::boxes::default_box;
 use crate::compute::vagrant::provider::DOCKER;
 

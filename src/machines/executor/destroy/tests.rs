@@ -6,7 +6,7 @@ use raptor_api::request::{Evict, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{ExecEvent, ExecRequest, Transport};
 use raptor_model::identity::testing::key;
-use raptor_model::{Member, NoProgress, Role, Status};
+use raptor_model::{Member, NoProgress, Role, SshDestination, Status};
 use raptor_planner::member_overview;
 use raptor_planner::member_overview::{AdmittedMember, ObservedMember};
 use tokio::sync::watch;
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::compute;
 use crate::config::{Config, Home, Modules};
+use crate::executor::destroy::uninstall::candidate_destinations;
 use crate::executor::{ExecutorContext, ExecutorSettings};
 
 fn node(number: u64) -> NodeId {

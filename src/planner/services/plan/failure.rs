@@ -1,9 +1,8 @@
 //! Decides whether a deploy attempt has failed.
 
 use raptor_model::AttemptFailure;
-use std::time::Duration;
-
 use raptor_model::service::FailureAction;
+use std::time::Duration;
 
 use crate::services::plan::placement::{MemberViews, Placer, why_no_member_is_able};
 use crate::services::plan::stand_ins::obstacle_to_leaving;

@@ -5,7 +5,6 @@ mod error;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::service::is_architecture_compatible;
 use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Purpose, Role};
 
 use crate::services::desired::owning_service;
@@ -15,6 +14,7 @@ use crate::services::plan::view::{
 
 pub use error::PlacementError;
 use error::{DataPlace, ExcludedMembers, FORMER_MEMBER, SuggestedMove};
+use raptor_model::service::is_architecture_compatible;
 
 /// The properties of a member that decide which tasks it can get.
 #[derive(Debug, Clone, PartialEq, Eq)]
