@@ -20,8 +20,8 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use raptor_api::WriteRequest;
-use raptor_client::display::is_unsafe_to_print;
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_model::display::is_unsafe_to_print;
 use serde::Serialize;
 
 use crate::cli::output::colour::Colour;
@@ -308,9 +308,8 @@ impl Write for EscapingStderr {
 mod tests {
     use std::time::Duration;
 
-    use raptor_client::display::format_duration;
     use raptor_client::display::parse_duration;
-    use raptor_client::display::printable;
+    use raptor_model::display::{format_duration, printable};
 
     use super::*;
 

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use raptor_api::{ApiClient, ClientError, WatchRequest, WriteRequest};
+use raptor_model::display::printable;
 use raptor_model::sections::SECRETS_SECTION;
 use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, FieldChange, Name, NewEvent};
 use raptor_sys::clock;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::agent::{self, Connection};
-use crate::display::printable;
 use crate::error::{CommandError, ErrorKind, ExitStatus};
 use crate::session::Session;
 

@@ -20,7 +20,7 @@ use raptor_api::{
     AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::display::abridged_list;
+use raptor_model::display::{abridged_list, format_bytes};
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
@@ -39,7 +39,6 @@ use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::display::format_bytes;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};

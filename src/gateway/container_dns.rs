@@ -11,6 +11,10 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use hickory_proto::op::{Message, MessageType, OpCode};
+use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::{DNSClass, Name as DomainName, RData, Record, RecordType};
+use hickory_proto::serialize::binary::BinEncodable as _;
 use raptor_model::gateway::ResolvableServiceNames;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
@@ -21,11 +25,6 @@ use crate::network_rules::{DOCKER_RESOLVER, divert_queries};
 /// The time to live of a DNS record in seconds, the same as Docker's. The address of a service does
 /// not change.
 const TTL: u32 = 600;
-
-/// The length of a message's header (RFC 1035, 4.1.1).
-const HEADER_LENGTH: usize = 12;
-/// The encoded record type `A` and class `IN`.
-const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
 
 /// The address of each service, by its name in DNS wire format (see [`encode`]).
 type Zone = BTreeMap<Vec<u8>, Ipv4Addr>;
@@ -106,40 +105,35 @@ async fn serve(socket: UdpSocket, zone: Zone) {
 /// Encodes `name` in lower-case DNS wire format, with a length before each label (RFC 1035, 3.1).
 /// Returns `None` if it is not a valid domain name.
 fn encode(name: &str) -> Option<Vec<u8>> {
-    let mut encoded = Vec::new();
-    for label in name.to_ascii_lowercase().split('.') {
-        encoded.push(u8::try_from(label.len()).ok().filter(|length| (1..64).contains(length))?);
-        encoded.extend(label.bytes());
-    }
-    encoded.push(0);
-    if encoded.len() <= 255 { Some(encoded) } else { None }
+    wire_format(&DomainName::from_labels(name.split('.').map(str::as_bytes)).ok()?)
+}
+
+fn wire_format(name: &DomainName) -> Option<Vec<u8>> {
+    name.to_lowercase().to_bytes().ok()
 }
 
 /// Builds the response to `query`. Each name has one record, of type `A`. Returns `None` unless
 /// `query` has exactly one question, for a name in the zone.
 fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
-    let (header, rest) = query.split_first_chunk::<HEADER_LENGTH>()?;
-    let name = &rest[..=rest.iter().position(|byte| *byte == 0)?];
-    let address = zone.get(&name.to_ascii_lowercase())?;
-    let kind = rest.get(name.len()..name.len() + TYPE_A_CLASS_IN.len())?;
-    let is_query = header[2] & 0xf8 == 0 && header[4..6] == [0, 1];
-    if !is_query {
+    let request = Message::from_vec(query).ok()?;
+    let [question] = request.queries.as_slice() else { return None };
+    if request.metadata.message_type != MessageType::Query
+        || request.metadata.op_code != OpCode::Query
+    {
         return None;
     }
+    let address = zone.get(&wire_format(question.name())?)?;
 
-    let has_record = kind == TYPE_A_CLASS_IN;
-    // An authoritative response with recursion available; the id and "recursion desired" are the
-    // query's.
-    let mut response = vec![header[0], header[1], 0x84 | header[2] & 1, 0x80];
-    response.extend([0, 1, 0, u8::from(has_record), 0, 0, 0, 0]);
-    response.extend([name, kind].concat());
-    if has_record {
-        // The name is a pointer to the question's.
-        let record =
-            [&[0xc0, 12][..], &TYPE_A_CLASS_IN, &TTL.to_be_bytes(), &[0, 4], &address.octets()];
-        response.extend(record.concat());
+    let mut response = Message::response(request.metadata.id, OpCode::Query);
+    response.metadata.authoritative = true;
+    response.metadata.recursion_desired = request.metadata.recursion_desired;
+    response.metadata.recursion_available = true;
+    response.add_query(question.clone());
+    if question.query_type() == RecordType::A && question.query_class() == DNSClass::IN {
+        let record = RData::A(A(*address));
+        response.add_answer(Record::from_rdata(question.name().clone(), TTL, record));
     }
-    Some(response)
+    response.to_vec().ok()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::display::{decimal_size, printable_prefix};
+use crate::display::{format_bytes, printable_prefix};
 use crate::identity::NodeId;
 use crate::lease::{FailoverStatus, LeaseReport};
 use crate::name::Name;
@@ -425,8 +425,8 @@ impl fmt::Display for OmissionReason {
             Self::Unreadable => "the agent of its owner is not root, and cannot read it",
             Self::DoesNotFit { needed_bytes, free_bytes } => &format!(
                 "it needs about {}, and its standby has {} for snapshots",
-                decimal_size(*needed_bytes),
-                decimal_size(*free_bytes)
+                format_bytes(*needed_bytes),
+                format_bytes(*free_bytes)
             ),
             Self::PauseTooShort { needed_ms } => &format!(
                 "it needs a pause of {:.1} s",

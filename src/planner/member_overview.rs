@@ -451,10 +451,4 @@ mod tests {
     fn member_that_nobody_has_seen_yet_is_booting() {
         assert_eq!(members(&["a"])[0].status, Status::Booting);
     }
-
-    #[test]
-    fn terminal_control_characters_are_removed_from_shown_text() {
-        assert_eq!(sanitise("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
-        assert_eq!(sanitise(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
-    }
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::certificate::private_key_secret_name;
+use raptor_model::display::printable_prefix;
 use raptor_model::gateway::{Protocol, WorkerAccess, service_port_name};
 use raptor_model::secret::{access_denial_reason, is_unmanaged_value};
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
@@ -39,7 +40,7 @@ pub struct Worker {
 /// advice in it. In raptor's messages, advice follows the first semicolon, and commands stand
 /// between backticks.
 pub fn mark_worker_text(text: &str) -> String {
-    let line = one_line(text);
+    let line = printable_prefix(text, TEXT_LENGTH_MAX);
 
     // The message and the advice may be shown apart, so each needs its own mark.
     let message = line.split_once("; ").map_or(line.as_str(), |(message, _)| message);
@@ -49,12 +50,7 @@ pub fn mark_worker_text(text: &str) -> String {
 
 /// Like [`mark_worker_text`], but marks the whole text as advice, however harmless it looks.
 pub fn mark_worker_advice(advice: &str) -> String {
-    format!("{WORKER_MARK}{}", one_line(advice))
-}
-
-fn one_line(text: &str) -> String {
-    let shortened: String = text.chars().take(TEXT_LENGTH_MAX).collect();
-    shortened.replace(char::is_control, " ")
+    format!("{WORKER_MARK}{}", printable_prefix(advice, TEXT_LENGTH_MAX))
 }
 
 /// The grant of each worker. A member without an entry is a full member, or unknown.

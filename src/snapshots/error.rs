@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use raptor_model::display::{decimal_size, printable_prefix};
+use raptor_model::display::{format_bytes, printable_prefix};
 use raptor_model::snapshot::OmissionReason;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
@@ -35,8 +35,8 @@ pub enum SnapshotError {
     /// The member that keeps the repository has too little free space for the upload.
     #[error(
         "the upload needs about {}, and the receiving member has {} free for snapshots",
-        decimal_size(*needed_bytes),
-        decimal_size(*free_bytes)
+        format_bytes(*needed_bytes),
+        format_bytes(*free_bytes)
     )]
     DoesNotFit {
         /// The estimated size of the volume's upload.

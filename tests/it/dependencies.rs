@@ -1,6 +1,6 @@
-//! Checks licences and duplicate versions of the dependencies with the rules in `deny.toml`.
+//! Checks the dependencies with the rules in `deny.toml`.
 //!
-//! If cargo-deny is installed, it checks the same file as well. These tests need only cargo.
+//! Licences and advisories need cargo-deny. The other tests need only cargo.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +12,6 @@ use crate::source;
 
 /// The rules in `deny.toml`.
 struct Rules {
-    licences: BTreeSet<String>,
     duplicates: Vec<(String, semver::VersionReq)>,
 }
 
@@ -20,10 +19,8 @@ impl Rules {
     fn read() -> Self {
         let text = fs::read_to_string(source::root().join("deny.toml")).unwrap();
         let table: toml::Table = text.parse().unwrap();
-        let licences = table["licenses"]["allow"].as_array().unwrap();
         let duplicates = table["bans"]["skip"].as_array().unwrap();
         Self {
-            licences: licences.iter().map(|name| name.as_str().unwrap().to_owned()).collect(),
             duplicates: duplicates
                 .iter()
                 .map(|entry| {
@@ -41,7 +38,6 @@ impl Rules {
 struct Package {
     name: String,
     version: semver::Version,
-    licence: Option<String>,
     source: Option<String>,
     /// Whether the released binary needs the package, at run time or build time.
     shipped: bool,
@@ -81,7 +77,6 @@ fn packages() -> Vec<Package> {
         .map(|package| Package {
             name: text(&package["name"]).unwrap(),
             version: package["version"].as_str().unwrap().parse().unwrap(),
-            licence: text(&package["license"]),
             source: text(&package["source"]),
             shipped: shipped.contains(package["id"].as_str().unwrap()),
         })
@@ -113,50 +108,6 @@ fn shipped_ids(resolve: &Value) -> BTreeSet<&str> {
         }
     }
     reached
-}
-
-/// Whether the `allowed` licences satisfy `expression` (SPDX 2.1, or the older `A/B`).
-fn is_licensed(expression: &str, allowed: &BTreeSet<String>) -> bool {
-    let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    let mut rest = words.as_slice();
-    let met = any_of(&mut rest, allowed);
-    met && rest.is_empty()
-}
-
-fn any_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    let mut met = all_of(words, allowed);
-    while words.first() == Some(&"OR") {
-        *words = &words[1..];
-        met |= all_of(words, allowed);
-    }
-    met
-}
-
-fn all_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    let mut met = one_of(words, allowed);
-    while words.first() == Some(&"AND") {
-        *words = &words[1..];
-        met &= one_of(words, allowed);
-    }
-    met
-}
-
-fn one_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    let Some((first, rest)) = words.split_first() else { return false };
-    *words = rest;
-    if *first == "(" {
-        let met = any_of(words, allowed);
-        let closed = words.first() == Some(&")");
-        *words = words.get(1..).unwrap_or_default();
-        return met && closed;
-    }
-    let plain = first.strip_suffix('+').unwrap_or(first);
-    if let ["WITH", exception, after @ ..] = *words {
-        *words = after;
-        return allowed.contains(&format!("{plain} WITH {exception}"));
-    }
-    allowed.contains(plain)
 }
 
 /// Returns the shipped packages that have more than one version, except those that `deny.toml`
@@ -205,23 +156,6 @@ fn tests_reuse_every_crate_that_cargo_run_has_built() {
         built_twice.is_empty(),
         "dev-dependencies add features to these crates. Find them with `cargo tree -e features -i CRATE`, \
          and enable them in the root Cargo.toml: {built_twice:#?}"
-    );
-}
-
-#[test]
-fn every_dependency_has_an_allowed_licence() {
-    let rules = Rules::read();
-    let rejected: Vec<String> = packages()
-        .iter()
-        .filter(|package| {
-            !package.licence.as_ref().is_some_and(|text| is_licensed(text, &rules.licences))
-        })
-        .map(|package| format!("{} {}: {:?}", package.name, package.version, package.licence))
-        .collect();
-    assert!(
-        rejected.is_empty(),
-        "licences that deny.toml does not allow:\n{}",
-        rejected.join("\n")
     );
 }
 
@@ -326,42 +260,10 @@ fn no_dependency_has_a_security_advisory() {
 }
 
 #[test]
-fn licence_expressions_are_evaluated() {
-    let allowed: BTreeSet<String> =
-        ["MIT", "ISC", "MPL-2.0", "Apache-2.0 WITH LLVM-exception"].map(str::to_owned).into();
-    for met in [
-        "MIT",
-        "GPL-3.0 OR MIT",
-        "GPL-3.0/MIT",
-        "MIT AND ISC",
-        "(GPL-2.0 OR MIT) AND ISC",
-        "MPL-2.0+",
-        "Apache-2.0 WITH LLVM-exception",
-        "Apache-2.0 WITH LLVM-exception OR GPL-2.0",
-    ] {
-        assert!(is_licensed(met, &allowed), "{met}");
-    }
-    for rejected in [
-        "",
-        "GPL-3.0",
-        "MIT AND GPL-3.0",
-        "GPL-3.0 OR MIT AND LGPL-2.1",
-        "(MIT OR ISC) AND GPL-3.0",
-        "(MIT",
-        "MIT ISC",
-        "Apache-2.0",
-        "MIT WITH GPL-exception",
-    ] {
-        assert!(!is_licensed(rejected, &allowed), "{rejected}");
-    }
-}
-
-#[test]
 fn duplicate_dependency_without_a_reason_is_reported() {
     let package = |name: &str, version: &str, shipped| Package {
         name: name.to_owned(),
         version: version.parse().unwrap(),
-        licence: None,
         source: None,
         shipped,
     };
@@ -371,7 +273,7 @@ fn duplicate_dependency_without_a_reason_is_reported() {
         package("b", "1.0.0", true),
         package("b", "2.0.0", false),
     ];
-    let mut rules = Rules { licences: BTreeSet::new(), duplicates: Vec::new() };
+    let mut rules = Rules { duplicates: Vec::new() };
     assert_eq!(unexplained_duplicates(&packages, &rules), ["a: 1.0.0, 2.0.0"]);
     rules.duplicates.push(("a".to_owned(), "^1".parse().unwrap()));
     assert_eq!(unexplained_duplicates(&packages, &rules), Vec::<String>::new());

@@ -34,6 +34,7 @@ use raptor_api::{
 };
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::ArtefactDirectory;
+use raptor_model::display::format_bytes;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::PullPolicy;
 use raptor_model::{
@@ -128,8 +129,8 @@ struct ExportedImage {
 /// The reason why an image cannot be loaded into this member's Docker engine.
 #[derive(Debug, thiserror::Error)]
 enum LoadError {
-    #[error("{member} has no space left for {megabytes} MB of layers")]
-    NoSpaceForLayers { member: Name, megabytes: u64 },
+    #[error("{member} has no space left for {} of layers", format_bytes(*bytes))]
+    NoSpaceForLayers { member: Name, bytes: u64 },
     #[error("{member} cannot load the image: {}", format_error_chain(cause))]
     NoSpaceInEngine { member: Name, cause: DockerError },
     /// A request to the engine or to another member has failed.
@@ -351,7 +352,7 @@ impl Images {
         }
 
         let member = self.shared.cluster.own_name();
-        Err(LoadError::NoSpaceForLayers { member, megabytes: needed.div_ceil(1_000_000) })
+        Err(LoadError::NoSpaceForLayers { member, bytes: needed })
     }
 
     /// Returns a report for each of `images` that this member has, in its engine or its archive.

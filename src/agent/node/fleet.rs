@@ -8,6 +8,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::error::format_error_chain;
 use raptor_machines::config::usable::config_from_sections;
+use raptor_model::display::format_duration;
 use raptor_model::pool::SpareState;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, Reason,
@@ -489,8 +490,8 @@ fn wrong_clock(reason: Reason, name: &Name, message: String) -> Problem {
     Problem::new(reason, [Subject::member(name)], message, remedy)
 }
 
-fn format_whole_minutes(time: Duration) -> humantime::FormattedDuration {
-    humantime::format_duration(Duration::from_secs(time.as_secs() / 60 * 60))
+fn format_whole_minutes(time: Duration) -> String {
+    format_duration(Duration::from_secs(time.as_secs() / 60 * 60))
 }
 
 #[cfg(test)]

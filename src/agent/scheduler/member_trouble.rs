@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::display::printable_prefix;
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
 use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, Reason, Subject};
@@ -134,8 +135,7 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
         format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
     if let Some(rule) = unclear_rule {
         // A worker can send any text, which must not look like raptor's advice.
-        let is_forbidden = |character: char| character.is_control() || "`;".contains(character);
-        let rule: String = rule.replace(is_forbidden, " ").chars().take(200).collect();
+        let rule = printable_prefix(rule, 200).replace(['`', ';'], " ");
         message = format!(
             "{} keeps ports of {} closed ({list}), because raptor does not understand a rule in \
              DOCKER-USER, there or on a member that has run the app: {rule}",

@@ -16,7 +16,6 @@ use raptor_api::request::{GetMetrics, ListControllers};
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_client::configuration;
 use raptor_client::connect::agent;
-use raptor_client::display::{format_duration, printable};
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::machines::expiry;
 use raptor_client::machines::stop::{
@@ -30,6 +29,7 @@ use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::AgentInitRequest;
 use raptor_machines::operator_logins;
 use raptor_model::Timestamp;
+use raptor_model::display::{format_duration, printable};
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raptor_client::display::format_bytes as readable;
 use raptor_client::settings::artefacts::{self, AddPlan, ArtefactRow, NewArtefact};
 use raptor_client::settings::source::ConfigSource;
 use raptor_model::Name;
+use raptor_model::display::format_bytes as readable;
 use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use raptor_client::display::printable;
 use raptor_client::error::ExitStatus;
 use raptor_client::recovery::backup::{
     BackupOptions, BackupOutcome, BackupPlan, BackupReport, plan_backup,
 };
+use raptor_model::display::printable;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;

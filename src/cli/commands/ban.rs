@@ -6,9 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use raptor_api::bans::{BanChange, BanOverview, ListBans};
 use raptor_client::connect::agent;
-use raptor_client::display::{format_duration, parse_duration, printable};
+use raptor_client::display::parse_duration;
 use raptor_client::error::ExitStatus;
 use raptor_client::network::bans::{self, NewBans};
+use raptor_model::display::{format_duration, printable};
 use raptor_store::bans::{TEXT_SIZE_MAX, TTL_MAX};
 use serde::Serialize;
 

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use raptor_client::apps::moves::join_with_commas;
-use raptor_client::display::printable;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::drain::{DrainOptions, DrainPlan, Drained, plan_drain};
+use raptor_model::display::printable;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;

@@ -5,6 +5,7 @@ use raptor_api::AppImage;
 use raptor_api::request::ListImages;
 use raptor_client::apps::images::{LocalImage, push_image};
 use raptor_client::connect::agent;
+use raptor_model::display::format_bytes;
 use raptor_model::{ImageReference, Name};
 use serde::Serialize;
 
@@ -69,7 +70,7 @@ impl Report for Vec<AppImage> {
             Table::new(["Image", "Apps", "On", "Size"]).with_shortenable_columns(&["Apps", "On"]);
         for image in self {
             let nodes: Vec<&str> = image.nodes.iter().map(Name::as_str).collect();
-            let size = image.size_bytes.map(|bytes| format!("{} MB", bytes.div_ceil(1_000_000)));
+            let size = image.size_bytes.map(format_bytes);
             table.push([
                 ImageReference::parse(&image.image).short(),
                 image.apps.join(","),

@@ -9,11 +9,12 @@ use raptor_api::request::GetMesh;
 use raptor_api::{LinkView, MeshView, RouteView};
 use raptor_client::connect::agent;
 use raptor_client::connect::endpoint::SshEndpoint;
-use raptor_client::display::{self, format_bytes, printable};
+use raptor_client::display;
 use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::probe::{self, PingResult, PingSummary, TraceHop};
 use raptor_client::network::relay::keep_linked;
+use raptor_model::display::{format_bytes, format_duration, printable};
 use raptor_model::{JumpHosts, LinkMode, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -115,7 +116,7 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
             link.loss.map_or_default(|loss| format!("{:.1} %", loss * 100.0)),
             format_bytes(link.bytes_sent),
             format_bytes(link.bytes_received),
-            display::format_duration(now.since(link.since)),
+            format_duration(now.since(link.since)),
         ];
         if wide {
             cells.push(format!("{}/{}", link.packets_sent, link.packets_received));
@@ -348,19 +349,6 @@ mod tests {
     use raptor_client::network::probe::unresponsive_hop;
 
     use super::*;
-
-    #[test]
-    fn byte_counts_are_shown_in_binary_units() {
-        for (count, shown) in [
-            (0, "0 B"),
-            (1_023, "1023 B"),
-            (1_536, "1.5 KiB"),
-            (5 << 30, "5.0 GiB"),
-            (u64::MAX, "16777215.9 TiB"),
-        ] {
-            assert_eq!(format_bytes(count), shown);
-        }
-    }
 
     #[test]
     fn trace_shows_hops_with_and_without_an_response() {

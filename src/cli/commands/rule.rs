@@ -9,6 +9,7 @@ use raptor_client::machines::replacements;
 use raptor_client::settings::rules;
 use raptor_client::settings::source::ConfigSource;
 use raptor_client::settings::write::ConfigWrite;
+use raptor_model::display::format_duration;
 use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{DEFAULT_RULE, Name, Role, ScalingRule, ScalingRules, Selector};
 
@@ -156,7 +157,7 @@ impl Report for ScalingRules {
 fn table(rules: &ScalingRules) -> String {
     let mut table = Table::new(["Rule", "Select", "Min", "Max", "From", "TTL", "Note"]);
     for (name, rule) in rules {
-        let ttl = rule.ttl_ms.map(|ttl| display::format_duration(Duration::from_millis(ttl)));
+        let ttl = rule.ttl_ms.map(|ttl| format_duration(Duration::from_millis(ttl)));
         table.push([
             name.clone(),
             match rule.role {

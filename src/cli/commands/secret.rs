@@ -11,6 +11,7 @@ use raptor_client::secrets::values::{
     self, ReadPlan, Rotation, SecretChanged, SecretRow, SetOptions, SetPlan,
 };
 use raptor_client::{display, secrets};
+use raptor_model::display::format_duration;
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{Name, Selector};
 use raptor_store::secrets::{VALUE_SIZE_MAX, as_text};
@@ -213,8 +214,7 @@ impl Report for Vec<SecretRow> {
                 0 => "none".to_owned(),
                 count => count.to_string(),
             };
-            let set =
-                row.set_at.map(|at| format!("{} ago", display::format_duration(now.since(at))));
+            let set = row.set_at.map(|at| format!("{} ago", format_duration(now.since(at))));
             let former: Vec<&str> =
                 row.rotate.iter().map(|recipient| recipient.node.as_str()).collect();
             let rotate = match former.as_slice() {

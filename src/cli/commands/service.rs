@@ -18,10 +18,10 @@ use raptor_client::apps::unreachable::UnconfirmedMembers;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app_exists, check_tasks_known};
 use raptor_client::certificates::{renewal_write, root_certificate_pem};
 use raptor_client::connect::agent;
-use raptor_client::display;
 use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::volumes::format_with_sizes;
+use raptor_model::display::format_duration;
 use raptor_model::{Name, Revision, Timestamp};
 use raptor_planner::services::ServiceChange;
 use raptor_planner::services::status::{AppState, AppStatus, ServiceReport, TaskReport};
@@ -344,7 +344,7 @@ impl Report for Vec<TaskReport> {
                 task.state.name().to_owned(),
                 task.revision.to_string(),
                 task.restarts.to_string(),
-                task.started_at.map_or_default(|at| display::format_duration(now.since(at))),
+                task.started_at.map_or_default(|at| format_duration(now.since(at))),
                 [task.problem.as_str(), task.note.as_str()]
                     .join("; ")
                     .trim_matches([';', ' '])

@@ -12,11 +12,11 @@ use raptor_api::{AgentStatus, WatchRequest, WatchUpdate};
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::connect::reconnect_members::introduce_lost_members;
-use raptor_client::display::{self, printable};
 use raptor_client::error::ExitStatus;
 use raptor_client::journal::notes;
 use raptor_client::secrets::foreign_key_warnings;
 use raptor_client::status::{ClusterStatus, plan_lines};
+use raptor_model::display::{format_duration, printable};
 use raptor_model::{Problem, ProblemKind, Purpose, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::problems::unreachable_agent_problem;
@@ -145,7 +145,7 @@ pub fn render_problems(problems: &[Problem]) -> String {
 /// Renders an agent's identity, version, modules and links as text.
 pub fn render_agent_status(status: &AgentStatus, now: Timestamp) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
-    let up = display::format_duration(now.since(status.started_at));
+    let up = format_duration(now.since(status.started_at));
     let before =
         if status.is_after_crash { " (the previous one was killed or crashed)" } else { "" };
     let mut text = String::new();

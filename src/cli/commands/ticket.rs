@@ -9,6 +9,7 @@ use raptor_client::connect::agent;
 use raptor_client::error::CommandError;
 use raptor_client::{display, tickets};
 use raptor_model::Role;
+use raptor_model::display::format_duration;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -81,7 +82,7 @@ impl Report for TicketPlan {
     fn text(&self, text: &mut ReportText) {
         match self {
             Self::CreateTicket { ttl_ms, uses, role } => {
-                let ttl = display::format_duration(Duration::from_millis(*ttl_ms));
+                let ttl = format_duration(Duration::from_millis(*ttl_ms));
                 let kind = if *role == Role::Worker { "worker" } else { "machine" };
                 let machines = format!("{kind}{}", if *uses == 1 { "" } else { "s" });
                 text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
@@ -116,7 +117,7 @@ impl Report for Vec<TicketRow> {
     fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Id", "By", "Expires", "Uses", "Role"]);
         for ticket in self {
-            let left = display::format_duration(ticket.expires_at.since(wall_clock()));
+            let left = format_duration(ticket.expires_at.since(wall_clock()));
             table.push([
                 ticket.id.clone(),
                 ticket.created_by.short(),

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_agent::upgrade::MIN_HEALTHY_TIME;
-use raptor_client::display::{format_duration, parse_duration};
+use raptor_client::display::parse_duration;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::upgrade::{
     MemberResult, UpgradeOptions, UpgradePlan, UpgradeResult, plan_cancellation, plan_upgrade,
 };
 use raptor_model::RELEASE_VERSION;
+use raptor_model::display::format_duration;
 use raptor_model::version::is_newer;
 
 use crate::cli::global_options::GlobalOptions;

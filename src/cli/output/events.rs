@@ -1,7 +1,7 @@
 //! Renders the journal's events and notes, one per line.
 
-use raptor_client::display::printable;
 use raptor_client::journal::notes::format_time;
+use raptor_model::display::printable;
 use raptor_model::{Event, EventKind, NewEvent};
 
 use crate::cli::output::{Report, ReportText};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use anstream::adapter::strip_str;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecStream};
-use raptor_client::display::is_unsafe_to_print;
 use raptor_client::error::ExitStatus;
 use raptor_model::Name;
+use raptor_model::display::is_unsafe_to_print;
 use serde_json::json;
 
 use crate::cli::output::escape_unsafe_characters;

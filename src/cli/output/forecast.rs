@@ -1,8 +1,8 @@
 //! Prints the result of `raptor plan --without`.
 
 use raptor_api::fleet::FailureForecast;
-use raptor_client::display::{format_duration, printable};
 use raptor_model::Name;
+use raptor_model::display::{format_duration, printable};
 use raptor_model::shell::quote_for_hint;
 use raptor_planner::machines::fleet::forecast::CreatedMachine;
 use raptor_planner::services::plan::forecast::{ServiceForecast, VolumeForecast};

@@ -1,10 +1,10 @@
 //! Prints plans and results of the commands that add or remove machines.
 
-use raptor_client::display::printable;
 use raptor_client::error::ExitStatus;
 use raptor_client::machines::evacuation::Evacuation;
 use raptor_client::machines::removal::RemovalPlan;
 use raptor_client::machines::{MachineResult, RunReport, TextPlan};
+use raptor_model::display::printable;
 use raptor_model::{Plan, Status};
 
 use crate::cli::output::members::Members;

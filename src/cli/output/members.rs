@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_client::display;
+use raptor_model::display::format_duration;
 use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Status, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -106,7 +106,7 @@ fn table(
 fn last_seen_cell(member: &Member, now: Timestamp) -> String {
     match (member.status, member.last_seen_at) {
         (Status::Alive, _) => "now".to_owned(),
-        (_, Some(time)) => format!("{} ago", display::format_duration(now.since(time))),
+        (_, Some(time)) => format!("{} ago", format_duration(now.since(time))),
         (Status::Booting, None) => "never".to_owned(),
         (_, None) => "unknown".to_owned(),
     }
@@ -139,7 +139,7 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
         member.compute_type.clone(),
         member.via.as_ref().map_or_default(ToString::to_string),
         member.rtt_ms.map_or_default(|rtt| format!("{rtt:.1} ms")),
-        display::format_duration(now.since(member.joined_at)),
+        format_duration(now.since(member.joined_at)),
     ]
 }
 

@@ -2,14 +2,14 @@
 //! announces long waits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use raptor_client::display::{self, format_duration, printable};
 use raptor_client::transfer::PROGRESS_INTERVAL;
+use raptor_model::display::{format_bytes, format_duration, printable};
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
 use raptor_sys::wait;
@@ -225,12 +225,12 @@ impl<W: Write> PlainProgress<W> {
         let rate = bytes.saturating_sub(last.bytes) / passed.as_secs();
         *last = TransferSample { at: now, bytes };
 
-        let of = total.map_or_default(|total| format!(" of {}", display::format_bytes(total)));
+        let of = total.map_or_default(|total| format!(" of {}", format_bytes(total)));
         let left = total.and_then(|total| total.saturating_sub(bytes).checked_div(rate));
         let left =
             left.map(|left| format!(", {} left", format_duration(Duration::from_secs(left))));
-        let moved = display::format_bytes(bytes);
-        let rate = display::format_bytes(rate);
+        let moved = format_bytes(bytes);
+        let rate = format_bytes(rate);
         self.write(machine, &format!("{moved}{of}, {rate}/s{}", left.unwrap_or_default()));
     }
 }

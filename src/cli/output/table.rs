@@ -7,7 +7,7 @@
 use std::io::{self, IsTerminal as _};
 use std::net::Ipv6Addr;
 
-use raptor_client::display::printable;
+use raptor_model::display::printable;
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::cli::output::colour::Colour;

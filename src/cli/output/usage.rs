@@ -1,9 +1,9 @@
 //! The tables of `raptor top`.
 
 use raptor_api::usage::{ClusterUsage, TaskUsage, UnreachableMember, Usage, UsageSeries};
-use raptor_client::display::{format_bytes, printable};
 use raptor_client::error::ExitStatus;
 use raptor_client::usage::{AverageAndPeak, ClusterHistory};
+use raptor_model::display::{format_bytes, printable};
 use serde::Serialize;
 
 use crate::cli::output::{Report, ReportText, Table};

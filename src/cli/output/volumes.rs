@@ -1,7 +1,6 @@
 //! Prints the results of operations on snapshots and backups of volumes.
 
 use raptor_api::snapshots::RepositoryCheck;
-use raptor_client::display::{format_bytes, printable};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::volumes::history::HistoryRow;
 use raptor_client::volumes::offsite::{VolumeBackup, VolumeRecoveryReport};
@@ -11,6 +10,7 @@ use raptor_client::volumes::snapshots::{
     CheckedRepository, RepositoriesChecked, SnapshotForgotten, SnapshotTaken,
 };
 use raptor_model::Name;
+use raptor_model::display::{format_bytes, printable};
 use raptor_model::shell::quote_for_hint;
 use raptor_sys::clock::wall_clock;
 

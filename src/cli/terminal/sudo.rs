@@ -3,9 +3,9 @@
 use std::io::IsTerminal as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_machines::ssh::{SudoAuth, SudoPassword, SudoQuestion};
+use raptor_model::display::printable;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::cli::output::progress;

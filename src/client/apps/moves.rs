@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, PlanMoves, VolumeMoveResult};
 use raptor_api::{ApiClient, ClientError};
+use raptor_model::display::{format_bytes, printable};
 use raptor_planner::services::plan::{DataMove, DrainForecast};
 use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
 use crate::apps::readiness::wait_and_report_unready;
-use crate::display::{format_bytes, printable};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::machines::protection::warn_of_unprotected_snapshots;

@@ -2,7 +2,7 @@
 //! member. On this host, a pack exists only as a list of files.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -11,12 +11,13 @@ use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, PutBlob};
 use raptor_api::request::ListProjectFiles;
 use raptor_api::transport::Body;
+use raptor_model::display::format_bytes;
 use raptor_model::manifest::{Manifest, PackLocation};
 use raptor_model::{NoProgress, Progress};
 use raptor_store::secrets::AppKey;
 use raptor_sys::files::copy_with_sha256;
 use raptor_sys::task::spawn_blocking;
-use sha2::{Digest, Sha256};
+use sha2::Sha256;
 use tokio::sync::mpsc;
 
 use crate::apps::project_scan::{LocalFile, unreadable_file_error};
@@ -146,14 +147,14 @@ impl Upload {
         let total: u64 = packs.iter().map(|pack| pack.size).sum();
         let transfer = Transfer::default();
         let shown: &dyn Progress = if total > MEGABYTE { progress } else { &NoProgress };
-        shown.stage(NAME, &format!("sending {}", display::format_bytes(total)));
+        shown.stage(NAME, &format!("sending {}", format_bytes(total)));
         for pack in packs {
             let sent = transfer
                 .run_reporting_progress(shown, NAME, Some(total), pack.send(client, &transfer))
                 .await;
             sent.inspect_err(|_| progress.failed(NAME, "not copied"))?;
         }
-        shown.done(NAME, &format!("copied, {}", display::format_bytes(total)));
+        shown.done(NAME, &format!("copied, {}", format_bytes(total)));
 
         if let Some((digest, bytes)) = &self.manifest {
             client

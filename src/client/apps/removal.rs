@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, VolumeReport, WriteRequest};
+use raptor_model::display::printable;
 use raptor_model::{AppRecords, EventKind, FieldChange, Name, Status};
 use raptor_planner::fields;
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
@@ -18,7 +19,6 @@ use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_
 use crate::apps::{check_app_exists, check_tasks_known};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
-use crate::display;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
@@ -162,7 +162,7 @@ pub async fn plan_removal(
             };
             for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
                 if warned.insert(problem.clone()) {
-                    session.note(&format!("warning: {}", display::printable(&problem.to_string())));
+                    session.note(&format!("warning: {}", printable(&problem.to_string())));
                 }
             }
             None

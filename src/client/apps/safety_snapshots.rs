@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
+use raptor_model::display::format_duration;
 use raptor_model::snapshot::{OmissionReason, SnapshotKind};
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, Revision, ServiceSpec};
 use raptor_planner::services::deploy::{deployed_app_records, running_spec};
@@ -20,7 +21,6 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::confirm::{Consent, Risk, confirm_risks, risk_question};
-use crate::display::format_duration;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::session::Session;

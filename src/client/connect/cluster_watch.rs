@@ -9,12 +9,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use raptor_api::watch::HEARTBEAT_INTERVAL;
 use raptor_api::{AgentError, AgentStatus, ClientError, JsonLines, WatchRequest, WatchUpdate};
+use raptor_model::display::printable;
 use raptor_model::time::backoff;
 use raptor_model::{Event, RELEASE_VERSION};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::agent::{self, Connection};
-use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
 

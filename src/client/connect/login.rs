@@ -1,10 +1,10 @@
 //! Resolves the `[USER@]NODE` argument of `ssh`, `exec` and `cp`.
 
 use raptor_api::ApiClient;
+use raptor_model::display::printable;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{Member, Selector};
 
-use crate::display::printable;
 use crate::error::CommandError;
 use crate::remote_program;
 

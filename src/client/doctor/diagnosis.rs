@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_machines::ssh::shell::{quote, quote_all};
+use raptor_model::display::format_duration;
 use raptor_model::sections::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{Problem, ProblemKind, Reason, SubjectKind, Timestamp};
 use serde::Serialize;
 
 use crate::connect::endpoint::Endpoint;
-use crate::display::format_duration;
 use crate::doctor::RECOVERY_SAVED_SECTION;
 use crate::doctor::diagnosis::evidence::{ClusterEvidence, MachineEvidence};
 use crate::doctor::firewall;

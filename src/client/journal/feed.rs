@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::request::ListEvents;
 use raptor_api::{AgentStatus, WatchRequest, WatchUpdate};
+use raptor_model::display::printable;
 use raptor_model::{Event, Member, Timestamp};
 use raptor_planner::services::status::AppStatus;
 use raptor_sys::clock::wall_clock;
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 
 use crate::connect::agent::Connection;
 use crate::connect::cluster_watch::{ClusterWatch, WatchItem};
-use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
 

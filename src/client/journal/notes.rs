@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use raptor_api::request::ListEvents;
 use raptor_api::transport::escape;
+use raptor_model::display::printable;
 use raptor_model::{Event, EventKind, Timestamp};
 use raptor_sys::files::{chown_to_parent_owner, create_directory, write_atomic};
 use tokio::time::timeout;
 
 use crate::connect::agent::Connection;
-use crate::display::printable;
 use crate::journal::operator_name;
 use crate::session::Session;
 use crate::ui::MessageKind;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::{DrainMember, GetHosts, PlanMoves, VolumeMoveResult};
 use raptor_api::{AgentError, ApiClient, WriteRequest};
+use raptor_model::display::printable;
 use raptor_model::{Name, NodeId, Status};
 use raptor_planner::services::status::{
     AppStatus, ServiceKind, ServiceReport, TaskReport, TaskStateSummary,
@@ -22,7 +23,6 @@ use crate::apps::unreachable::await_stop;
 use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_until};
 use crate::change::PlannedChange;
 use crate::connect::agent;
-use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
 use crate::machines::cordon::{clear_drain_mark_change, set_drain_mark_change};

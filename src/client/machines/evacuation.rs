@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_api::snapshots::{CopyHistory, PlanEvacuation, TakeSnapshot};
+use raptor_model::display::printable;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, Status};
 use raptor_planner::services::deploy::deployed_app_records;
@@ -22,7 +23,6 @@ use tokio::time::{Instant, sleep};
 use crate::apps::moves::SizedMove;
 use crate::apps::safety_snapshots::take_snapshot;
 use crate::confirm::confirm;
-use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
 use crate::machines::disk_checks::DiskChecks;

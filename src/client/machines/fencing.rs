@@ -11,13 +11,13 @@ use raptor_machines::config::Home;
 use raptor_machines::fence_notice::FenceNotice;
 use raptor_machines::fencing::fence;
 use raptor_machines::ssh::shell::quote;
+use raptor_model::display::printable;
 use raptor_model::{Member, Status};
 use raptor_sys::wait::announce_if_slow;
 use tokio::time::timeout;
 
 use crate::connect::agent::Connection;
 use crate::connect::endpoint::Endpoint;
-use crate::display::printable;
 use crate::machines::machine_shell::Target;
 use crate::session::Session;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapshot};
-use raptor_model::display::abridged_list;
+use raptor_model::display::{abridged_list, printable};
 use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
 use raptor_model::{NodeId, Purpose, Status, Timestamp};
 use raptor_planner::services::deploy::deployed_app_records;
@@ -13,7 +13,6 @@ use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::wait::announce_if_slow;
 
 use crate::apps::safety_snapshots::{SnapshotError, omitted_volume_warnings, take_snapshot};
-use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
 

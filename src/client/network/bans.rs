@@ -7,8 +7,8 @@ use raptor_api::ApiClient;
 use raptor_api::bans::{AddBans, BanChange, RemoveBans};
 use raptor_machines::operator_logins;
 use raptor_model::EventKind;
+use raptor_model::display::format_duration;
 
-use crate::display::format_duration;
 use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;

@@ -5,10 +5,10 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use raptor_api::{ApiClient, EchoReport, EchoRequest};
+use raptor_model::display::printable;
 use raptor_model::{Member, Name};
 use serde::Serialize;
 
-use crate::display::printable;
 use crate::error::CommandError;
 
 /// How long to wait for a hop to respond, in milliseconds.

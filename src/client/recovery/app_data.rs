@@ -2,13 +2,13 @@
 
 use raptor_api::snapshots::ListBackedUpSnapshots;
 use raptor_api::{AgentError, ApiClient, ClientError};
+use raptor_model::display::printable;
 use raptor_store::backup::BackupLocation;
 use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 
 use crate::confirm::Consent;
 use crate::connect::agent::Connection;
-use crate::display::printable;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::session::Session;

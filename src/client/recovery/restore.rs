@@ -13,6 +13,7 @@ use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
+use raptor_model::display::{format_duration, printable};
 use raptor_model::sections::RESTORING_SECTION;
 use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterId, Member, Name, Timestamp};
@@ -226,7 +227,7 @@ async fn perform(
     if let Some(unfinished) = &destination.unfinished {
         session.note(&format!(
             "continuing the interrupted restore of {}",
-            display::printable(&unfinished.backup)
+            printable(&unfinished.backup)
         ));
         if options.destroy_old {
             session.note(
@@ -563,7 +564,7 @@ fn recovery_keys(
 /// Describes a backup in one line: its cluster, its age and the member that made it.
 fn summary(backup: &Backup) -> String {
     let Archive { head, content } = &backup.archive;
-    let age = display::format_duration(wall_clock().since(head.created_at));
+    let age = format_duration(wall_clock().since(head.created_at));
     let maker = content.document.pointer(&format!("/members/{}/name", content.written_by));
     let maker = maker.and_then(|name| name.as_str()?.parse::<Name>().ok());
     let maker = maker.map_or_else(|| content.written_by.short(), |name| name.to_string());

@@ -16,6 +16,7 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation_changes};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
+use raptor_model::display::format_duration;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::secret::{
     BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, INTERNAL_SECRETS, POOL_SSH_KEY_SECRET,
@@ -40,7 +41,6 @@ use serde_json::{Value, json};
 use crate::configuration::trust;
 use crate::confirm::ask_yes_no;
 use crate::connect::agent::{self, Connection};
-use crate::display::format_duration;
 use crate::error::{CommandError, ErrorKind};
 use crate::journal::{self, AuditEvent};
 use crate::machines::pool::Pool;

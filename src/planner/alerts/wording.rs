@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::display::{abridged_list, printable_prefix};
+use raptor_model::display::{abridged_list, format_duration, printable_prefix};
 use raptor_model::event::ProblemStart;
 use raptor_model::notification::{
     FiringProblem, MachineChange, Notification, NotificationStatus, ResolvedProblem,
@@ -61,9 +61,8 @@ pub(super) fn ended_episode_summary(episode: &Episode, end: &EpisodeEnd) -> Stri
     let ProblemStart { key, cause, at, isolated_observer, .. } = &episode.start;
     let name = key.subject.as_ref().map_or("", |subject| &subject.name);
 
-    let whole_seconds = Duration::from_secs(end.at.since(*at).as_secs());
     let bound = if end.is_upper_bound { "up to " } else { "" };
-    let duration = format!("{bound}{}", humantime::format_duration(whole_seconds));
+    let duration = format!("{bound}{}", format_duration(end.at.since(*at)));
 
     let summary = match key.reason {
         Reason::ServiceDown if cause.is_outage() => {

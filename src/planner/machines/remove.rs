@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::display::abridged_list;
+use raptor_model::display::{abridged_list, format_duration};
 use raptor_model::{
     DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, Purpose, Role, ScalingRules,
     Selectable, Status, Timestamp, is_mass_failure,
@@ -226,7 +226,7 @@ fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String>
         );
     }
     let since = member.restarting_for.filter(|since| *since < request.restart_timeout)?;
-    Some(format!("it was shut down {} ago and may be restarting", format_seconds(since)))
+    Some(format!("it was shut down {} ago and may be restarting", format_duration(since)))
 }
 
 /// Returns why `subject` is pruned, or `None` if it stays.
@@ -248,7 +248,7 @@ fn member_reason(request: &PruneRequest, member: &KnownMember, is_named: bool) -
         return None;
     }
     let ago = member.status_for.or(member.restarting_for);
-    let ago = ago.map_or_default(|since| format!(" {} ago", format_seconds(since)));
+    let ago = ago.map_or_default(|since| format!(" {} ago", format_duration(since)));
     match member.status {
         Status::Failed => Some(format!("failed{ago}")),
         Status::Left => Some(format!("left{ago}")),
@@ -264,13 +264,8 @@ fn machine_reason(request: &PruneRequest, record: &MachineRecord) -> Option<Stri
     }
     Some(match record.node {
         Some(_) => "its member was evicted".to_owned(),
-        None => format!("requested {} ago and never joined", format_seconds(age)),
+        None => format!("requested {} ago and never joined", format_duration(age)),
     })
-}
-
-/// Formats a duration for a message, rounded down to whole seconds.
-fn format_seconds(duration: Duration) -> String {
-    humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
 /// A member as a rule's selector sees it. Its attributes come from its machine's record, if there

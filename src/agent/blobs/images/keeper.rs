@@ -9,6 +9,7 @@ use std::time::Duration;
 use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, ImageReport};
 use raptor_machines::config::AcceptConfig;
+use raptor_model::display::format_bytes;
 use raptor_model::service::PullPolicy;
 use raptor_model::{AppRecords, AppSpec, ImageReference, NodeId, Purpose};
 use raptor_sys::docker::DockerError;
@@ -199,8 +200,8 @@ impl ImageKeeper {
 
         let needed = self.images.missing_bytes(&content);
         if needed > 0 && !self.has_space_for(needed, need).await {
-            let megabytes = needed.div_ceil(1_000_000);
-            let reason = format!("its disk would be short of space with {megabytes} MB more");
+            let size = format_bytes(needed);
+            let reason = format!("its disk would be short of space with {size} more");
             return Err(AgentError::Conflict(reason));
         }
 

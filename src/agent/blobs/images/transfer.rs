@@ -8,6 +8,7 @@ use raptor_api::blobs::BlobKind;
 use raptor_api::{
     AgentError, ExportImage, FindImages, ImageContent, ImageReport, PinImage, PinnedImage,
 };
+use raptor_model::display::format_bytes;
 use raptor_model::image::ImageBlob;
 use raptor_model::{Member, NodeId};
 use raptor_runtime::ProgressCallback;
@@ -189,9 +190,9 @@ impl Images {
         let _transfer = self.shared.transfers.read().await;
         let count = content.blobs().count();
         for (number, blob) in content.blobs().enumerate() {
-            let megabytes = blob.bytes.div_ceil(1_000_000);
+            let size = format_bytes(blob.bytes);
             stage(&format!(
-                "copying the image from another member: file {} of {count}, {megabytes} MB",
+                "copying the image from another member: file {} of {count}, {size}",
                 number + 1
             ));
             self.download(node, blob).await?;

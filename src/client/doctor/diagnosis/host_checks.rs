@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use raptor_model::RELEASE_VERSION;
+use raptor_model::display::format_duration;
 use raptor_model::shell::quote_for_hint;
 
 use crate::connect::agent::error::SshdFault;
-use crate::display::format_duration;
 use crate::doctor::diagnosis::evidence::MachineEvidence;
 use crate::doctor::diagnosis::{Check, Checker, Verdict};
 

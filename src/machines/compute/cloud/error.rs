@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use raptor_model::Name;
+use raptor_model::display::printable_prefix;
 use raptor_model::text_decoding::TokenError;
 use serde_json::Value;
 
@@ -426,16 +427,9 @@ fn from_text(text: &str) -> (String, String) {
     }
 }
 
-/// Collapses whitespace and control characters in `text` to single spaces, and truncates a long
-/// result.
+/// Collapses the whitespace of a response, which may be an indented HTML page, and shortens it.
 fn one_line(text: &str) -> String {
-    let words: Vec<&str> =
-        text.split(|character: char| character.is_whitespace() || character.is_control()).collect();
-    let line = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-    match line.char_indices().nth(MESSAGE_LENGTH_MAX) {
-        Some((end, _)) => format!("{}…", &line[..end]),
-        None => line,
-    }
+    printable_prefix(&text.split_whitespace().collect::<Vec<_>>().join(" "), MESSAGE_LENGTH_MAX)
 }
 
 #[cfg(test)]
@@ -581,7 +575,8 @@ mod tests {
         let body = format!("{{\"message\":\"a\\u001b[31m\\nb {}\"}}", "x".repeat(900));
         let message = parse_error_body(400, body.as_bytes()).message;
         assert!(
-            message.starts_with("a [31m b x") && message.chars().count() == MESSAGE_LENGTH_MAX + 1,
+            message.starts_with("a\u{fffd}[31m b x")
+                && message.chars().count() == MESSAGE_LENGTH_MAX,
             "{message}"
         );
         bolero::check!().with_iterations(2000).for_each(|body: &[u8]| {

@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use raptor_model::display::format_duration;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Name, NodeId, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
@@ -88,14 +89,14 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
     let machine_name = machine.name;
     let (why, message) = match machine.phase {
         MachinePhase::Restarting { left } => {
-            let left = format_duration(left);
+            let left = time_left(left);
             let message = format!(
                 "{machine_name} was shut down or is rebooting; replacing it in {left} unless it comes back"
             );
             (BlockReason::Restarting, message)
         }
         MachinePhase::Unreachable { left, responds_to_probe: true } => {
-            let left = format_duration(left);
+            let left = time_left(left);
             let message = format!(
                 "{machine_name} responds to a direct check, but is unreachable in the mesh; replacing it \
                  in {left} unless it reconnects"
@@ -103,7 +104,7 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
             (BlockReason::AwaitingRecovery, message)
         }
         MachinePhase::Unreachable { left, .. } if builder.mass_failure => {
-            let left = format_duration(left);
+            let left = time_left(left);
             let message = format!(
                 "{machine_name} is not responding, nor are half of the members, so this machine itself \
                  may be cut off; replacing it in {left}"
@@ -111,7 +112,7 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
             (BlockReason::TooManyUnhealthy, message)
         }
         MachinePhase::Unreachable { left, .. } => {
-            let left = format_duration(left);
+            let left = time_left(left);
             let message = format!("{machine_name} is not responding; replacing it in {left}");
             (BlockReason::AwaitingRecovery, message)
         }
@@ -278,10 +279,7 @@ fn explain_shortage(
             names.join(", ")
         ),
         Some(Obstacle::BackOff { compute_type, left }) => {
-            format!(
-                "{missing} more needed; {compute_type} failed, next try in {}",
-                format_duration(left)
-            )
+            format!("{missing} more needed; {compute_type} failed, next try in {}", time_left(left))
         }
     };
     builder.push_blocked(Some(name), why, message);
@@ -364,7 +362,7 @@ fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surpl
             format!("{surplus} too many; removing them later, as {} is {what}", machine.name);
         (BlockReason::Stabilizing, message)
     } else if !left.is_zero() {
-        let left = format_duration(left);
+        let left = time_left(left);
         (BlockReason::Stabilizing, format!("{surplus} too many; removing {surplus} in {left}"))
     } else {
         return true;
@@ -515,7 +513,7 @@ pub(super) fn cap_to_limits(
     if let Some(left) = last.and_then(|last| rule.cooldown().checked_sub(last)) {
         let message = format!(
             "{wanted} more needed; the next request is in {} (cooldown_ms)",
-            format_duration(left)
+            time_left(left)
         );
         builder.push_blocked(Some(name), BlockReason::Cooldown, message);
         return 0;
@@ -577,10 +575,11 @@ fn count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
-/// Formats a duration as whole seconds (at least one), or as minutes if it exceeds 180 seconds.
-pub(super) fn format_duration(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ 0..=180 => format!("{} s", seconds.max(1)),
-        seconds => format!("{} min", seconds.div_ceil(60)),
-    }
+/// Formats the rest of a wait. A long wait is rounded up to minutes, so that the plan does not change
+/// every second.
+fn time_left(left: Duration) -> String {
+    format_duration(match left.as_secs() {
+        seconds @ 0..=180 => Duration::from_secs(seconds.max(1)),
+        seconds => Duration::from_secs(seconds.next_multiple_of(60)),
+    })
 }

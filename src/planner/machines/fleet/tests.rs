@@ -80,7 +80,7 @@ fn stopped_machine_is_replaced_at_once_and_a_failed_one_after_a_delay() {
     );
     // The listing is fresh and says that the machine is running.
     let lines = lines_without_listings(&scenario(Status::Failed, 2));
-    let expected = "waiting: local-5 is not responding; replacing it in 28 s (rule default)";
+    let expected = "waiting: local-5 is not responding; replacing it in 28s (rule default)";
     assert_eq!(lines, [expected]);
     assert_eq!(requested(&scenario(Status::Failed, 31)), 1);
 

@@ -209,11 +209,11 @@ pub(super) fn able_members<'a>(
         PlacementError::MissingPaths,
     )?;
 
-    let megabytes = target.reserved_memory_bytes / 1_000_000;
+    let bytes = target.reserved_memory_bytes;
     retain_or_fail(
         &mut able,
         |_, member| member.is_large_enough(target),
-        PlacementError::TooLarge { megabytes },
+        PlacementError::TooLarge { bytes },
     )?;
     Ok(able)
 }
@@ -599,11 +599,11 @@ impl<'a> Placer<'a> {
         )?;
         retain_or_fail(&mut fit, |_, member| !member.is_drained, PlacementError::AllDrained)?;
 
-        let megabytes = target.reserved_memory_bytes / 1_000_000;
+        let bytes = target.reserved_memory_bytes;
         retain_or_fail(
             &mut fit,
             |node, member| self.has_free_memory(node, member, target),
-            PlacementError::NoFreeMemory { megabytes },
+            PlacementError::NoFreeMemory { bytes },
         )?;
         retain_or_fail(
             &mut fit,

@@ -4,7 +4,7 @@ mod failover;
 
 use std::collections::BTreeMap;
 
-use raptor_model::display::{abridged_list, decimal_size, printable_prefix};
+use raptor_model::display::{abridged_list, format_bytes, printable_prefix};
 use raptor_model::snapshot::{
     LONGER_PAUSE_REMEDY, MemberReplicationReport, OmissionReason, OwnerReplicationReport,
     RepositoryReport, Snapshot, SnapshotKind, VolumeProtectionStatus,
@@ -411,8 +411,8 @@ impl<'a> Assessment<'a> {
                 let standby = small.map_or("its last standby", |node| self.name(*node));
                 let cause = format!(
                     "it needs about {}, and {standby} has {} free for snapshots",
-                    decimal_size(*needed_bytes),
-                    decimal_size(*free_bytes)
+                    format_bytes(*needed_bytes),
+                    format_bytes(*free_bytes)
                 );
                 let remedy = "free up space there (`raptor volume forget` deletes a snapshot), link `snapshots` in \
                      its raptor home to a larger disk, or add a member";

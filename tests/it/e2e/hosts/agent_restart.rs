@@ -103,8 +103,7 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
     wait_until(CONVERGENCE_LIMIT, "that it is expected back", || {
         let output = other.sh("raptor status || true");
         let is_reported = output.contains("problem: full was shut down or is restarting\n")
-            && output
-                .contains("waiting: full was shut down or is rebooting; replacing it in 10 min");
+            && output.contains("waiting: full was shut down or is rebooting; replacing it in 10m");
         if is_reported { Ok(()) } else { Err(output) }
     });
     full.sh("/usr/local/lib/raptor/boot");

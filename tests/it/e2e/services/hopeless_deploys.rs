@@ -17,7 +17,7 @@ fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
         shop.write_web("one", 1, &format!("{job}    {rule}\n"));
     };
     write_job_with("deploy: {resources: {reservations: {memory: 9000G}}}");
-    shop.deploy(&[]).run().status(1).stderr_contains("job: no member has the 9663676 MB");
+    shop.deploy(&[]).run().status(1).stderr_contains("job: no member has the 8.8 TiB");
     let failed = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
     assert_eq!(failed["error"]["kind"], "no_nodes", "{failed}");
     write_job_with("x-machines: [local-2]");
@@ -53,7 +53,7 @@ fn memory_that_one_app_reserves_is_unavailable_to_another() {
     shop.deploy(&["--app", "second"])
         .run()
         .status(1)
-        .stderr_contains("MB of free memory that it reserves");
+        .stderr_contains("iB of free memory that it reserves");
     // The successor of a task takes over its reservation.
     write(2000);
     shop.deploy(&["--app", "first"]).success();

@@ -48,8 +48,8 @@ fn machine_that_responds_to_a_probe_is_replaced_only_after_a_long_delay() {
         scenario
     };
     assert_eq!(requested(&responded(90, 3)), 0);
-    let expected = "waiting: local-5 responds to a direct check, but is unreachable in the mesh; replacing it in 57 \
-         s unless it reconnects (rule default)";
+    let expected = "waiting: local-5 responds to a direct check, but is unreachable in the mesh; replacing it in \
+        57s unless it reconnects (rule default)";
     assert!(responded(90, 3).lines().contains(&expected.to_owned()));
     // The machine is replaced if its response is too old, the recorded time is far in the future,
     // it is stopped, or it has been probed for long enough.

@@ -13,7 +13,7 @@ fn rebooting(seconds: u64) -> FleetScenario {
 
 #[test]
 fn rebooting_machine_is_replaced_later_than_a_crashed_one() {
-    let expected = "waiting: local-3 was shut down or is rebooting; replacing it in 6 min unless it comes \
+    let expected = "waiting: local-3 was shut down or is rebooting; replacing it in 6m unless it comes \
                     back (rule default)";
     assert!(rebooting(240).lines().contains(&expected.to_owned()), "{:?}", rebooting(240).lines());
     assert_eq!((requested(&rebooting(599)), requested(&rebooting(601))), (0, 1));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use raptor_model::Name;
+use raptor_model::display::format_bytes;
 use raptor_model::shell::quote_for_hint;
 
 /// The first placement condition that no member meets. Each message continues a sentence about the
@@ -60,10 +61,10 @@ pub enum PlacementError {
     #[error("no member that could run it has all the paths that it mounts")]
     MissingPaths,
     /// The service reserves more memory than any allowed member has in total.
-    #[error("no member has the {megabytes} MB of memory that it reserves")]
+    #[error("no member has the {} of memory that it reserves", format_bytes(*bytes))]
     TooLarge {
         /// The memory that each task reserves.
-        megabytes: u64,
+        bytes: u64,
     },
     /// The service has data, and only stand-ins could run it.
     #[error("it has data, and only stand-ins could run it; name one in `x-machines` to allow that")]
@@ -74,10 +75,10 @@ pub enum PlacementError {
     )]
     AllDrained,
     /// Other tasks have reserved too much memory on every suitable member.
-    #[error("no member has the {megabytes} MB of free memory that it reserves")]
+    #[error("no member has the {} of free memory that it reserves", format_bytes(*bytes))]
     NoFreeMemory {
         /// The memory that each task reserves.
-        megabytes: u64,
+        bytes: u64,
     },
     /// Another task of the app listens on one of the service's host ports on every suitable member.
     #[error("its port is in use on every member that could run it")]

@@ -175,7 +175,7 @@ fn reason_is_given_when_no_member_fits() {
         ("Docker", |target| target.needs_docker = true, |member| member.has_docker = false),
         ("placement", |target| target.placement.members = BTreeSet::from(["x".to_owned()]), |_| {}),
         ("drained", |_| {}, |member| member.is_drained = true),
-        ("64000 MB", |target| target.reserved_memory_bytes = 64_000_000_000, |_| {}),
+        ("59.6 GiB", |target| target.reserved_memory_bytes = 64_000_000_000, |_| {}),
     ];
     for (text, change, alter) in cases {
         let mut web = target(1);
@@ -210,7 +210,7 @@ fn memory_of_running_tasks_is_not_given_twice() {
     assert_eq!(BTreeSet::from_iter(starts(&plans["blog"])), [node(2), node(3)].into());
     assert_eq!(
         plans["shop"].waiting[0].reason,
-        "no member has the 5000 MB of free memory that it reserves"
+        "no member has the 4.7 GiB of free memory that it reserves"
     );
 }
 
@@ -245,7 +245,7 @@ fn deploy_without_capacity_for_all_replicas_fails() {
         let mut view = view(&[("web", large(1))]);
         view.tasks = vec![task("web", 1, node(1))];
         deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
-        let reason = "no member has the 5000 MB of free memory that it reserves".to_owned();
+        let reason = "no member has the 4.7 GiB of free memory that it reserves".to_owned();
         let failure = raptor_model::AttemptFailure { service: "web".to_owned(), reason };
         let steps = dry_run(view, &members(2));
         assert!(
@@ -606,7 +606,7 @@ fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
     let found = immovable_on_first_member(vec![view]);
 
     assert_eq!(found.keys().collect::<Vec<_>>(), ["shop/large", "shop/pinned", "shop/sidecar"]);
-    for (why, expected) in found.values().zip(["5000 MB", "`placement`", "network of pinned"]) {
+    for (why, expected) in found.values().zip(["4.7 GiB", "`placement`", "network of pinned"]) {
         assert!(why.contains(expected), "{why}");
     }
 }
