@@ -17,6 +17,7 @@ use raptor_api::notify::{DeliveryError, DeliveryResult};
 use raptor_api::request::{GetFleetPlan, ListApps};
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::{Notification, NotifyFormat};
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{AppRecords, NewEvent, Purpose};
 use raptor_planner::alerts::{ObservedProblems, Outbox, ProblemTracker, Recipient};
 use raptor_planner::problems::cluster_problems;
@@ -33,10 +34,6 @@ use crate::journal::JournalHandle;
 
 /// The interval between two checks of the cluster's problems.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The timeout for fetching the state of the apps or machines. The state is then unknown, as in
-/// `raptor status`.
-const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The minimum interval between two messages to one target. Events in between are batched into the
 /// next message.
@@ -148,8 +145,8 @@ impl AlertController {
     async fn observe(&self) -> Result<ObservedProblems, AgentError> {
         let Notifier { cluster, api, .. } = &self.notifier;
         let (fleet, apps) = tokio::join!(
-            api.call_with_timeout(STATE_TIMEOUT, cluster.me(), &GetFleetPlan),
-            api.call_with_timeout(STATE_TIMEOUT, cluster.me(), &ListApps),
+            api.call_with_timeout(MEMBER_RESPONSE_TIMEOUT, cluster.me(), &GetFleetPlan),
+            api.call_with_timeout(MEMBER_RESPONSE_TIMEOUT, cluster.me(), &ListApps),
         );
         let agent = cluster.agent_status().await?;
         let deploying = apps.iter().flatten().filter(|app| app.state == AppState::Deploying);

@@ -9,16 +9,16 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raptor_agent::net::tcp_forward::copy_bidirectional;
 use raptor_api::ClientError;
 use raptor_client::error::{CommandError, format_distinct_causes};
+use raptor_model::timeouts::ACCEPT_PAUSE;
 use raptor_sys::sockets::is_connection_of;
 use raptor_sys::task::{spawn, spawn_blocking};
 use rustix::process::geteuid;
 use serde::Serialize;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
@@ -28,10 +28,6 @@ use crate::cli::output::print_stderr_line;
 
 /// The maximum number of concurrent connections to one port. Further connections wait.
 const CONNECTIONS_MAX: usize = 512;
-
-/// The pause after `accept` fails. The usual cause is too many open files, and some may be closed
-/// in the meantime.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A TCP port on this host whose connections are forwarded to the cluster.
 #[derive(Debug)]
@@ -427,7 +423,6 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
 
     use super::*;
 

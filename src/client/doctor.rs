@@ -29,6 +29,9 @@ use crate::status::ClusterStatus;
 
 pub use raptor_model::sections::RECOVERY_SAVED_SECTION;
 
+/// How long an agent may take for each request of `doctor`.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The maximum number of machines that are examined at the same time.
 pub const CONCURRENT_MACHINES_MAX: usize = 32;
 
@@ -39,10 +42,6 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
 /// The number of machines whose ports are checked at the same time. Each port needs a file
 /// descriptor, and macOS allows only 256.
 const CONCURRENT_PORT_CHECKS: usize = 3;
-
-const APPS_TIMEOUT: Duration = Duration::from_secs(10);
-
-const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of bytes that are read from a script's output.
 const MAX_OUTPUT_BYTES: u64 = 2 << 20;
@@ -120,7 +119,7 @@ pub async fn collect_evidence(
 async fn check_ports(targets: &Targets, machines: &mut [MachineEvidence]) {
     // Other checks report an agent that does not respond.
     let Some(client) = targets.client() else { return };
-    let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, client.apps()).await else { return };
+    let Ok(Ok(apps)) = timeout(AGENT_TIMEOUT, client.apps()).await else { return };
     let services: Vec<ServiceReport> = apps.into_iter().flat_map(|app| app.services).collect();
 
     for batch in machines.chunks_mut(CONCURRENT_PORT_CHECKS) {
@@ -187,7 +186,7 @@ async fn examine_machine(
     {
         let request = GetMesh { node: Some(target.name.clone()) };
         machine.mesh =
-            timeout(LINKS_TIMEOUT, client.call(&request)).await.ok().and_then(Result::ok);
+            timeout(AGENT_TIMEOUT, client.call(&request)).await.ok().and_then(Result::ok);
     }
     machine
 }

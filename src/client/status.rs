@@ -1,16 +1,13 @@
 //! Collects the cluster's health: the problems of the members, of the fleet and of the services.
 
-use std::time::Duration;
-
 use raptor_api::request::GetFleetPlan;
 use raptor_api::{AgentStatus, ApiClient};
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::problems::cluster_problems;
 use raptor_planner::services::status::AppStatus;
 use serde::Serialize;
 use tokio::time::timeout;
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The status of the connected agent, extended with the problems of the whole cluster.
 #[derive(Debug, Serialize)]
@@ -41,8 +38,8 @@ impl ClusterStatus {
     /// broken.
     pub async fn read(client: &ApiClient, agent: AgentStatus) -> Self {
         let (fleet, apps) = tokio::join!(
-            timeout(RESPONSE_TIMEOUT, client.call(&GetFleetPlan)),
-            timeout(RESPONSE_TIMEOUT, client.apps())
+            timeout(MEMBER_RESPONSE_TIMEOUT, client.call(&GetFleetPlan)),
+            timeout(MEMBER_RESPONSE_TIMEOUT, client.apps())
         );
         let apps = apps.ok().and_then(Result::ok);
         Self::new(agent, fleet.ok().and_then(Result::ok), apps.as_deref())

@@ -1,20 +1,16 @@
 //! Facts about the machine that the agent runs on.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use procfs_core::FromRead as _;
 use procfs_core::process::{Stat, Status};
 use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{MetricFamily, MetricKind};
-use sha2::{Digest, Sha256};
-use tokio::io::AsyncReadExt;
+use raptor_model::timeouts::SSHD_GREETING_TIMEOUT;
+use sha2::Sha256;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-/// How long the machine's `sshd` may take to send its greeting.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the name of the operating system from `/etc/os-release`, such as
 /// `Debian GNU/Linux 13 (trixie)`. Falls back to a generic name such as `linux`.
@@ -41,7 +37,7 @@ async fn greets_as_ssh(port: u16) -> bool {
         socket.read_exact(&mut start).await.ok()?;
         Some(&start == b"SSH-")
     };
-    timeout(GREETING_TIMEOUT, greeting).await.ok().flatten().unwrap_or(false)
+    timeout(SSHD_GREETING_TIMEOUT, greeting).await.ok().flatten().unwrap_or(false)
 }
 
 /// Returns the port on which this machine's `sshd` listens. Returns `None` if there is no
@@ -162,7 +158,6 @@ mod tests {
 
     #[tokio::test]
     async fn port_counts_as_ssh_only_if_it_sends_an_ssh_greeting() {
-        use tokio::io::AsyncWriteExt;
         for (greeting, counts) in [(&b"SSH-2.0-x\r\n"[..], true), (b"HTTP/1.1", false)] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let port = listener.local_addr().unwrap().port();

@@ -93,6 +93,7 @@ pub mod ssh;
 pub mod task;
 pub mod text_decoding;
 pub mod time;
+pub mod timeouts;
 pub mod version;
 pub mod volume_history;
 

@@ -7,6 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// One hour.
+pub const HOUR: Duration = Duration::from_secs(3600);
+
+/// One day.
+pub const DAY: Duration = Duration::from_secs(24 * 3600);
+
 /// A wall-clock time, in milliseconds since 1970 (UTC). Human-readable formats serialise it as
 /// RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

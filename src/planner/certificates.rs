@@ -12,11 +12,11 @@ use data_encoding::BASE64URL_NOPAD;
 use raptor_model::exposure::is_public;
 use raptor_model::{CertificateRecord, Name, Timestamp};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use sha2::{Digest, Sha256};
+use rustls::pki_types::pem::PemObject as _;
+use sha2::{Digest as _, Sha256};
 use x509_cert::Certificate;
 use x509_cert::der::asn1::AnyRef;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::{Decode as _, Encode as _};
 use x509_cert::ext::pkix::AuthorityKeyIdentifier;
 
 /// The name of the issuer that stands for the cluster's own certificate authority.
@@ -259,11 +259,11 @@ pub fn acme_certificate_id(chain: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use raptor_model::time::DAY;
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(24 * 3600);
     const START: Timestamp = Timestamp::from_millis(1_000_000_000_000);
 
     fn held(days: u32) -> HeldCertificate {

@@ -42,6 +42,7 @@ use crate::process::directory::listen_for_changes;
 use crate::process::logs::send_lines;
 use crate::process::plugin::PluginAction;
 use crate::process::user::{User, run_as};
+use crate::restart::STABLE_RUN_TIME;
 use crate::{LOG_QUEUE, TaskErrorCause, TaskRuntime};
 
 pub use logs::stream_endless_log;
@@ -56,8 +57,6 @@ pub use supervisor::supervise;
 /// The initial delay before a failed supervisor is restarted. The delay doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a supervisor must run for its restart delay to be reset to the minimum.
-const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 /// How long a supervisor in a systemd unit may take to start.
 const UNIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after the grace period a supervisor may take to record that its task has exited.

@@ -11,7 +11,7 @@ const DELAY_MIN: Duration = Duration::from_millis(500);
 const DELAY_MAX: Duration = Duration::from_secs(60);
 /// How long a task must run for its restart delay to be reset to the minimum. Docker uses the same
 /// value.
-const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
+pub(crate) const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 
 /// The restart history of one task, from which its backoff delay and remaining attempts are
 /// computed.

@@ -10,11 +10,10 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use raptor_model::time::DAY;
 use raptor_model::{Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The maximum duration of a ban.
 pub const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);

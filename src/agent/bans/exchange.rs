@@ -4,11 +4,11 @@
 //! is compared with each new neighbour, and periodically with every member in turn.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::AgentError;
 use raptor_api::bans::{CompareBans, PushBans};
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{NodeId, Purpose, Status};
 use raptor_store::bans::BanEntry;
 use raptor_sys::clock::wall_clock;
@@ -20,8 +20,6 @@ use crate::cluster::handle::Command;
 /// The maximum number of entries in one request. A page of the largest possible entries still fits
 /// into the body.
 const PAGE_SIZE: usize = 400;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends changes of the ban list to the other members whenever there are any. Never returns.
 pub(super) async fn run(agent: &BanContext) {
@@ -90,14 +88,17 @@ async fn send(
         changes
     } else {
         let request = CompareBans { digest: agent.bans.list().digest() };
-        let theirs =
-            timeout(REQUEST_TIMEOUT, agent.api.call(node, &request)).await.map_err(timed_out)??;
+        let theirs = timeout(MEMBER_QUERY_TIMEOUT, agent.api.call(node, &request))
+            .await
+            .map_err(timed_out)??;
         lacking = theirs.map_or_default(|theirs| agent.bans.list().differing(&theirs));
         lacking.as_slice()
     };
     for page in entries.chunks(PAGE_SIZE) {
         let request = PushBans { clock: wall_clock(), entries: page.to_vec() };
-        timeout(REQUEST_TIMEOUT, agent.api.call(node, &request)).await.map_err(timed_out)??;
+        timeout(MEMBER_QUERY_TIMEOUT, agent.api.call(node, &request))
+            .await
+            .map_err(timed_out)??;
     }
     Ok(())
 }

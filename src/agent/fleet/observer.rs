@@ -11,6 +11,7 @@ use std::time::Duration;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
+use raptor_model::timeouts::CLOCK_DIFFERENCE_IGNORED;
 use raptor_model::{
     CreationClaim, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, MemberRecord, Moment,
     Name, NodeId, RemovalMark, RequestId, ScalingRules, Status, Timestamp,
@@ -21,9 +22,6 @@ use raptor_planner::machines::{
 use serde_json::Value;
 
 use crate::cluster::observations::FleetObservation;
-
-/// Clocks that differ by less than this count as equal.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// Describes the member `node` from its record in the document and its status as seen by `me`.
 /// The fields that a member reports about itself are left empty.
@@ -304,7 +302,7 @@ fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp
     neighbours.push(own);
     neighbours.sort_unstable();
     let middle = neighbours.get((neighbours.len() - 1) / 2).copied().unwrap_or(own);
-    let is_near = own.since(middle).max(middle.since(own)) <= CLOCK_SKEW_MAX;
+    let is_near = own.since(middle).max(middle.since(own)) <= CLOCK_DIFFERENCE_IGNORED;
     if is_near { own } else { middle }
 }
 
@@ -314,6 +312,7 @@ pub(crate) mod tests {
     use raptor_model::{ClusterId, MemberRecord, Moment};
     use serde_json::json;
 
+    use raptor_model::time::HOUR;
     use raptor_planner::host_groups::HostGroups;
 
     use super::*;
@@ -383,8 +382,6 @@ pub(crate) mod tests {
         observer.record_listing(Moment::START, "local".to_owned(), list);
         assert!(is_listed(&observer));
     }
-
-    const HOUR: Duration = Duration::from_secs(3600);
 
     fn at(hours: u32) -> Timestamp {
         Timestamp::from_millis(1_795_246_200_000).after(HOUR * hours)

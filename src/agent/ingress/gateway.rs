@@ -24,6 +24,7 @@ use raptor_machines::config::{GatewayConfig, Home};
 use raptor_machines::fence_notice::FenceNotice;
 use raptor_machines::program::is_systemd_unit;
 use raptor_model::gateway::{GatewayStatus, Listener, ListenerReport, RoutingTablePart};
+use raptor_model::timeouts::GATEWAY_START_TIMEOUT;
 use raptor_model::version::is_newer;
 use raptor_model::{ClusterId, NodeId, RELEASE_VERSION, TaskId};
 use raptor_sys::clock::wall_clock;
@@ -38,8 +39,6 @@ use crate::host::gateway::{Gateway, GatewayTable};
 use crate::ingress::url_check::UrlChecks;
 use crate::process::supervisor;
 
-/// How long to wait for a newly started gateway to respond.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The delay before a gateway that has exited is restarted.
@@ -382,7 +381,7 @@ impl Gateway for LocalGateway {
         };
 
         let reports = (|| self.client.put_part(&owner, &part))
-            .retry(Backoff::constant(START_INTERVAL).delays_within(START_TIMEOUT))
+            .retry(Backoff::constant(START_INTERVAL).delays_within(GATEWAY_START_TIMEOUT))
             .when(|error| matches!(error, GatewayClientError::Unreachable { .. }))
             .await?;
         warn_of_missing_names(&part.listeners, &reports);

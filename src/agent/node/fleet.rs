@@ -10,6 +10,7 @@ use raptor_api::error::format_error_chain;
 use raptor_machines::config::usable::config_from_sections;
 use raptor_model::display::format_duration;
 use raptor_model::pool::SpareState;
+use raptor_model::timeouts::CLOCK_DIFFERENCE_IGNORED;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Purpose, Reason,
     RequestId, ScalingRule, Status, Subject, Timestamp, is_mass_failure,
@@ -49,9 +50,6 @@ const IS_RESTARTING: &str = "is_restarting";
 /// The key in a member's facts that is set just after its agent has started. The start time is not
 /// enough, because clocks may be wrong.
 const IS_STARTING: &str = "is_starting";
-
-/// The largest difference between two clocks that is not reported.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// How long after its start an agent reports a clock that went backwards.
 const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
@@ -448,18 +446,21 @@ pub(super) fn driver_scopes_of(facts: &Facts) -> Option<BTreeMap<String, String>
     Some(scopes)
 }
 
-/// Returns a problem if the time `own` differs by more than [`CLOCK_SKEW_MAX`] from most of the
+/// Returns a problem if the time `own` differs by more than [`CLOCK_DIFFERENCE_IGNORED`] from most of the
 /// neighbours' `clocks`.
 fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<Problem> {
     let offset = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
-    let agreeing = clocks.iter().filter(|theirs| offset(theirs) <= CLOCK_SKEW_MAX).count();
+    let agreeing =
+        clocks.iter().filter(|theirs| offset(theirs) <= CLOCK_DIFFERENCE_IGNORED).count();
     if agreeing * 2 >= clocks.len() {
         return None;
     }
 
     clocks.sort_unstable();
-    let theirs =
-        clocks.get(clocks.len() / 2).copied().filter(|theirs| offset(theirs) > CLOCK_SKEW_MAX)?;
+    let theirs = clocks
+        .get(clocks.len() / 2)
+        .copied()
+        .filter(|theirs| offset(theirs) > CLOCK_DIFFERENCE_IGNORED)?;
     let side = if own > theirs { "ahead of" } else { "behind" };
     let whose = match clocks.len() {
         1 => "its neighbour's, so one of them is wrong",
@@ -474,7 +475,7 @@ fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Opti
 /// run.
 fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) -> Option<Problem> {
     let behind = last_ran_at.since(started_at);
-    if behind <= CLOCK_SKEW_MAX {
+    if behind <= CLOCK_DIFFERENCE_IGNORED {
         return None;
     }
 

@@ -23,6 +23,7 @@ use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::snapshot::VolumeProtectionStatus;
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Purpose, Status};
 use raptor_planner::services::member_report::{MemberReport, TaskAction};
 use raptor_planner::services::plan::MemberViews;
@@ -58,9 +59,7 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::replication_records::{
     assess_copies, leftover_check_changes, standby_changes,
 };
-use crate::scheduler::term::{
-    DeployFailure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
-};
+use crate::scheduler::term::{DeployFailure, OrderRequest, RETRY_INTERVAL, Term, read_failure_log};
 use crate::scheduler::{jobs, worker_reports};
 
 /// The longest time between two planning rounds while something is changing.
@@ -329,8 +328,9 @@ impl Coordinator {
             let request =
                 PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
             let link = Arc::clone(&self.link);
-            let order =
-                async move { drop(timeout(RESPONSE_TIMEOUT, link.order(node, request)).await) };
+            let order = async move {
+                drop(timeout(MEMBER_RESPONSE_TIMEOUT, link.order(node, request)).await)
+            };
             member.stray_stop = Some(term.futures.spawn(order.boxed()));
         }
     }
@@ -620,7 +620,7 @@ async fn send_order(
     node: NodeId,
     order: PerformActions,
 ) -> Option<Box<MemberReport>> {
-    match timeout(RESPONSE_TIMEOUT, link.order(node, order)).await {
+    match timeout(MEMBER_RESPONSE_TIMEOUT, link.order(node, order)).await {
         Ok(Ok(report)) => Some(Box::new(report)),
         Ok(Err(error)) => {
             tracing::warn!(%error, "a member is not accepting orders");

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use raptor_api::AgentError;
 use raptor_api::fleet::{FailureForecast, PlanWithout};
 use raptor_model::snapshot::RepositoryReport;
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{NodeId, Purpose};
 use raptor_planner::machines::FleetView;
 use raptor_planner::machines::fleet::forecast::forecast_machines_without;
@@ -18,8 +18,6 @@ use tokio::time::timeout;
 use crate::cluster::Cluster;
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::MemberLink;
-
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of the agent that a forecast uses.
 #[derive(Clone)]
@@ -104,7 +102,9 @@ async fn surviving_repositories(
             requests.push(async move {
                 let late =
                     |_| AgentError::Unavailable(format!("{} did not list its copies", member.name));
-                timeout(REPORT_TIMEOUT, agent.link.next_report(*node, 0)).await.map_err(late)?
+                timeout(MEMBER_RESPONSE_TIMEOUT, agent.link.next_report(*node, 0))
+                    .await
+                    .map_err(late)?
             });
         }
     }

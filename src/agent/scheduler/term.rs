@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
     AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Purpose, Reason, Revision,
     SchedulingStamp, Status, Subject, Timestamp,
@@ -40,8 +41,6 @@ use crate::tasks::known_task::Serials;
 
 /// How long a deploy waits for the first report of a member if no other member can run a service.
 const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the coordinator waits for a member's next report. A member responds sooner even if
 /// nothing has changed.
@@ -850,8 +849,10 @@ pub(crate) async fn read_failure_log(
     node: NodeId,
     events: mpsc::Sender<TermEvent>,
 ) {
-    let lines =
-        timeout(RESPONSE_TIMEOUT, link.last_lines(node, &task)).await.ok().and_then(Result::ok);
+    let lines = timeout(MEMBER_RESPONSE_TIMEOUT, link.last_lines(node, &task))
+        .await
+        .ok()
+        .and_then(Result::ok);
     if lines.is_none() {
         sleep(RETRY_INTERVAL).await;
     }

@@ -22,6 +22,7 @@ use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::VolumeProtectionStatus;
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, Reason, ServiceSpec, Status,
     Subject, SubjectKind,
@@ -63,9 +64,6 @@ const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
 /// time is short, so that a watch soon notices what the coordinator cannot announce: its own death,
 /// a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
-
-/// How long a member may take to list its tasks.
-const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a command for a task waits while the app is paused for a snapshot.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -129,7 +127,9 @@ async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMembe
 /// Asks `member` for its tasks. They are `None` in the result if the request fails or times out.
 async fn poll_member(agent: &AgentContext, member: Member) -> PolledMember {
     let request = GetMemberReport { after: 0 };
-    let tasks = match timeout(POLL_TIMEOUT, agent.api().call_member(member.id, &request)).await {
+    let tasks = match timeout(MEMBER_RESPONSE_TIMEOUT, agent.api().call_member(member.id, &request))
+        .await
+    {
         Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
         Ok(Err(_)) | Err(_) => None,
     };

@@ -5,7 +5,6 @@
 //! forced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
@@ -13,6 +12,7 @@ use raptor_api::snapshots::{
     CopyHistory, GetDataRejection, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RejectData,
 };
 use raptor_api::{AgentError, VolumeReport};
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{Member, Name, NodeId, Purpose, Status};
 use raptor_planner::services::evacuation::{
     ClusterReachability, Departure, EvacuationPlan, SnapshotHolder, VolumeListing,
@@ -29,8 +29,6 @@ use crate::server::routes::Routes;
 use crate::volumes::local::engine_id;
 use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::rejection::{REJECTION_DURATION, reject_data};
-
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -297,7 +295,8 @@ async fn confirm_rejections(
     let holders: BTreeSet<NodeId> =
         departure.repositories.iter().map(|repository| repository.holder).collect();
     let requests = (&holders | sources).into_iter().map(|node| async move {
-        let response = timeout(LIST_TIMEOUT, agent.api().call(node, &GetDataRejection)).await;
+        let response =
+            timeout(MEMBER_QUERY_TIMEOUT, agent.api().call(node, &GetDataRejection)).await;
         (node, response.ok().and_then(Result::ok))
     });
 
@@ -346,7 +345,7 @@ async fn list_engines(
     workers: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, String> {
     let requests = workers.iter().map(|node| async move {
-        match timeout(LIST_TIMEOUT, agent.api().call(*node, &GetEngineId)).await {
+        match timeout(MEMBER_QUERY_TIMEOUT, agent.api().call(*node, &GetEngineId)).await {
             Ok(Ok(Some(engine))) => Some((*node, engine)),
             _ => None,
         }
@@ -359,7 +358,7 @@ async fn list_volumes(
     nodes: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, VolumeListing> {
     let requests = nodes.iter().map(|node| async move {
-        match timeout(LIST_TIMEOUT, agent.api().call(*node, &ListOwnVolumes)).await {
+        match timeout(MEMBER_QUERY_TIMEOUT, agent.api().call(*node, &ListOwnVolumes)).await {
             Ok(Ok(reports)) => (*node, VolumeReport::to_removal_listing(&reports)),
             _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
         }

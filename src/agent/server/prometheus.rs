@@ -21,6 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::GetMetrics;
 use raptor_api::{AgentError, metrics};
+use raptor_model::timeouts::ACCEPT_PAUSE;
 use raptor_model::{Purpose, Status};
 use raptor_sys::http::is_loopback_host;
 use serde_json::json;
@@ -38,9 +39,6 @@ use crate::server::usage::call_in_time;
 /// descriptors.
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The pause after `accept` has failed, which usually means that no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens and closes the port as the setting changes.
 pub(crate) struct MetricsListener {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::request::{
     CreateVolume, ListOwnVolumes, ListVolumes, RemoveOwnVolume, RemoveVolume,
 };
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
 use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::services::history_changes::DeletedVolume;
@@ -20,10 +20,6 @@ use crate::cluster::observations::FleetObservation;
 use crate::server::routes::Routes;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::{VolumeContext, kept, survey};
-
-/// How long another member may take to list its volumes. The caller of [`ListVolumes`] must wait
-/// longer.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
@@ -52,7 +48,8 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     let requests = members.iter().filter(is_alive).map(|member| {
         let agent = &agent;
         async move {
-            let reports = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnVolumes)).await;
+            let reports =
+                timeout(MEMBER_QUERY_TIMEOUT, agent.api.call(member.id, &ListOwnVolumes)).await;
             reports.ok().and_then(Result::ok).map(|reports| (member.id, reports))
         }
     });
@@ -220,7 +217,6 @@ async fn other_member(
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::Request;
 
     use super::*;
 
@@ -244,6 +240,6 @@ mod tests {
 
     #[test]
     fn caller_outwaits_a_member_whose_engine_hangs() {
-        assert!(ListVolumes::TIMEOUT.is_none_or(|limit| limit >= LIST_TIMEOUT * 2));
+        assert!(ListVolumes::TIMEOUT.is_none_or(|limit| limit >= MEMBER_QUERY_TIMEOUT * 2));
     }
 }

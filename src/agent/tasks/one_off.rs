@@ -2,11 +2,11 @@
 //! an existing task.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raptor_api::one_off::{CommandOptions, RunPlace, RunProgress, RunRequest, StartRun};
 use raptor_api::{AgentError, CommandRequest};
 use raptor_model::service::{HealthTest, Healthcheck, RestartCondition, RestartPolicy};
+use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecords, AppSpec, Revision, ServiceSpec};
 use raptor_planner::services::desired;
 use raptor_runtime::RuntimeKind;
@@ -15,9 +15,6 @@ use tokio::time::timeout;
 
 use crate::peers::caller::TASKS_REFUSED_MESSAGE;
 use crate::tasks::handle::{Orders, TasksHandle};
-
-/// How long to wait for the coordinator's change of the document to reach this member.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An order to start a one-off task.
 pub(crate) struct OneOffOrder {
@@ -58,7 +55,7 @@ impl TasksHandle {
             record.spec(&revision).map(desired::with_pre_start_jobs)
         };
         let _ = timeout(
-            ARRIVAL_TIMEOUT,
+            WRITE_ARRIVAL_TIMEOUT,
             self.view.wait_for_apps(|records| find_spec(records).is_some()),
         )
         .await;

@@ -14,6 +14,7 @@ use raptor_model::snapshot::{
     AUTO_COPY_SIZE_MAX, DataName, OmissionReason, OwnerReplicationReport, RepositoryId, Snapshot,
     SnapshotKind,
 };
+use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecord, NodeId, Timestamp};
 use raptor_planner::services::replication::{
     VolumeGroup, copy_policy, current_epoch, destinations_for_workers, kept_volume_groups,
@@ -34,9 +35,6 @@ use crate::volumes::VolumeContext;
 use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::{OwnVolumes, VolumeLocation};
 use crate::volumes::session::Session;
-
-/// How long a requested snapshot of a kept volume waits for the write that makes this member its owner.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The volumes and settings for one snapshot.
 pub(crate) struct SnapshotPlan<'a> {
@@ -432,7 +430,7 @@ pub(crate) async fn take_requested_snapshot(
             let record = view.document.apps_with_removed.get(app);
             record.is_some_and(|record| own_kept_volumes(agent, app, record, kept).is_some())
         };
-        let _ = timeout(SYNC_TIMEOUT, agent.cluster.view().wait_for(is_known)).await;
+        let _ = timeout(WRITE_ARRIVAL_TIMEOUT, agent.cluster.view().wait_for(is_known)).await;
     }
 
     let _app_lock = agent.copies.work.lock(app).await;

@@ -4,7 +4,6 @@
 //! writes the new generation to the document. The services then follow their data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
@@ -14,6 +13,7 @@ use raptor_api::snapshots::{
 use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::OwnerTenure;
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
     AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Purpose,
@@ -32,8 +32,6 @@ use crate::cluster::observations::FleetObservation;
 use crate::volumes::VolumeContext;
 use crate::volumes::offsite::download;
 
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Lists the repositories of all full members, and names the members that did not respond. Workers
 /// keep none.
 pub(crate) async fn list_all_repositories(
@@ -41,7 +39,7 @@ pub(crate) async fn list_all_repositories(
 ) -> Result<SnapshotList, AgentError> {
     let members = agent.cluster.members_for(Purpose::KeepSnapshots).await?;
     let requests = members.iter().map(|member| async {
-        let request = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
+        let request = timeout(MEMBER_QUERY_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
         let is_reachable = matches!(member.status, Status::Alive | Status::Suspect);
         if is_reachable { request.await.ok()?.ok() } else { None }
     });
@@ -168,14 +166,14 @@ async fn choose_plan(
         app_volumes(apps).iter().filter(|volume| volume.name == *name)
     {
         let Some(owner) = members.iter().find(|member| Some(member.id) == *node) else { continue };
-        let own = timeout(LIST_TIMEOUT, agent.api.call(owner.id, &ListOwnVolumes)).await;
+        let own = timeout(MEMBER_QUERY_TIMEOUT, agent.api.call(owner.id, &ListOwnVolumes)).await;
         *is_missing_by_app.entry(app.clone()).or_default() |= own
             .into_iter()
             .flatten()
             .flatten()
             .any(|volume| volume.name == *name && volume.is_missing);
 
-        let report = timeout(LIST_TIMEOUT, agent.link.next_report(owner.id, 0))
+        let report = timeout(MEMBER_QUERY_TIMEOUT, agent.link.next_report(owner.id, 0))
             .await
             .ok()
             .and_then(Result::ok);
@@ -240,7 +238,8 @@ async fn missing_plugin(
     }
 
     if !needed.is_empty()
-        && let Ok(Ok(report)) = timeout(LIST_TIMEOUT, agent.link.next_report(plan.owner, 0)).await
+        && let Ok(Ok(report)) =
+            timeout(MEMBER_QUERY_TIMEOUT, agent.link.next_report(plan.owner, 0)).await
     {
         needed.retain(|plugin| !report.plugins.contains(plugin));
     }

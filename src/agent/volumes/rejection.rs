@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::snapshots::RejectData;
+use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
 use raptor_planner::services::volumes::app_data_locations;
 use tokio::time::timeout;
@@ -18,8 +19,6 @@ use crate::volumes::VolumeContext;
 /// How long a leaving member rejects new data. The rejection expires, so that a killed command
 /// leaves nothing behind.
 pub(crate) const REJECTION_DURATION: Duration = Duration::from_secs(60);
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the leaving member `node` reject new data for [`REJECTION_DURATION`], and confirms that it
 /// has none.
@@ -36,7 +35,8 @@ pub(crate) async fn reject_data(agent: &VolumeContext, node: NodeId) -> Result<(
         agent.tasks.gates.reject_data_for(REJECTION_DURATION);
     } else {
         let request = RejectData { node };
-        let response = timeout(RESPONSE_TIMEOUT, agent.api.call_member(node, &request)).await;
+        let response =
+            timeout(MEMBER_RESPONSE_TIMEOUT, agent.api.call_member(node, &request)).await;
         match response {
             Ok(Ok(())) => {}
             Ok(Err(objection @ AgentError::Conflict(_))) => return Err(objection),

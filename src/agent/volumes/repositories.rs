@@ -25,6 +25,7 @@ use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_model::migration::convert_snapshots;
 use raptor_model::snapshot::{RepositoryId, RepositoryReport};
+use raptor_model::time::DAY;
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::is_low_on_space;
 use raptor_sys::clock::{random_bytes, wall_clock};
@@ -37,7 +38,7 @@ use crate::cluster::facts::Fact;
 use crate::cluster::faults::{Fault, Subsystem};
 use crate::peers::caller::Caller;
 use crate::volumes::forks::removed_app_fork_fault;
-use crate::volumes::repositories::catalog::{Catalog, DAY, snapshots_to_report};
+use crate::volumes::repositories::catalog::{Catalog, snapshots_to_report};
 use crate::volumes::repositories::shares::RepositoryDiskUsage;
 use crate::volumes::{VolumeContext, holdings, run_blocking_io, unavailable};
 

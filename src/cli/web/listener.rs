@@ -19,6 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raptor_client::error::CommandError;
+use raptor_model::timeouts::ACCEPT_PAUSE;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -36,8 +37,6 @@ const BUFFER_SIZE_MAX: usize = 64 * 1024;
 
 /// A connection without a request is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Binds to `port` on loopback, and returns the listener and its actual port.
 ///

@@ -12,7 +12,6 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,6 +24,7 @@ use raptor_planner::services::status::AppStatus;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::doctor::AGENT_TIMEOUT;
 use crate::doctor::diagnosis::Diagnosis;
 use crate::doctor::diagnosis::evidence::ClusterEvidence;
 use crate::error::CommandError;
@@ -33,8 +33,6 @@ use crate::session::Session;
 use crate::{configuration, secrets};
 
 const MASK: &str = "***";
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The length in bytes of the shortest secret that is masked. Shorter values are common words in a
 /// log.
@@ -89,7 +87,7 @@ pub async fn write(
     redactor.mask_settings(&mut settings, false, false);
 
     let apps = match targets.client() {
-        Some(client) => timeout(RESPONSE_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
+        Some(client) => timeout(AGENT_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
         None => None,
     };
     let records: BTreeMap<_, _> = [MEMBERS_SECTION, MACHINES_SECTION, BACKUPS_SECTION]
@@ -156,7 +154,7 @@ async fn learn_secrets(
     let document = targets.document.as_ref()?;
 
     let requests = deploy::deployed_app_records(document).into_keys().map(|app| async move {
-        timeout(RESPONSE_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
+        timeout(AGENT_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
     });
     let app_secrets: BTreeMap<String, String> = join_all(requests)
         .await

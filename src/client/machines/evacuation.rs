@@ -11,6 +11,7 @@ use raptor_api::ApiClient;
 use raptor_api::snapshots::{CopyHistory, PlanEvacuation, TakeSnapshot};
 use raptor_model::display::printable;
 use raptor_model::snapshot::SnapshotKind;
+use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{Name, Status};
 use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::evacuation::{
@@ -29,8 +30,6 @@ use crate::machines::disk_checks::DiskChecks;
 use crate::machines::protection::copy_moved_volumes;
 use crate::session::Session;
 
-/// How long the record of a finished move may take to reach the member that performs the removal.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the snapshots of the leaving members are copied at most. A further round sends the
@@ -357,7 +356,7 @@ async fn wait_until_move_is_recorded(
     client: &ApiClient,
     moved: &SizedMove,
 ) -> Result<(), CommandError> {
-    let deadline = Instant::now() + SYNC_TIMEOUT;
+    let deadline = Instant::now() + WRITE_ARRIVAL_TIMEOUT;
     while Instant::now() < deadline {
         let apps = deployed_app_records(&client.app_sections().await?);
         if apps

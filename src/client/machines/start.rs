@@ -17,6 +17,7 @@ use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{HostError, InstallPaths, Script};
 use raptor_model::sections::{CLUSTER_SECTION, CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION};
+use raptor_model::timeouts::DRIVER_LIST_TIMEOUT;
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
 use raptor_sys::files::subdirectories;
 use raptor_sys::wait::announce_if_slow;
@@ -338,9 +339,6 @@ async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), Sta
     Err(StartError::TimedOut { log_file: home.log_file() })
 }
 
-/// How long a compute type may take to list its machines.
-const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// How long a started machine may take until the members see it.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -441,14 +439,14 @@ async fn stopped_of_compute_type(
     let opened =
         configuration::open_driver(session, &loaded.config, compute_type, Arc::clone(secrets));
     let Ok(driver) = opened else { return Vec::new() };
-    let machines = match timeout(LIST_TIMEOUT, driver.list(cluster)).await {
+    let machines = match timeout(DRIVER_LIST_TIMEOUT, driver.list(cluster)).await {
         Ok(Ok(machines)) => machines,
         Ok(Err(error)) => {
             session.detail(&format!("{compute_type}: {}", format_distinct_causes(&error)));
             return Vec::new();
         }
         Err(_) => {
-            let seconds = LIST_TIMEOUT.as_secs();
+            let seconds = DRIVER_LIST_TIMEOUT.as_secs();
             session.detail(&format!("{compute_type}: no response within {seconds} s"));
             return Vec::new();
         }

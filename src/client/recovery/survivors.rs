@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use futures_util::StreamExt;
 use raptor_api::error::format_error_chain;
 use raptor_machines::compute::{Driver, SecretLookup, local, secret_lookup};
 use raptor_machines::config::{Config, Home, Modules};
@@ -19,6 +18,7 @@ use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, SshTunnel, spawned_key_file,
 };
 use raptor_machines::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
+use raptor_model::timeouts::DRIVER_LIST_TIMEOUT;
 use raptor_model::{
     ClusterId, Machine, MachineAccess, MachineRecord, MachineRecords, MemberRecord, NoProgress,
     NodeId, RequestId, SshDestination,
@@ -221,8 +221,6 @@ fn members_without_access(document: &Value, records: &MachineRecords) -> Vec<Mem
     members.into_values().collect()
 }
 
-const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// The result of asking the driver of one compute type for its machines.
 struct DriverResult {
     compute_type: String,
@@ -247,8 +245,8 @@ async fn list_with_all_drivers(
 ) -> Vec<DriverResult> {
     let requests = config.compute_types.keys().map(|compute_type| async {
         let request = list_with_driver(session, config, compute_type, Arc::clone(secrets), cluster);
-        let listing = timeout(LIST_TIMEOUT, request).await;
-        let timed_out = |_| Err(anyhow!("no response within {} s", LIST_TIMEOUT.as_secs()));
+        let listing = timeout(DRIVER_LIST_TIMEOUT, request).await;
+        let timed_out = |_| Err(anyhow!("no response within {} s", DRIVER_LIST_TIMEOUT.as_secs()));
         DriverResult {
             compute_type: compute_type.clone(),
             listing: listing.unwrap_or_else(timed_out),

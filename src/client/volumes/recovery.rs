@@ -9,6 +9,7 @@ use raptor_api::{ApiClient, AppImage};
 use raptor_machines::fence_notice::FenceNotice;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::VolumeProtectionStatus;
+use raptor_model::timeouts::WRITE_ARRIVAL_TIMEOUT;
 use raptor_model::{AppRecord, Member, Name, Status};
 use raptor_planner::services::deploy::deployed_app_records;
 use raptor_planner::services::replication::RecoveryPlan;
@@ -29,8 +30,6 @@ use crate::session::Session;
 use crate::volumes::history::LISTED_NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
 
-/// How long the connected member may take to learn of a recovery on another member.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Describes what a recovery does, one sentence per line. `previous` is the name of the former
@@ -290,7 +289,7 @@ async fn fence_previous_owner(session: &Session, connection: &Connection, plan: 
 
     // The connected member may not have received the new owner's write yet.
     let read = || read_recovered_app(&connection.client, plan);
-    let record = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, read).await;
+    let record = retry_until(WRITE_ARRIVAL_TIMEOUT, SYNC_INTERVAL, read).await;
     let cluster = connection.status.cluster_id;
     let notice =
         record.map(|record| FenceNotice::of_recovery(cluster, previous.id, &plan.app, &record));

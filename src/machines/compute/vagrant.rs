@@ -22,8 +22,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use raptor_model::data_marker::DataMarker;
+use raptor_model::timeouts::SSHD_GREETING_TIMEOUT;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
@@ -31,7 +32,6 @@ use raptor_sys::process::{ProcessGroup, ProcessStat, is_installed, last_lines};
 use raptor_sys::sync::lock;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::OnceCell;
@@ -62,9 +62,6 @@ const CHECKSUM_HINT: &str = "the download was damaged or altered, and has been d
 
 /// The timeout for Vagrant commands that only read information.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long to wait for the banner of an sshd.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long Vagrant may clean up after `SIGINT` before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -462,7 +459,7 @@ async fn is_sshd_reachable(endpoint: &SshAddress) -> bool {
         stream.read_exact(&mut start).await.ok()?;
         Some(start)
     };
-    let greeting = tokio::time::timeout(GREETING_TIMEOUT, greeting).await;
+    let greeting = tokio::time::timeout(SSHD_GREETING_TIMEOUT, greeting).await;
     greeting.ok().flatten().as_ref() == Some(b"SSH-")
 }
 

@@ -35,8 +35,8 @@ use crate::executor::ssh_ready::{log_in, wait_until_booted};
 use crate::executor::wait_until_alive::{open_agent, wait_until_alive, wait_until_unreachable};
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
 use crate::provision::{
-    AgentSpec, Leftover, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
-    RemoteAgentInitResponse, Requirements,
+    AgentSpec, HEALTH_TIMEOUT_DEFAULT, Leftover, ProvisionError, ProvisionRun, ProvisionSpec,
+    RaptorBinary, RemoteAgentInitResponse, Requirements,
 };
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Command, Host, InstallPaths, SshTarget, configured_login};
@@ -45,8 +45,6 @@ const SSH_PORT: u16 = 22;
 
 /// How often a machine that the members do not see yet is sent the endpoints of newer members.
 const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
-
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BatchContext {
     /// Logs in to a machine, provisions it and lets it join the cluster. If that fails, an existing
@@ -184,7 +182,7 @@ impl BatchContext {
         let join = if job.join {
             let mut init = self.init(job, target).await;
             init.insert("challenge".to_owned(), json!(challenge));
-            Some(AgentSpec { binary, init, health_timeout: HEALTH_TIMEOUT })
+            Some(AgentSpec { binary, init, health_timeout: HEALTH_TIMEOUT_DEFAULT })
         } else {
             None
         };

@@ -1,7 +1,6 @@
 //! The texts of the journal's events and of notifications.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use raptor_model::display::{abridged_list, format_duration, printable_prefix};
 use raptor_model::event::ProblemStart;

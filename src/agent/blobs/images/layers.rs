@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use raptor_api::{AgentError, ExportImage, FindLayers, ImageContent, LayerReport};
 use raptor_model::NodeId;
 use raptor_model::image::ImageBlob;
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use tokio::time::timeout;
 
-use crate::blobs::images::transfer::FIND_TIMEOUT;
 use crate::blobs::images::{Images, LoadError, engine_error};
 
 impl Images {
@@ -51,7 +51,7 @@ impl Images {
         let request = &FindLayers { layers: layers.to_vec(), is_forwarded: true };
         let asked = self.source_members().await.into_iter().map(|member| async move {
             let client = self.shared.client.api(member.id);
-            let report = timeout(FIND_TIMEOUT, client.call(request)).await.ok()?.ok()?;
+            let report = timeout(MEMBER_QUERY_TIMEOUT, client.call(request)).await.ok()?.ok()?;
             Some((member.id, report))
         });
         join_all(asked).await.into_iter().flatten().collect()

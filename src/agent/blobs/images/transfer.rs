@@ -10,15 +10,13 @@ use raptor_api::{
 };
 use raptor_model::display::format_bytes;
 use raptor_model::image::ImageBlob;
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{Member, NodeId};
 use raptor_runtime::ProgressCallback;
 use tokio::time::{sleep, timeout};
 
 use crate::blobs::fetch::{Blob, DownloadError};
 use crate::blobs::images::{Images, LoadError};
-
-/// How long a member may take to report whether it has an image.
-pub(super) const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the download of one image file is attempted.
 const DOWNLOAD_ATTEMPTS: u32 = 5;
@@ -54,7 +52,7 @@ impl Images {
         let asked = members.into_iter().map(|member| async move {
             let client = self.shared.client.api(member.id);
             let response = client.call(request);
-            let reports = timeout(FIND_TIMEOUT, response).await.ok().and_then(Result::ok);
+            let reports = timeout(MEMBER_QUERY_TIMEOUT, response).await.ok().and_then(Result::ok);
             (member, reports)
         });
         join_all(asked).await

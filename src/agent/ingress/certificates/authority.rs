@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use raptor_model::time::DAY;
 use raptor_model::{Name, Timestamp};
 use raptor_planner::certificates::PRIVATE_DOMAINS;
 use rcgen::{
@@ -15,8 +16,6 @@ use rcgen::{
 use zeroize::Zeroizing;
 
 use crate::ingress::certificates::IssuedCertificate;
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
 
 const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -124,7 +123,6 @@ mod tests {
     use raptor_sys::clock::wall_clock;
     use rustls::client::WebPkiServerVerifier;
     use rustls::client::danger::ServerCertVerifier as _;
-    use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
     use super::*;

@@ -12,6 +12,7 @@ use raptor_machines::config::Home;
 use raptor_model::NodeId;
 use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
+use raptor_model::timeouts::GATEWAY_START_TIMEOUT;
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::Retryable as _;
@@ -37,8 +38,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait for a newly started gateway to respond.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The controller that keeps the certificates of this host's gateway up to date.
@@ -179,7 +178,7 @@ impl CertificateDelivery {
         }
         let responds = (|| self.client.status()).retry(Backoff::constant(START_INTERVAL).delays());
         // If the gateway does not come up, the caller's next request reports the error.
-        let _ = timeout(START_TIMEOUT, responds).await;
+        let _ = timeout(GATEWAY_START_TIMEOUT, responds).await;
     }
 }
 

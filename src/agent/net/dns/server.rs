@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::timeouts::ACCEPT_PAUSE;
 use raptor_sys::task::spawn;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
@@ -23,8 +23,6 @@ const CONCURRENT_MAX: usize = 256;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
 const PORTS_TRIED_MAX: u32 = 16;
-
-const ACCEPT_PAUSE: Duration = Duration::from_secs(2);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 

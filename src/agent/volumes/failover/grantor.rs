@@ -14,6 +14,7 @@ use raptor_machines::config::Home;
 use raptor_model::lease::{Lease, LeaseAction, LeaseState};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::time::{backoff, millis};
+use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::{AppRecord, AppRecords, EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::lease::GrantorRecord;
 use raptor_planner::services::replication::{
@@ -35,8 +36,6 @@ use crate::volumes::recovery::{commit, prepare, unpack_on_new_owner};
 use crate::volumes::{VolumeContext, write_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How often the time of the last renewal is saved as the modification time of the lease's file.
 /// Each save is a write to the disk.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(30);
@@ -447,7 +446,7 @@ async fn fail_over(
     let request =
         RevokeLease { repository: id.clone(), lease, silence: wall_clock().since(heard_at) };
     let standby = lease.terms.grantors.standby;
-    timeout(RESPONSE_TIMEOUT, agent.api.call_member(standby, &request))
+    timeout(MEMBER_QUERY_TIMEOUT, agent.api.call_member(standby, &request))
         .await
         .map_err(|_| reject("its standby did not respond in time"))??;
     if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {

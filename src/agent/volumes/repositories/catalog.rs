@@ -8,7 +8,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::SessionOutcome;
 use raptor_model::migration::FormatVersion;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, is_plain_name};
-use raptor_model::time::millis;
+use raptor_model::time::{DAY, millis};
 use raptor_model::{NodeId, Timestamp};
 use raptor_planner::services::forks::ForkedUntil;
 use raptor_planner::services::replication::{RetentionInput, expire_snapshots};
@@ -22,8 +22,6 @@ const SNAPSHOT_SIZE_MAX: usize = 64 * 1024;
 /// The number of expired snapshots at which a repository is pruned at once. A prune reads all
 /// trees, so it is not worth running for every snapshot.
 pub(super) const EXPIRED_MIN: usize = 6;
-
-pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A shorter period would multiply one large write into a huge estimate of the daily traffic.
 const TRAFFIC_PERIOD_MIN: Duration = Duration::from_secs(3600);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raptor_model::display::format_duration;
 use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::time::HOUR;
 use raptor_model::{Name, NodeId, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
@@ -19,8 +20,6 @@ use crate::machines::fleet::sources::{Obstacle, RankedSources, Source};
 use crate::machines::fleet::succession::{Equipment, predecessors};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 use crate::machines::spawn::with_suffix;
-
-const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The number of machines that a rule lacks.
 #[derive(Debug, Clone, Copy)]
