@@ -285,9 +285,8 @@ fn retry_delay(error: &DeliveryError, earlier_failures: u32) -> Duration {
 /// download is not an outage. If the deploy fails, the failure is reported as a problem of the app.
 fn without_new_services(mut apps: Vec<AppStatus>, records: &AppRecords) -> Vec<AppStatus> {
     for app in apps.iter_mut().filter(|app| app.state == AppState::Deploying) {
-        let last_good = records
-            .get(&app.app)
-            .and_then(|record| record.spec(record.observed.last_good.as_ref()?));
+        let last_good =
+            records.get(&app.app).and_then(|record| record.spec(record.last_good.as_ref()?));
         app.services.retain(|service| {
             last_good.as_ref().is_some_and(|spec| spec.services.contains_key(&service.service))
         });

@@ -209,7 +209,7 @@ mod tests {
     use raptor_planner::machines::REASON_EVICTED;
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};
-    use raptor_store::secrets::{Decryptor, seal};
+    use raptor_store::secrets::Decryptor;
     use serde_json::json;
 
     use super::*;

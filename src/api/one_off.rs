@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{Name, NodeId, Revision};
+use raptor_model::{DataKey, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::CommandRequest;
@@ -75,9 +75,9 @@ pub struct RunPlace {
     pub name: Name,
     /// The revision of the app that specifies the task.
     pub revision: Revision,
-    /// The keys of [`raptor_model::DataOwnership::volumes`] that the coordinator has written for
+    /// The keys of [`raptor_model::AppRecord::owners`] that the coordinator has written for
     /// this task.
-    pub volumes: Vec<String>,
+    pub volumes: Vec<DataKey>,
 }
 
 /// Creates a one-off task on the member that receives this request.

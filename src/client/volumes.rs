@@ -24,7 +24,9 @@ use raptor_model::display::{abridged_list, format_bytes};
 use raptor_model::sections::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
+use raptor_model::{
+    AppRecords, DataKey, EventKind, FieldChange, MachineRecords, Member, Name, NodeId,
+};
 use raptor_planner::fields;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::deploy::{
@@ -63,7 +65,7 @@ pub(crate) fn volumes_exclusive_to_app(
     let has_history_there = |report: &VolumeReport| {
         let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
         let history =
-            apps.get(app).and_then(|record| record.ownership.data.histories.get(&report.name));
+            apps.get(app).and_then(|record| record.data.histories.get(report.name.as_str()));
         member.zip(history).is_some_and(|(member, history)| history.was_ever_owned_by(member.id))
     };
 
@@ -139,7 +141,7 @@ pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]
     for (id, name) in app_data_locations(app, &record) {
         let Some(member) = members.iter().find(|member| member.id == id) else { continue };
         let node = &member.name;
-        if name.starts_with('/') {
+        if DataKey::from(name.as_str()).is_host_path() {
             let held = if record_left_data(document, id, &name, app).is_some() {
                 format!(
                     ". No rule removes the machine until you run `raptor volume rm {}`",
@@ -249,7 +251,7 @@ fn forget_absent(
 ) -> Vec<FieldChange> {
     let apps = all_app_records(document);
     let machines = machines(document);
-    let owners = apps.values().flat_map(|app| app.ownership.volumes.values().copied());
+    let owners = apps.values().flat_map(|app| app.owners.values().copied());
     let nodes: BTreeSet<NodeId> = owners.chain(members.iter().map(|member| member.id)).collect();
 
     let mut changes = Vec::new();
@@ -361,8 +363,8 @@ pub(crate) fn find_member<'a>(
 }
 
 /// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
-fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
-    if keys.iter().any(|key| key.starts_with('.')) {
+fn name_with_paths(name: &str, keys: &BTreeSet<DataKey>) -> String {
+    if keys.iter().any(|key| key.is_project_path()) {
         return format!("{name} ({})", abridged_list(keys, LISTED_NAMES_MAX));
     }
     name.to_owned()

@@ -8,7 +8,8 @@ use procfs_core::process::{Stat, Status};
 use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{MetricFamily, MetricKind};
 use raptor_model::timeouts::SSHD_GREETING_TIMEOUT;
-use sha2::Sha256;
+use sha2::{Digest as _, Sha256};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -124,6 +125,8 @@ pub fn process_metrics() -> Vec<MetricFamily> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
 
     #[test]

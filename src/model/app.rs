@@ -1,5 +1,7 @@
 //! The record of an app at `apps.<app>` in the document: which revision must run, and where.
 
+mod stored;
+
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,38 +9,49 @@ use std::sync::{Arc, OnceLock};
 
 use derive_more::{Deref, Display};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
+use crate::data_key::DataKey;
 use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger, RecordedRuns};
 use crate::lease::Grantors;
-use crate::migration;
-use crate::service::{AppSpec, is_default};
+use crate::service::{AppSpec, VolumeSpec};
 use crate::time::Timestamp;
-use crate::volume_history::{AppVolumeHistories, Generation, VolumeHistory};
+use crate::volume_history::{AppVolumeHistories, Generation};
 
-/// The state of one deployed app. The document stores the fields of all three parts side by side,
-/// at `apps.<app>`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+pub use stored::StoredApp;
+
+/// The state of one app: what the document stores, and what follows from that.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppRecord {
-    /// The desired state, which the commands of users write.
-    #[serde(flatten)]
+    /// The desired state, as the commands of users have stored it.
     pub intent: AppIntent,
-    /// The observed state, which the coordinator writes.
-    #[serde(flatten)]
+    /// The observed state, as the coordinator has stored it.
     pub observed: AppObservations,
-    /// The members that store or protect the app's data.
-    #[serde(flatten)]
+    /// The stored facts about the members that protect the app's data.
     pub ownership: DataOwnership,
+    /// Which members have owned each of the app's volumes over time. The document stores this at
+    /// `volumes.<app>`.
+    pub data: AppVolumeHistories,
+
+    /// The current owner of each piece of data, according to [`Self::data`].
+    pub owners: BTreeMap<DataKey, NodeId>,
+    /// The revisions that have become ready, by the time of the command that asked for each.
+    pub accepted: BTreeMap<Timestamp, Revision>,
+    /// The latest revision that has become ready.
+    pub last_good: Option<Revision>,
+    /// The accepted revision before [`Self::last_good`], which is the target of a rollback.
+    pub previous_good: Option<Revision>,
+    /// The rollout attempts that no member has seen ready, each with the cause of its failure.
+    pub failed: BTreeMap<Attempt, AttemptFailure>,
+    /// The replica counts of `service scale` that apply now, by service name.
+    pub scale: BTreeMap<String, u32>,
+    /// The job run that counts among [`AppObservations::recorded_runs`], by service name and then
+    /// by replica number (slot).
+    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
     /// The error, if this version of raptor cannot parse the record. Such a record has no
     /// revisions, so the app's tasks are left alone.
-    #[serde(skip)]
     pub unreadable: Option<String>,
-    /// The fields that this version of raptor does not know, preserved for newer versions.
-    #[serde(flatten)]
-    pub rest: Map<String, Value>,
 }
 
 /// The desired state of an app. Each revision is stored as one string, so that two concurrent
@@ -63,8 +76,6 @@ pub struct AppIntent {
     pub revisions: BTreeMap<Revision, StoredSpec>,
     /// The user and the time of each rollout attempt.
     pub deploys: BTreeMap<Attempt, DeployRecord>,
-    /// The replica counts that a user has set with `service scale`, by service name.
-    pub scale: BTreeMap<String, u32>,
     /// The services that a user has stopped, by name. Only the value `true` counts.
     pub stopped: BTreeMap<String, bool>,
     /// A restart token for each service name. Changing the token restarts the service's tasks.
@@ -87,27 +98,18 @@ pub struct AppIntent {
     pub takeover: Option<Takeover>,
 }
 
+impl AppIntent {
+    /// Returns the specifications of all readable revisions.
+    pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
+        self.revisions.values().filter_map(|stored| stored.spec().ok())
+    }
+}
+
 /// What the coordinator has observed of the deploys and tasks of an app.
 #[serde_with::apply(Option => #[serde(skip_serializing_if = "Option::is_none")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppObservations {
-    /// The revisions that have become ready. The key is the time of the deploy or rollback that
-    /// asked for the revision, so that the outcome of an old command cannot replace that of a newer
-    /// command.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub accepted: BTreeMap<Timestamp, Revision>,
-    /// The record of the latest deploy or rollback that asked for a revision which was already the
-    /// last good revision. [`AppRecord::read`] adds it to [`Self::accepted`]. It is a single value,
-    /// so that repeated deploys do not make the document grow.
-    pub reaccepted: Option<RevisionAcceptance>,
-    /// The latest revision that has become ready. [`AppRecord::read`] derives this field and
-    /// [`Self::previous_good`] from [`Self::accepted`].
-    pub last_good: Option<Revision>,
-    /// The accepted revision before [`Self::last_good`], which is the target of a rollback.
-    pub previous_good: Option<Revision>,
-    /// The rollout attempts that did not become ready, each with the cause of its failure.
-    pub failed: BTreeMap<Attempt, AttemptFailure>,
     /// The members on which each service has tasks. Requests for a service go there from all
     /// members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -136,28 +138,13 @@ pub struct AppObservations {
     /// (slot).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
-    /// The job run that counts among those that different coordinators have recorded, by service
-    /// name and then by replica number (slot). [`AppRecord::read`] derives this field from
-    /// [`Self::recorded_runs`].
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
 }
 
-/// The members that store or protect the data of an app.
+/// The members that protect the data of an app, and the data that has no single owner.
 #[serde_with::apply(BTreeMap => #[serde(skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataOwnership {
-    /// The owner of each piece of data. The key is the name of a volume on that member, an absolute
-    /// path, a path in the project directory (`./data`), or the name of an exclusive service.
-    ///
-    /// The document does not store this field: [`AppRecord::with_volume_histories`] derives it from
-    /// the histories.
-    pub volumes: BTreeMap<String, NodeId>,
-    /// Which members have owned each of the app's volumes over time. The document stores this at
-    /// `volumes.<app>`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub data: AppVolumeHistories,
     /// For each owner, the members that keep the snapshots of its volumes.
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// For each owner of volumes, the two members that should grant its failover lease. Empty
@@ -173,9 +160,9 @@ pub struct DataOwnership {
     /// member owns volumes without a standby, the app has lost a protection that it had.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub replicating_members: BTreeSet<NodeId>,
-    /// The members that have data of global services, by the same keys as [`Self::volumes`]. A
-    /// global service has data on each member where it has run.
-    pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The members that have data of global services, which have data on each member where they have
+    /// run.
+    pub global_volumes: BTreeMap<DataKey, BTreeSet<NodeId>>,
     /// The anonymous volumes, which the Compose file does not name. The key is the volume's name on
     /// its member.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
@@ -189,204 +176,17 @@ impl AppRecord {
         self.intent.stopped.get(service) == Some(&true)
     }
 
-    /// Parses an app's record from JSON, keeping as many fields as possible if some are invalid.
-    ///
-    /// This never fails, because an app that is left out would count as removed and lose its tasks.
-    /// The error is stored in [`Self::unreadable`] instead.
-    pub fn read(json: &str) -> Self {
-        let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
-            let mut fields = Value::Object(serde_json::from_str(json).unwrap_or_default());
-            migration::convert_app_fields(&mut fields);
-            let mut fields = Map::deserialize(fields).unwrap_or_default();
-            if !fields.is_empty()
-                && let Ok(record) = Self::deserialize(&fields)
-            {
-                return record;
-            }
-
-            fields.retain(|key, value| {
-                key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
-            });
-            let mut record = Self::deserialize(Value::Object(fields)).unwrap_or_default();
-            if record.intent.desired.is_empty() {
-                record.intent.desired = "unreadable".into();
-            }
-            Self { unreadable: Some(error.to_string()), ..record }
-        });
-
-        record.with_derived_fields()
-    }
-
-    /// Parses an app's record from JSON that lacks the field `revisions`, and fills that field from
-    /// the argument.
-    ///
-    /// # Errors
-    ///
-    /// Fails if any field is invalid. [`Self::read`] can still read the other fields.
-    pub fn read_with_revisions(
-        json: &str,
-        revisions: BTreeMap<Revision, StoredSpec>,
-    ) -> serde_json::Result<Self> {
-        let mut record: Self = serde_json::from_str(json)?;
-        record.intent.revisions = revisions;
-        Ok(record.with_derived_fields())
-    }
-
-    fn with_derived_fields(mut self) -> Self {
-        self.derive_good_revisions();
-        self.derive_job_runs();
-
-        // This is derived, because a write of the coordinator could replace a newer command.
-        if self.observed.failed.contains_key(&self.intent.desired) {
-            self.intent.scale = self.scale_of_last_good();
-        }
-        self
-    }
-
     /// Returns the numbers of replicas that `service scale` has set for the last good revision. A
     /// deploy discards them, but they apply again if it is rolled back.
     pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
-        let is_update = self
-            .observed
-            .last_good
-            .as_ref()
-            .is_some_and(|good| good != self.intent.desired.revision());
+        let is_update =
+            self.last_good.as_ref().is_some_and(|good| good != self.intent.desired.revision());
         let mut scale = match self.intent.deploys.get(&self.intent.desired) {
             Some(deploy) if is_update => deploy.discarded_scale.clone(),
             _ => BTreeMap::new(),
         };
-        scale.extend(self.intent.scale.clone());
+        scale.extend(self.scale.clone());
         scale
-    }
-
-    fn derive_good_revisions(&mut self) {
-        if let Some(RevisionAcceptance { at, revision }) = self.observed.reaccepted.clone() {
-            self.observed.accepted.entry(at).or_insert(revision);
-        }
-
-        // A concurrent deploy may have pruned the revision that the other side has rolled back to.
-        let exists = |revision: &&Revision| {
-            self.unreadable.is_some() || self.intent.revisions.contains_key(*revision)
-        };
-        let mut newest_first = self.observed.accepted.values().rev().filter(exists);
-        let Some(last) = newest_first.next() else { return };
-
-        self.observed.previous_good = newest_first.find(|revision| *revision != last).cloned();
-        self.observed.last_good = Some(last.clone());
-
-        // An isolated member may have given up an attempt while the others saw it become ready.
-        self.observed.failed.retain(|attempt, _| {
-            let was_accepted = self.intent.deploys.get(attempt).is_some_and(|deploy| {
-                self.observed.accepted.get(&deploy.at) == Some(attempt.revision())
-            });
-            attempt.revision() != last && (*attempt == self.intent.desired || !was_accepted)
-        });
-    }
-
-    fn derive_job_runs(&mut self) {
-        for (service, slots) in &self.observed.recorded_runs {
-            let trigger = self.intent.job_triggers.get(service);
-            for (slot, runs) in slots {
-                if let Some(run) = runs.for_trigger_or_latest(trigger) {
-                    self.observed
-                        .job_runs
-                        .entry(service.clone())
-                        .or_default()
-                        .insert(slot.clone(), run);
-                }
-            }
-        }
-    }
-
-    /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the
-    /// document. Each item is the name of an app with its JSON in that section.
-    pub fn read_all(
-        apps: impl Iterator<Item = (String, String)>,
-        volumes: impl Iterator<Item = (String, String)>,
-    ) -> AppRecords {
-        let apps: BTreeMap<String, String> = apps.collect();
-        let volumes: BTreeMap<String, String> = volumes.collect();
-        let names: BTreeSet<&String> = apps.keys().chain(volumes.keys()).collect();
-
-        let mut records = AppRecords::new();
-        for name in names {
-            let deployed = apps.get(name).map(|json| Self::read(json));
-            if let Some(record) =
-                Self::from_app_and_volumes(deployed, volumes.get(name).map(String::as_str))
-            {
-                records.insert(name.clone(), Arc::new(record));
-            }
-        }
-        records
-    }
-
-    /// Combines the record at `apps.<app>` with the JSON at `volumes.<app>`. Returns `None` if the
-    /// app is not deployed and has left no data.
-    pub fn from_app_and_volumes(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
-        let mut deployed = deployed.filter(|record| !record.is_removed());
-        let unconverted = deployed.as_mut().map_or_default(Self::take_old_histories);
-        if volumes.is_none() && unconverted.is_empty() {
-            return deployed;
-        }
-
-        let mut record = deployed.unwrap_or_default();
-        let json = volumes.unwrap_or("{}");
-        let mut data = serde_json::from_str(json).unwrap_or_else(|error| {
-            record.mark_unreadable(&error);
-            AppVolumeHistories::salvage(json)
-        });
-        for (key, history) in unconverted {
-            data.histories.entry(key).or_insert(history);
-        }
-        Some(record.with_volume_histories(data))
-    }
-
-    /// Removes the owners of volumes from a record that still has the old format, and returns them
-    /// as histories. The document keeps that format until all members have been upgraded.
-    fn take_old_histories(&mut self) -> BTreeMap<String, VolumeHistory> {
-        let generations = self.rest.remove("generations");
-        match migration::volume_histories(&self.ownership.volumes, generations.as_ref()) {
-            Ok(histories) => {
-                self.ownership.volumes.clear();
-                histories
-            }
-            Err(error) => {
-                self.mark_unreadable(&error);
-                BTreeMap::new()
-            }
-        }
-    }
-
-    /// Stops the scheduling of an app whose owners are unknown, which would start on new volumes.
-    fn mark_unreadable(&mut self, error: &serde_json::Error) {
-        self.unreadable = Some(error.to_string());
-        self.intent.revisions.clear();
-    }
-
-    /// Completes this record with `data`, which says which members have owned each of the app's
-    /// volumes. For a removed app, `data` also says which members still keep its snapshots.
-    pub fn with_volume_histories(mut self, data: AppVolumeHistories) -> Self {
-        for (key, history) in &data.histories {
-            if let Some(owner) = history.owner() {
-                self.ownership.volumes.insert(key.clone(), owner);
-            }
-        }
-
-        if self.is_removed() {
-            for (holder, kept) in &data.kept_snapshots {
-                if kept.has_named {
-                    self.ownership.snapshot_holders.insert(*holder);
-                }
-                for owner in
-                    self.ownership.volumes.values().filter(|owner| kept.owners.contains(*owner))
-                {
-                    self.ownership.standbys.entry(*owner).or_default().insert(*holder);
-                }
-            }
-        }
-
-        self.ownership.data = data;
-        self
     }
 
     /// Returns each owner of volumes together with its current grantors, and again with its
@@ -402,10 +202,15 @@ impl AppRecord {
         self.intent.desired.is_empty()
     }
 
-    /// Returns the current ownership period of a volume. `key` is a key of
-    /// [`DataOwnership::volumes`].
-    pub fn volume_generation(&self, key: &str) -> Option<&Generation> {
-        self.ownership.data.histories.get(key)?.current()
+    /// Returns the owner of `key`, unless this app has that key only for an exclusive service.
+    pub fn owner_of_data(&self, key: &DataKey) -> Option<NodeId> {
+        let (own_key, owner) = self.owners.get_key_value(key)?;
+        if own_key.is_exclusive_service() { None } else { Some(*owner) }
+    }
+
+    /// Returns the current ownership period of a volume.
+    pub fn volume_generation(&self, key: &DataKey) -> Option<&Generation> {
+        self.data.histories.get(key)?.current()
     }
 
     /// Returns the specification of `revision`, or `None` if it is not stored or this version
@@ -418,8 +223,7 @@ impl AppRecord {
     /// revision.
     pub fn current_revisions(&self) -> impl Iterator<Item = &Revision> {
         let desired = self.intent.desired.revision();
-        std::iter::once(desired)
-            .chain(self.observed.last_good.iter().filter(move |good| *good != desired))
+        std::iter::once(desired).chain(self.last_good.iter().filter(move |good| *good != desired))
     }
 
     /// Returns the readable specifications of the [current revisions](Self::current_revisions).
@@ -430,15 +234,15 @@ impl AppRecord {
     /// Returns the [current specifications](Self::current_specs), without a failed revision from
     /// which the app has returned to its last good revision.
     pub fn active_specs(&self) -> impl Iterator<Item = &AppSpec> {
-        let is_rolled_back = self.observed.failed.contains_key(&self.intent.desired)
-            && self.current_specs().count() > 1;
+        let is_rolled_back =
+            self.failed.contains_key(&self.intent.desired) && self.current_specs().count() > 1;
         self.current_specs().skip(usize::from(is_rolled_back))
     }
 
     /// Returns the takeover of a Compose project, as long as no revision of the app has become
     /// ready. Until then, Compose's own containers may be started again.
     pub fn pending_takeover(&self) -> Option<&Takeover> {
-        if self.observed.last_good.is_some() {
+        if self.last_good.is_some() {
             return None;
         }
         self.intent.takeover.as_ref()
@@ -447,13 +251,24 @@ impl AppRecord {
     /// Returns whether the deploy that should take over a running Docker Compose project has
     /// failed. Nothing of the app then runs or is published.
     pub fn is_takeover_failed(&self) -> bool {
-        self.pending_takeover().is_some() && self.observed.failed.contains_key(&self.intent.desired)
+        self.pending_takeover().is_some() && self.failed.contains_key(&self.intent.desired)
+    }
+
+    /// Returns the declarations of the volume `name` in all revisions.
+    pub fn volume_declarations<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a VolumeSpec> {
+        self.all_specs().flat_map(move |spec| {
+            let named = spec.volumes.iter().filter(move |(key, _)| spec.volume_name(key) == name);
+            named.map(|(_, volume)| volume)
+        })
     }
 
     /// Returns the specifications of all readable revisions, including those that are kept for a
     /// rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
-        self.intent.revisions.values().filter_map(|stored| stored.spec().ok())
+        self.intent.all_specs()
     }
 }
 
@@ -481,7 +296,7 @@ pub struct DeployRecord {
     /// because a rollback overwrites the time of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
-    /// The entries of [`AppIntent::scale`] that the deploy has discarded. They apply again if it is
+    /// The entries of [`AppRecord::scale`] that the deploy has discarded. They apply again if it is
     /// rolled back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub discarded_scale: BTreeMap<String, u32>,
@@ -509,7 +324,7 @@ impl fmt::Display for AttemptFailure {
     }
 }
 
-/// The record that a revision has become ready: one entry of [`AppObservations::accepted`].
+/// The record that a revision has become ready: one entry of [`StoredApp::accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionAcceptance {
     /// The time of the deploy or rollback that asked for the revision.
@@ -525,7 +340,7 @@ pub struct UnnamedVolume {
     /// The name of the service that mounts the volume.
     pub service: String,
     /// The number of the replica that uses the volume. It is 0 for a global service, which has one
-    /// such volume on each member and no entry in [`DataOwnership::volumes`].
+    /// such volume on each member and no entry in [`AppRecord::owners`].
     pub slot: u32,
     /// The path at which the task mounts the volume.
     pub target: String,
@@ -696,25 +511,40 @@ impl Eq for StoredSpec {}
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     #[test]
     fn revisions_and_attempts_are_text_in_the_document() {
         let value = json!({
-            "desired": "b.2", "last_good": "a", "revisions": {"a": "{}", "b": "newer"}, "deploys": {},
+            "desired": "b.2", "revisions": {"a": "{}", "b": "newer"}, "deploys": {},
+            "accepted": {Timestamp::from_millis(1).to_string(): "a"},
             "failed": {"b": {"service": "web", "reason": "why"}},
             "scale": {}, "stopped": {}, "restarts": {},
         });
-        let record: AppRecord = serde_json::from_value(value.clone()).unwrap();
+        let record = AppRecord::read(&value.to_string());
         assert_eq!(record.intent.desired, Attempt::new(&"b".into(), 2));
         assert_eq!(
             record.current_revisions().map(Revision::as_str).collect::<Vec<_>>(),
             ["b", "a"]
         );
         assert!(record.spec(&"b".into()).is_none());
-        assert_eq!(json!(record), value);
+        assert_eq!(json!(StoredApp::read(&value.to_string())), value);
+    }
+
+    #[test]
+    fn key_of_an_exclusive_service_stands_for_data_only_if_a_volume_has_its_name() {
+        let owned_key = |volumes: Value| {
+            let services = json!({"db": {"exclusive": true}});
+            let spec = json!({"name": "shop", "services": services, "volumes": volumes});
+            let app = json!({"desired": "a", "revisions": {"a": spec.to_string()}});
+            let stored = Some(StoredApp::read(&app.to_string()));
+            let record = AppRecord::from_stored(stored, Some(&data_on_first_member().to_string()));
+            record.unwrap().owners.into_keys().next().unwrap()
+        };
+        assert!(owned_key(json!({"db": {}})).is_exclusive_service());
+        assert!(owned_key(json!({"data": {"name": "db"}})).can_have_snapshots());
     }
 
     #[test]
@@ -733,7 +563,7 @@ mod tests {
     }
 
     fn read_removed(data: &Value) -> AppRecord {
-        AppRecord::from_app_and_volumes(None, Some(&data.to_string())).unwrap()
+        AppRecord::from_stored(None, Some(&data.to_string())).unwrap()
     }
 
     #[test]
@@ -743,7 +573,7 @@ mod tests {
             data["histories"]["db"][section]["bad"] = json!(1);
 
             let record = read_removed(&data);
-            assert_eq!(record.ownership.volumes["db"], node(1));
+            assert_eq!(record.owners["db"], node(1));
             assert_eq!(record.unreadable.is_some(), is_unreadable);
         }
     }

@@ -76,7 +76,7 @@ pub struct Ownership {
     /// The members that have been evicted from the cluster.
     pub evicted: BTreeSet<NodeId>,
     /// The current owner of each volume, by `APP/KEY`. `KEY` is a key of
-    /// [`crate::DataOwnership::volumes`].
+    /// [`crate::AppRecord::owners`].
     pub volumes: BTreeMap<String, VolumeOwner>,
     /// The volumes that each of the member's own tasks mounts, by task id. The values are keys of
     /// [`Self::volumes`].

@@ -25,7 +25,8 @@
 //!
 //! - `raptor deploy` turns a Compose file into an [`AppSpec`], with a [`ServiceSpec`] for each
 //!   service. The hash of an [`AppSpec`] is its [`Revision`].
-//! - [`AppRecord`] holds the revisions of an app, and says which revision should run.
+//! - [`AppRecord`] holds the revisions of an app, and says which revision should run. It is derived
+//!   from the [`StoredApp`] in the document.
 //! - The **coordinator**, the one member that schedules all apps, decides where tasks run. A member
 //!   gives its container or process runtime a [`TaskSpec`], and gets back a [`TaskStatus`].
 //! - The **gateway**, a reverse proxy on each host, routes traffic to ready tasks. See [`gateway`].
@@ -50,6 +51,7 @@ mod admission;
 pub mod app;
 pub mod certificate;
 pub mod cluster;
+mod data_key;
 pub mod data_marker;
 pub mod display;
 pub mod event;
@@ -102,10 +104,11 @@ pub use admission::{MemberRecord, TicketRecord};
 pub use app::{
     AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
     DeployRecord, Fingerprint, HostPathRecord, Revision, RevisionAcceptance, SchedulingStamp,
-    StoredSpec, Takeover, UnnamedVolume,
+    StoredApp, StoredSpec, Takeover, UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
+pub use data_key::DataKey;
 pub use event::{EVENT_SIZE_MAX, Event, EventDetail, EventKind, NewEvent};
 pub use facts::{FACTS_SIZE_MAX, Facts, LinkMode, NatKind, SignedFacts};
 pub use field_path::{DEPTH_MAX, FieldChange, FieldChangeError, FieldPath, KEY_LENGTH_MAX};

@@ -18,7 +18,7 @@ use crate::secret::SecretOwner;
 use crate::snapshot::Snapshot;
 use crate::time::Timestamp;
 
-pub(crate) use app::{convert_app_fields, volume_histories};
+pub(crate) use app::{convert_app_fields, has_old_app_fields, volume_histories};
 pub use revision::{ListedFile, ListedFiles, RemovedKey, listed_files, listed_mounts};
 
 /// The first protocol whose agents can work with a converted document.

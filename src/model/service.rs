@@ -18,16 +18,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::app::Revision;
 use crate::hash_key::HashKey;
 use crate::image::BuildRecord;
-use crate::json::Json;
 use crate::member::MemberAttributes;
 use crate::migration::RemovedKey;
 use crate::name::Name;
 use crate::purpose::Purpose;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotPolicy;
+use crate::{Json, Revision};
 
 pub use mounts::{Mount, MountSource, SecretMount, paths_overlap};
 pub use placement::{Constraint, ConstraintSubject, Placement, is_architecture_compatible};
@@ -607,6 +606,13 @@ pub struct NetworkSpec {
 }
 
 impl AppSpec {
+    /// Returns the name on a member of the volume that the Compose file calls `key`: its `name`, or
+    /// else `APP_KEY`.
+    pub fn volume_name(&self, key: &str) -> String {
+        let own = self.volumes.get(key).and_then(|volume| volume.name.clone());
+        own.unwrap_or_else(|| format!("{}_{key}", self.name))
+    }
+
     /// Serialises the app with sorted keys and without whitespace, so that equal content gives
     /// equal text.
     pub fn to_canonical_json(&self) -> String {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::data_key::DataKey;
 use crate::display::{format_bytes, printable_prefix};
 use crate::identity::NodeId;
 use crate::lease::{FailoverStatus, LeaseReport};
@@ -349,9 +350,8 @@ pub struct OwnerReplicationReport {
     /// that another member owns now.
     pub fork_error: Option<String>,
     /// The results of checking the member's former volumes for writes that the current data lacks.
-    /// The keys are those of [`crate::DataOwnership::volumes`]. The coordinator records these
-    /// results in the document, because a worker cannot write there.
-    pub fork_checks: BTreeMap<String, ForkCheck>,
+    /// The coordinator records them in the document, because a worker cannot write there.
+    pub fork_checks: BTreeMap<DataKey, ForkCheck>,
     /// The milliseconds for which the last snapshot paused the app's tasks.
     pub pause_ms: u64,
     /// The estimated traffic per day, projected from the snapshots of the last day except the first

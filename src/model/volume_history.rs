@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::UnnamedVolume;
+use crate::data_key::DataKey;
 use crate::identity::NodeId;
 use crate::time::Timestamp;
 
@@ -19,9 +20,8 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppVolumeHistories {
-    /// The ownership history of each volume. The keys are those of
-    /// [`crate::DataOwnership::volumes`].
-    pub histories: BTreeMap<String, VolumeHistory>,
+    /// The ownership history of each volume.
+    pub histories: BTreeMap<DataKey, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
     pub app_removed_at: Option<Timestamp>,
     /// The snapshots that each member has kept after a removal of the app.
@@ -30,9 +30,9 @@ pub struct AppVolumeHistories {
     /// The volumes that the last removal of the app has yet to delete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending_deletions: Vec<PendingDeletion>,
-    /// The volumes whose last restore was from a fork. The keys are those of [`Self::histories`].
+    /// The volumes whose last restore was from a fork.
     #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
-    pub restored_forks: BTreeMap<String, RestoredFork>,
+    pub restored_forks: BTreeMap<DataKey, RestoredFork>,
     /// Where the app mounted its anonymous volumes when it was removed, so that the next deploy
     /// reuses them. The keys are the names of the volumes.
     #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
@@ -101,7 +101,7 @@ impl AppVolumeHistories {
         for (key, history) in record["histories"].as_object().into_iter().flatten() {
             let generations = entries_of(&history["generations"]);
             let checks = entries_of(&history["checks"]);
-            histories.insert(key.clone(), VolumeHistory { generations, checks });
+            histories.insert(key.as_str().into(), VolumeHistory { generations, checks });
         }
 
         Self {
@@ -116,7 +116,7 @@ impl AppVolumeHistories {
 
     /// Returns whether the current data of the volume `key` descends from the fork `name`. That is
     /// no longer true if a recovery has discarded the restore.
-    pub fn continues_fork(&self, key: &str, name: &str) -> bool {
+    pub fn continues_fork(&self, key: &DataKey, name: &str) -> bool {
         let Some(restored) = self.restored_forks.get(key) else { return false };
         let Some(history) = self.histories.get(key) else { return false };
         let Some(generation) = history.generations.get(&restored.generation) else { return false };
@@ -131,7 +131,7 @@ impl AppVolumeHistories {
     }
 
     /// Returns whether the volume `key` already existed when the app was last removed.
-    pub fn predates_app_removal(&self, key: &str) -> bool {
+    pub fn predates_app_removal(&self, key: &DataKey) -> bool {
         let Some(history) = self.histories.get(key) else { return false };
         let first_epoch = history.first_epoch();
         history.owner().is_some()

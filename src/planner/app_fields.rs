@@ -9,9 +9,9 @@ use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::sections::APPS_SECTION;
 use raptor_model::{
-    AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
+    AppIntent, AppObservations, AppRecords, Attempt, AttemptFailure, DataKey, DataOwnership,
     DeployRecord, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns,
-    Revision, RevisionAcceptance, StoredSpec, Takeover, Timestamp, UnnamedVolume,
+    Revision, RevisionAcceptance, StoredApp, StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
 use serde_json::json;
 
@@ -35,7 +35,7 @@ impl Field<HostPathRecord> {
 }
 
 /// Returns the field that contains the whole record of `app`.
-pub(crate) fn app_record(app: &str) -> Field<AppRecord> {
+pub(crate) fn app_record(app: &str) -> Field<StoredApp> {
     section::<AppRecords>(APPS_SECTION).child(app)
 }
 
@@ -57,13 +57,13 @@ macro_rules! fields {
 pub struct IntentFields<'a>(pub &'a str);
 
 impl IntentFields<'_> {
+    fields!(StoredApp { scale: BTreeMap<String, u32>, });
     fields!(AppIntent {
         desired: Attempt,
         node: NodeId,
         created_at: Timestamp,
         revisions: BTreeMap<Revision, StoredSpec>,
         deploys: BTreeMap<Attempt, DeployRecord>,
-        scale: BTreeMap<String, u32>,
         stopped: BTreeMap<String, bool>,
         restarts: BTreeMap<String, String>,
         moves: BTreeMap<String, NodeId>,
@@ -79,10 +79,12 @@ impl IntentFields<'_> {
 pub struct ObservedFields<'a>(pub &'a str);
 
 impl ObservedFields<'_> {
-    fields!(AppObservations {
+    fields!(StoredApp {
         accepted: BTreeMap<Timestamp, Revision>,
         reaccepted: RevisionAcceptance,
         failed: BTreeMap<Attempt, AttemptFailure>,
+    });
+    fields!(AppObservations {
         nodes: BTreeMap<String, BTreeSet<NodeId>>,
         slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
         worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
@@ -106,7 +108,7 @@ impl OwnershipFields<'_> {
         outgoing_grantors: BTreeMap<NodeId, Grantors>,
         snapshot_holders: BTreeSet<NodeId>,
         replicating_members: BTreeSet<NodeId>,
-        global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
+        global_volumes: BTreeMap<DataKey, BTreeSet<NodeId>>,
         unnamed_volumes: BTreeMap<String, UnnamedVolume>,
         host_paths: BTreeMap<String, HostPathRecord>,
     });

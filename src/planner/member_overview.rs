@@ -341,6 +341,7 @@ mod tests {
     use raptor_model::identity::testing::key;
 
     use super::*;
+    use crate::fields::members;
 
     #[test]
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {

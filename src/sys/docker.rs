@@ -566,8 +566,6 @@ fn parse_json<T: DeserializeOwned>(command: String, json: &[u8]) -> Result<T, Do
 #[cfg(test)]
 mod tests {
 
-    use tokio::time::timeout;
-
     use super::*;
 
     #[tokio::test]

@@ -867,7 +867,6 @@ mod tests {
     use raptor_model::AppIntent;
     use raptor_model::service::Runtime;
     use raptor_planner::services::app_files::rollback_images;
-    use serde_json::json;
 
     use super::*;
 
@@ -917,8 +916,8 @@ mod tests {
         // A rollback to the local image has failed.
         let mut record = AppRecord::clone(&apps["shop"]);
         record.intent.desired = "old".into();
-        record.observed.last_good = Some("new".into());
-        record.observed.failed.entry("old".into()).or_default();
+        record.last_good = Some("new".into());
+        record.failed.entry("old".into()).or_default();
         for apps in [apps.clone(), AppRecords::from([("shop".to_owned(), record.into())])] {
             assert_eq!(never_pulled_images(&apps), BTreeSet::new());
             assert_eq!(rollback_images(&apps), ["old".to_owned()].into());

@@ -410,7 +410,7 @@ fn members_running_tasks(app: &AppRecord) -> impl Iterator<Item = NodeId> {
 }
 
 fn members_running_jobs(app: &AppRecord) -> impl Iterator<Item = NodeId> {
-    let runs = app.observed.job_runs.values().flat_map(BTreeMap::values);
+    let runs = app.job_runs.values().flat_map(BTreeMap::values);
     runs.filter(|run| run.state.is_active()).map(|run| run.node)
 }
 

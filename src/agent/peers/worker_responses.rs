@@ -28,10 +28,10 @@ use raptor_api::{
     AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MeshView, MetricFamily,
     PrefetchImage, Request, VolumeReport,
 };
-use raptor_model::TaskId;
 use raptor_model::manifest::{is_normal_relative_path, path_in_app_directory};
 use raptor_model::root_cause::innermost_message;
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
+use raptor_model::{DataKey, TaskId};
 use raptor_planner::services::member_report::MemberReport;
 use raptor_planner::services::restore::RestoreSnapshots;
 use raptor_planner::services::survey::{Inventory, Survey};
@@ -397,8 +397,9 @@ fn bind_inventory(worker: &Worker, asked: &Survey, inventory: &mut Inventory) {
     }
     inventory.docker_architecture.take_if(|architecture| !is_valid_name(architecture));
 
-    let is_project_path =
-        |key: &str| key.starts_with('.') && is_normal_relative_path(&path_in_app_directory(key));
+    let is_project_path = |key: &str| {
+        DataKey::from(key).is_project_path() && is_normal_relative_path(&path_in_app_directory(key))
+    };
     inventory.found.retain(|key, _| asked.data.contains_key(key) || is_project_path(key));
     inventory.projects.retain(|project| is_valid_name(&project.name));
 }

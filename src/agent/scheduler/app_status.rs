@@ -6,10 +6,10 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, Timestamp,
+    DataKey, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, Timestamp,
 };
 use raptor_planner::services::member_report::{MemberReport, MemberTask};
-use raptor_planner::services::plan::{FetchView, HostResource};
+use raptor_planner::services::plan::FetchView;
 use raptor_planner::services::status::{
     AppReport, ServiceKind, ServiceReport, TaskCounts, TaskReport, TaskStateSummary,
 };
@@ -35,7 +35,7 @@ impl KnownApp {
         AppView {
             name: name.to_owned(),
             home: self.record.intent.node,
-            volumes: self.record.ownership.volumes.clone(),
+            volumes: self.record.owners.clone(),
             moves: self.record.intent.moves.clone(),
             is_member_missing,
             is_quiet: false,
@@ -54,8 +54,8 @@ impl KnownApp {
             job_triggers: jobs::triggers(&self.record, wall_clock()),
             job_runs: jobs::last_runs(&self.record),
             desired: self.record.intent.desired.clone(),
-            last_good: self.record.observed.last_good.clone(),
-            failed: self.record.observed.failed.keys().cloned().collect(),
+            last_good: self.record.last_good.clone(),
+            failed: self.record.failed.keys().cloned().collect(),
             revisions: self.service_targets().clone(),
             tasks: tasks.collect(),
             fetches: fetches_of(name, members),
@@ -106,7 +106,7 @@ impl KnownApp {
         // have to stop it.
         let is_active = |runs: &BTreeMap<_, JobRun>| runs.values().any(|run| run.state.is_active());
         let unknown = ServiceSpec::default();
-        for (job, _) in self.record.observed.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
+        for (job, _) in self.record.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
             services.entry(job).or_insert(&unknown);
         }
 
@@ -270,8 +270,8 @@ fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
     }
 
     // Unlike `holds`, `binds` includes the volumes that the service only reads.
-    for resource in &target.binds {
-        if let HostResource::Volume(name) = resource {
+    for key in &target.binds {
+        if let DataKey::Volume(name) = key {
             subjects.insert(Subject::volume(name));
         }
     }

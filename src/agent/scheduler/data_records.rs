@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, FieldChange, NodeId, UnnamedVolume};
+use raptor_model::{AppRecord, DataKey, FieldChange, NodeId, UnnamedVolume};
 use raptor_planner::app_fields::{ObservedFields, OwnershipFields};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
@@ -51,7 +51,7 @@ fn server_changes(
     // Only one revision counts, because the tasks of two revisions would keep overwriting each
     // other's record.
     let revision =
-        known.record.observed.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
+        known.record.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
     let Some(spec) = known.specs.get(revision) else { return Vec::new() };
 
     let mut servers = BTreeMap::new();
@@ -90,8 +90,9 @@ fn unnamed_volume_changes(
             if !recorded.contains(&volume) {
                 recorded.push(volume);
                 changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
-                if volume.slot != 0 && !record.ownership.volumes.contains_key(name) {
-                    changes.extend(HistoryChangeBuilder { app, record }.set_owner(name, *node));
+                let key = DataKey::Volume(name.clone());
+                if volume.slot != 0 && !record.owners.contains_key(&key) {
+                    changes.extend(HistoryChangeBuilder { app, record }.set_owner(&key, *node));
                 }
             }
         }
@@ -100,7 +101,7 @@ fn unnamed_volume_changes(
     // No volume is forgotten until the desired revision is accepted, because a rollback may need
     // any of them.
     let accepted =
-        record.observed.last_good.as_ref().filter(|good| *good == record.intent.desired.revision());
+        record.last_good.as_ref().filter(|good| *good == record.intent.desired.revision());
     let Some(accepted) = accepted else { return changes };
     for (name, volume) in &record.ownership.unnamed_volumes {
         let is_settled = tasks.iter().any(|(_, task)| {
@@ -125,7 +126,7 @@ fn unnamed_volume_changes(
 fn formerly_global_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (key, nodes) in &record.ownership.global_volumes {
-        let Some(owner) = record.ownership.volumes.get(key) else { continue };
+        let Some(owner) = record.owners.get(key) else { continue };
         if nodes.contains(owner) && !is_used_globally(record, key) {
             let others = nodes - &BTreeSet::from([*owner]);
             changes.push(OwnershipFields(app).global_volumes().entry(key).set(&others));
@@ -141,7 +142,7 @@ fn global_data_changes(
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {
-    let mut found: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut found: BTreeMap<DataKey, BTreeSet<NodeId>> = BTreeMap::new();
     for (node, task) in tasks.iter().filter(|(_, task)| task.report.started_at.is_some()) {
         let Some(spec) = known.specs.get(known.revision_of_task(&task.report.revision)) else {
             continue;
@@ -150,8 +151,8 @@ fn global_data_changes(
         let Some(service) = service.filter(|service| service.replicas == Replicas::Global) else {
             continue;
         };
-        for key in data_keys(spec, service).into_iter().chain(task.unnamed_volumes.keys().cloned())
-        {
+        let unnamed = task.unnamed_volumes.keys().cloned().map(DataKey::Volume);
+        for key in data_keys(spec, service).into_iter().chain(unnamed) {
             found.entry(key).or_default().insert(*node);
         }
     }

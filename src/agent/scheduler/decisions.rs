@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, Attempt, AttemptFailure, EventKind, FieldChange, HookEvent, Moment, NodeId, Revision,
+    AppRecord, Attempt, AttemptFailure, DataKey, EventKind, FieldChange, HookEvent, Moment, NodeId,
+    Revision,
 };
 use raptor_planner::app_fields::{IntentFields, ObservedFields};
 use raptor_planner::services::deploy::acceptance_change;
@@ -164,7 +165,7 @@ pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>
 pub(super) fn placement_changes(
     app: &str,
     record: &AppRecord,
-    volumes: &BTreeMap<String, NodeId>,
+    volumes: &BTreeMap<DataKey, NodeId>,
     nodes: &BTreeMap<String, BTreeSet<NodeId>>,
 ) -> Vec<FieldChange> {
     let mut changes = Vec::new();
@@ -252,7 +253,7 @@ pub(super) fn acceptance_changes(
         let service = owning_service(name);
         record.all_specs().any(|spec| spec.services.contains_key(service))
     };
-    for (job, runs) in record.observed.job_runs.iter().filter(|(job, _)| !has_service(job)) {
+    for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
             changes.extend([
                 ObservedFields(app).recorded_runs().entry(job).unset(),
@@ -262,7 +263,7 @@ pub(super) fn acceptance_changes(
         }
     }
 
-    for attempt in record.observed.failed.keys() {
+    for attempt in record.failed.keys() {
         // Earlier failures of the accepted revision no longer apply.
         if !record.intent.revisions.contains_key(attempt.revision())
             || attempt.revision() == revision

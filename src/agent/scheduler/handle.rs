@@ -86,7 +86,7 @@ impl SchedulerHandle {
     ) -> Result<Vec<Step>, AgentError> {
         let mut record = record.cloned().unwrap_or_default();
         record.intent.desired = Attempt::new(&request.revision, 1);
-        record.observed.failed.remove(&record.intent.desired);
+        record.failed.remove(&record.intent.desired);
         record.intent.revisions.insert(request.revision.clone(), request.json.as_str().into());
         record.intent.node = request.node.or(record.intent.node);
         request.data.add_to(&mut record);
@@ -130,10 +130,10 @@ impl SchedulerHandle {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
                 PlanMoves::Drain { sources, .. } => {
-                    record.ownership.volumes.values().any(|owner| sources.contains(owner))
+                    record.owners.values().any(|owner| sources.contains(owner))
                 }
                 PlanMoves::Evacuate { source, .. } => {
-                    record.ownership.volumes.values().any(|owner| owner == source)
+                    record.owners.values().any(|owner| owner == source)
                 }
             };
             if !is_concerned {
@@ -148,9 +148,9 @@ impl SchedulerHandle {
 
             // These fields come from the record, because the view predates what its own round has
             // written.
-            let volumes = record.ownership.volumes.clone();
-            let last_good = record.observed.last_good.clone();
-            let failed = record.observed.failed.keys().cloned().collect();
+            let volumes = record.owners.clone();
+            let last_good = record.last_good.clone();
+            let failed = record.failed.keys().cloned().collect();
 
             let mut members =
                 members_with_load(members, views.values().filter(|other| other.name != *name));
@@ -227,7 +227,7 @@ impl SchedulerHandle {
 
         // The owners come from the record, because the view predates what its own round has
         // written.
-        let view = AppView { volumes: record.ownership.volumes.clone(), ..view.clone() };
+        let view = AppView { volumes: record.owners.clone(), ..view.clone() };
         let (node, volumes) = place_one_off(&view, members, service)
             .map_err(|error| rejection(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| rejection("its member has left"))?.name.clone();

@@ -30,7 +30,7 @@ pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, J
 /// Returns the last run of each replica of each job, in the form that the planner uses.
 pub(super) fn last_runs(record: &AppRecord) -> JobRuns {
     let mut runs = JobRuns::new();
-    for (service, slots) in &record.observed.job_runs {
+    for (service, slots) in &record.job_runs {
         let slots = slots.iter().filter_map(|(slot, run)| Some((slot.parse().ok()?, *run)));
         runs.extend(slots.map(|(slot, run)| ((service.clone(), slot), run)));
     }
@@ -119,7 +119,7 @@ pub(super) fn last_runs_of<'a>(
     record: &'a AppRecord,
     service: &str,
 ) -> impl Iterator<Item = &'a JobRun> + use<'a> {
-    record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values)
+    record.job_runs.get(service).into_iter().flat_map(BTreeMap::values)
 }
 
 /// Returns the changes that record each job run whose state, after `plan`, differs from the latest

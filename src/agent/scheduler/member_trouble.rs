@@ -135,7 +135,7 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
         format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
     if let Some(rule) = unclear_rule {
         // A worker can send any text, which must not look like raptor's advice.
-        let rule = printable_prefix(rule, 200).replace(['`', ';'], " ");
+        let rule = printable_prefix(&rule, 200).replace(['`', ';'], " ");
         message = format!(
             "{} keeps ports of {} closed ({list}), because raptor does not understand a rule in \
              DOCKER-USER, there or on a member that has run the app: {rule}",

@@ -192,7 +192,7 @@ fn snapshot_members_change(
 ) -> Option<FieldChange> {
     let was_holder = |node: &NodeId| {
         record.ownership.snapshot_holders.contains(node)
-            || record.ownership.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
+            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
     };
     let is_holder = |node: &NodeId| {
         let Some(known) = reports.get(node).filter(|known| known.report.copies.is_complete) else {
@@ -208,8 +208,7 @@ fn snapshot_members_change(
 
     // A member that was removed with a fork stays listed, so that `status` can tell a lost fork
     // from a forgotten fork.
-    let checks =
-        record.ownership.data.histories.values().flat_map(|history| history.checks.values());
+    let checks = record.data.histories.values().flat_map(|history| history.checks.values());
     for holder in checks.filter_map(|check| check.fork_holder) {
         if !seen.members.contains_key(&holder) && was_holder(&holder) {
             holders.insert(holder);

@@ -867,6 +867,6 @@ fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
         // An agent that has just started sees the others as booting until it hears of them.
         matches!(member.status, Status::Failed | Status::Booting)
             && (member.status_for < LOSS_GRACE
-                || app.record.ownership.volumes.values().any(|owner| owner == node))
+                || app.record.owners.values().any(|owner| owner == node))
     })
 }

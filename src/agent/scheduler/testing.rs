@@ -597,7 +597,8 @@ impl Cluster {
     pub(crate) async fn give_volume_to(&self, index: usize) {
         let record = deployed_app_records(&lock(&self.document)).remove("shop").unwrap_or_default();
         let history = HistoryChangeBuilder { app: "shop", record: &record };
-        let changes = Vec::from_iter(history.set_owner("shop_data", self.members[index].id));
+        let changes =
+            Vec::from_iter(history.set_owner(&"shop_data".into(), self.members[index].id));
         self.write_if_current(
             WriteRequest { note: String::new(), changes },
             SchedulingStamp::default(),
@@ -648,7 +649,7 @@ impl Cluster {
 
     pub(crate) fn is_deployed(&self, app: &str) -> bool {
         let record = self.record(app);
-        record.observed.last_good.as_ref() == Some(record.intent.desired.revision())
+        record.last_good.as_ref() == Some(record.intent.desired.revision())
     }
 
     fn member(&self, node: NodeId) -> &Member {

@@ -125,7 +125,7 @@ async fn later_deploy_cancels_a_job_only_if_its_program_cannot_have_begun() {
         pass(5).await;
 
         assert_eq!(docker.started(), [running], "{slow:?}");
-        assert_eq!(cluster.record("shop").observed.job_runs["main"]["1"].state, JobState::Running);
+        assert_eq!(cluster.record("shop").job_runs["main"]["1"].state, JobState::Running);
     }
 }
 
@@ -381,7 +381,7 @@ async fn update_fails_in_time_although_the_engine_has_died() {
     pass(10).await;
     owner.docker.set_down(true);
     pass(100).await;
-    assert_eq!(cluster.record("shop").observed.failed.len(), 1);
+    assert_eq!(cluster.record("shop").failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -469,10 +469,10 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     pass(95).await;
     member.docker.hang(&[]);
     pass(85).await;
-    assert_eq!(cluster.record("shop").observed.failed.len(), 0);
+    assert_eq!(cluster.record("shop").failed.len(), 0);
     pass(10).await;
     let reasons: Vec<String> =
-        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
+        cluster.record("shop").failed.values().map(ToString::to_string).collect();
     assert_eq!(reasons, ["main: its health check or port 80 is not responding, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
@@ -550,13 +550,7 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
     cluster.deploy("shop", db("crash"));
     pass(2).await;
     assert_eq!(
-        cluster
-            .record("shop")
-            .observed
-            .failed
-            .values()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>(),
+        cluster.record("shop").failed.values().map(ToString::to_string).collect::<Vec<_>>(),
         ["main: exited 3"]
     );
     assert_eq!(
@@ -576,7 +570,7 @@ async fn coordinator_does_not_wait_for_the_log_of_a_failed_task() {
     pass(1).await;
     assert!(cluster.is_deployed("tool"));
     pass(2).await;
-    assert_eq!(cluster.record("shop").observed.failed.len(), 1);
+    assert_eq!(cluster.record("shop").failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -589,7 +583,7 @@ async fn deploy_waits_for_the_first_report_of_a_slow_member_but_not_for_ever() {
         service.placement.members.insert("m1".to_owned());
         cluster.deploy("shop", service);
         pass(delay).await;
-        assert_eq!(!cluster.record("shop").observed.failed.is_empty(), fails, "after {delay} s");
+        assert_eq!(!cluster.record("shop").failed.is_empty(), fails, "after {delay} s");
         slow.withholds_reports.store(false, Ordering::Relaxed);
         pass(3).await;
         assert_eq!(slow.states(), ["shop.main.1.1 ready"]);

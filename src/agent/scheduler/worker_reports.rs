@@ -68,7 +68,7 @@ impl WorkerTasks {
 /// remains.
 fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTask) {
     let id = &task.report.id;
-    let mut remaining = VOLUMES_MAX.saturating_sub(record.ownership.volumes.len());
+    let mut remaining = VOLUMES_MAX.saturating_sub(record.owners.len());
     task.unnamed_volumes.retain(|name, volume| {
         remaining = remaining.saturating_sub(1);
         volume.service == owning_service(id.service())

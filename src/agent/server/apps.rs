@@ -429,8 +429,8 @@ fn status(
     let empty = AppReport::default();
     let report = known.and_then(|reports| reports.by_app.get(app)).unwrap_or(&empty);
     let is_outdated = known.is_some_and(|reports| reports.is_outdated);
-    let is_good = record.observed.last_good.as_ref() == Some(record.intent.desired.revision());
-    let failure = record.observed.failed.get(&record.intent.desired);
+    let is_good = record.last_good.as_ref() == Some(record.intent.desired.revision());
+    let failure = record.failed.get(&record.intent.desired);
     let is_current = report.attempt == record.intent.desired;
     let (state, error) = match failure {
         _ if known.is_none() => {
@@ -440,7 +440,7 @@ fn status(
             (AppState::Unreachable, Some(error))
         }
         _ if is_outdated => (AppState::Unreachable, Some(OUTDATED_REPORTS_MESSAGE.to_owned())),
-        Some(failure) if record.observed.last_good.is_none() => {
+        Some(failure) if record.last_good.is_none() => {
             (AppState::Failed, Some(failure.to_string()))
         }
         Some(failure) if is_current && report.is_settled => {

@@ -332,7 +332,7 @@ fn leaving_members(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMa
 
 fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
     let deployed = departure.apps.values().filter(|record| !record.is_removed());
-    let owners = deployed.flat_map(|record| record.ownership.volumes.values().copied());
+    let owners = deployed.flat_map(|record| record.owners.values().copied());
     owners
         .filter(|owner| {
             departure.leaving.contains_key(owner) && departure.reachable.contains(owner)

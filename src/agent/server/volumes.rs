@@ -98,7 +98,7 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     }
 
     let is_owner = |report: &VolumeReport| {
-        let mut owners = apps.values().filter_map(|app| app.ownership.volumes.get(&report.name));
+        let mut owners = apps.values().filter_map(|app| app.owners.get(report.name.as_str()));
         owners.any(|owner| name(*owner) == report.node)
     };
     Ok(sort_and_deduplicate(all, is_owner))
@@ -217,6 +217,8 @@ async fn other_member(
 
 #[cfg(test)]
 mod tests {
+
+    use raptor_api::Request as _;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
+use raptor_model::{AppRecord, DataKey, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{
     driver_change_error, name_unnamed_volumes, project_volume_name, restore_marker_name,
 };
@@ -128,7 +128,7 @@ impl DataGuard {
             let is_inherited = predates_removal(record, spec, &name);
             let is_recorded = is_inherited
                 || (record.ownership.unnamed_volumes.contains_key(&name)
-                    && record.ownership.volumes.contains_key(&name));
+                    && record.owners.contains_key(name.as_str()));
             let found = self.identity(runtime, driver, &name).await?;
             let key = self.volume_key(driver, &name);
             if (is_recorded && found.is_none())
@@ -398,12 +398,13 @@ fn predates_removal(record: &AppRecord, spec: &TaskSpec, name: &str) -> bool {
         return false;
     }
 
-    let data = &record.ownership.data;
+    let data = &record.data;
     if name != project_volume_name(spec.id.app()) {
-        return data.predates_app_removal(name);
+        return data.predates_app_removal(&DataKey::Volume(name.to_owned()));
     }
-    project_paths(&spec.service)
-        .any(|mount| mount.is_written && data.predates_app_removal(mount.path))
+    project_paths(&spec.service).any(|mount| {
+        mount.is_written && data.predates_app_removal(&DataKey::ProjectPath(mount.path.to_owned()))
+    })
 }
 
 /// Returns the host paths that a task mounts and that do not exist. A path that the agent cannot

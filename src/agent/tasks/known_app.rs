@@ -104,7 +104,7 @@ impl KnownApp {
         if self.specs.contains_key(revision) {
             return revision;
         }
-        self.record.observed.last_good.as_ref().unwrap_or(self.record.intent.desired.revision())
+        self.record.last_good.as_ref().unwrap_or(self.record.intent.desired.revision())
     }
 
     /// Returns the fingerprint of `service` in `revision`, or an empty fingerprint if either is
@@ -145,7 +145,7 @@ impl KnownApp {
     /// Returns the last good revision while a deploy replaces it. Its published ports must keep
     /// working meanwhile.
     pub(crate) fn replaced_spec(&self) -> Option<&Arc<AppSpec>> {
-        let good = self.specs.get(self.record.observed.last_good.as_ref()?)?;
+        let good = self.specs.get(self.record.last_good.as_ref()?)?;
         let target = self.target_spec()?;
         if Arc::ptr_eq(target, good) { None } else { Some(good) }
     }
@@ -164,9 +164,9 @@ impl KnownApp {
         if self.record.is_takeover_failed() {
             return None;
         }
-        let has_failed = self.record.observed.failed.contains_key(&self.record.intent.desired);
+        let has_failed = self.record.failed.contains_key(&self.record.intent.desired);
         if has_failed
-            && let Some(good) = &self.record.observed.last_good
+            && let Some(good) = &self.record.last_good
             && self.specs.contains_key(good)
         {
             return Some(good);

@@ -47,8 +47,7 @@ impl TasksHandle {
         let CommandRequest { app, target, .. } = &run.command;
         let find_spec = |records: &AppRecords| {
             let record = records.get(app)?;
-            let has_data =
-                volumes.iter().all(|key| record.ownership.volumes.get(key) == Some(&node));
+            let has_data = volumes.iter().all(|key| record.owners.get(key) == Some(&node));
             if !has_data {
                 return None;
             }

@@ -23,7 +23,7 @@ use raptor_model::manifest::{
 };
 use raptor_model::migration::listed_mounts;
 use raptor_model::service::{Mount, MountSource};
-use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
+use raptor_model::{AppIntent, AppRecord, AppRecords, AppSpec, DataKey, TaskSpec};
 use raptor_planner::services::volumes::{AppVolume, project_volume_name};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::{AppKey, AppSecretError, Vault};
@@ -214,8 +214,8 @@ impl ProjectDirectories {
                 .filter_map(|mount| copy_name(&mount.source))
                 .any(|name| !self.copies.join(&app).join(name).exists());
         let home = self.home.clone();
-        let record = Box::new(record);
-        ApplyProject { home, app, mounts, manifest, record }.run_with_rights(writes).await
+        let intent = Box::new(record.intent);
+        ApplyProject { home, app, mounts, manifest, intent }.run_with_rights(writes).await
     }
 
     /// Prepares the source of each project mount in `mounts`. This method blocks.
@@ -226,7 +226,7 @@ impl ProjectDirectories {
         app: &str,
         mounts: &[Mount],
         manifest: &Manifest,
-        record: &AppRecord,
+        intent: &AppIntent,
     ) -> Result<TaskFiles, ApplyError> {
         let mut files = TaskFiles::default();
         for mount in mounts {
@@ -234,7 +234,7 @@ impl ProjectDirectories {
                 if let MountSource::Project { path, digest, is_written: true } = &mount.source {
                     let mount =
                         ProjectPath { path, digest, is_written: true, read_only: mount.read_only };
-                    self.merge(app, mount, manifest, record, &mut files.notices)
+                    self.merge(app, mount, manifest, intent, &mut files.notices)
                 } else if let Some(name) = copy_name(&mount.source) {
                     self.copy(app, &name, &mount.source, manifest)
                 } else if let MountSource::Listed(listed) = &mount.source {
@@ -301,7 +301,7 @@ impl ProjectDirectories {
         app: &str,
         mount: ProjectPath<'_>,
         manifest: &Manifest,
-        record: &AppRecord,
+        intent: &AppIntent,
         notices: &mut Vec<String>,
     ) -> io::Result<PathBuf> {
         let root = self.volumes.join(project_volume_name(app));
@@ -329,7 +329,7 @@ impl ProjectDirectories {
 
         let is_interrupted = !applied.pending.is_empty();
         merge.recover(std::mem::take(&mut applied.pending), &mut applied.entries)?;
-        let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
+        let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, intent);
         let mut is_changed = is_interrupted || has_forgotten;
         if let Some((above, _)) = top.rsplit_once('/') {
             merge.create_directories(above)?;
@@ -428,7 +428,8 @@ impl MergeBase {
             Err(_) => Self::default(),
         };
         applied.written.retain(|path| {
-            path.starts_with('.') && is_normal_relative_path(&path_in_app_directory(path))
+            DataKey::from(path.as_str()).is_project_path()
+                && is_normal_relative_path(&path_in_app_directory(path))
         });
         Ok(applied)
     }
@@ -443,8 +444,8 @@ impl MergeBase {
     ///
     /// A deploy asks for confirmation only if the user has the path locally, and only for files of
     /// revisions that the document still has. It therefore does not ask after `service rm`.
-    fn forget_unconfirmed(&mut self, top: &str, new: &Tree, record: &AppRecord) -> bool {
-        let services = record.all_specs().flat_map(|spec| spec.services.values());
+    fn forget_unconfirmed(&mut self, top: &str, new: &Tree, intent: &AppIntent) -> bool {
+        let services = intent.all_specs().flat_map(|spec| spec.services.values());
         let known: Vec<String> = services
             .flat_map(project_paths)
             .filter(|mount| mount.is_written && new.contains_key(top))
@@ -502,7 +503,8 @@ pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) ->
         return false;
     }
 
-    let mounted_paths = mounted.map(|volume| volume.ownership_keys.clone());
+    let mounted_paths: Option<BTreeSet<String>> =
+        mounted.map(|volume| volume.ownership_keys.iter().map(ToString::to_string).collect());
     let check = spawn_blocking(move || {
         let is_absent = |path: &String| {
             let found = root.join(path_in_app_directory(path)).symlink_metadata();
@@ -671,7 +673,7 @@ pub(crate) struct ApplyProject {
     app: String,
     mounts: Vec<Mount>,
     manifest: Manifest,
-    record: Box<AppRecord>,
+    intent: Box<AppIntent>,
 }
 
 impl FileJob for ApplyProject {
@@ -681,7 +683,7 @@ impl FileJob for ApplyProject {
 
     fn perform(self) -> anyhow::Result<Self::Output> {
         let projects = ProjectDirectories::new(&Home::new(self.home));
-        Ok(projects.prepare_mount_sources(&self.app, &self.mounts, &self.manifest, &self.record)?)
+        Ok(projects.prepare_mount_sources(&self.app, &self.mounts, &self.manifest, &self.intent)?)
     }
 }
 

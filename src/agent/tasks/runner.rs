@@ -335,7 +335,7 @@ impl TaskRunner {
     fn had_lease(&self) -> bool {
         let task = self.task.borrow();
         task.app().zip(task.service()).is_some_and(|(app, service)| needs_lease(app, service))
-            && self.record().ownership.volumes.values().any(|node| *node == self.context.me)
+            && self.record().owners.values().any(|node| *node == self.context.me)
     }
 
     /// Copies or merges the project files that the task mounts. This changes data, so it comes as

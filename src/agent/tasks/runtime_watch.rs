@@ -338,6 +338,8 @@ fn failure(error: &TaskError) -> ErrorWithAdvice {
 #[cfg(test)]
 mod tests {
 
+    use std::os::unix::fs::PermissionsExt as _;
+
     use raptor_model::{Health, TaskPhase};
 
     use super::*;

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use raptor_api::error::format_error_chain;
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, NodeId, Takeover};
+use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, DataKey, NodeId, Takeover};
 use raptor_planner::services::survey::written_data_keys;
 use raptor_runtime::DEFAULT_STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
@@ -210,7 +210,7 @@ impl Takeovers {
             let Some((record, takeover)) = known else {
                 return Err(TakeoverError::Ended);
             };
-            if record.observed.last_good.is_none() {
+            if record.last_good.is_none() {
                 let stopped = self.stop_project(app, &takeover).await;
                 stopped.map_err(|error| TakeoverError::NotStopped(Box::new(error)))?;
             }
@@ -347,7 +347,7 @@ impl Takeovers {
             return Ok(Requeue::OnChange);
         };
         match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
-            Some((record, _)) if record.observed.last_good.is_none() => Ok(Requeue::OnChange),
+            Some((record, _)) if record.last_good.is_none() => Ok(Requeue::OnChange),
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
                     note.was_accepted = true;
@@ -416,8 +416,7 @@ impl Takeovers {
         // An unavailable Docker engine is reported as a separate problem.
         let mut running = self.list().await.unwrap_or_default();
         running.retain(|found| {
-            let shares_data =
-                record.ownership.volumes.keys().any(|key| found.container.writes(key));
+            let shares_data = record.owners.keys().any(|key| found.container.writes(key.as_str()));
             (found.container.is_running && found.is_replaced_by(takeover))
                 || (found.project == takeover.project && shares_data)
         });
@@ -434,11 +433,12 @@ impl Takeovers {
 async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
     found: &[ForeignContainer],
     project: &str,
-    data: &[String],
+    data: &[DataKey],
     inspect: impl Fn(String) -> F,
 ) -> Result<(), TakeoverError> {
     for ForeignContainer { container, project: own, .. } in found {
-        let Some(key) = data.iter().find(|key| own == project && container.writes(key)) else {
+        let Some(key) = data.iter().find(|key| own == project && container.writes(key.as_str()))
+        else {
             continue;
         };
         // Docker's list shows a container as running for a moment after its stop has returned.
@@ -446,7 +446,7 @@ async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
         if details["State"]["Running"] == true {
             return Err(TakeoverError::StillWritten {
                 container: container.name.clone(),
-                data: key.clone(),
+                data: key.to_string(),
             });
         }
     }
@@ -507,7 +507,7 @@ mod tests {
         ] {
             let inspect =
                 |_: String| std::future::ready(Ok(json!({"State": {"Running": is_running}})));
-            let checked = check_writers(&found, project, &[key.to_owned()], inspect).await;
+            let checked = check_writers(&found, project, &[key.into()], inspect).await;
             assert_eq!(checked.is_err(), is_refused, "{project} {key} {is_running}");
             assert!(checked.err().is_none_or(|error| error.to_string().contains("writes shop_db")));
         }

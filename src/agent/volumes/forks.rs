@@ -7,7 +7,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_model::snapshot::{OmissionReason, RepositoryReport, SnapshotKind};
 use raptor_model::volume_history::ForkCheck;
-use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
+use raptor_model::{AppRecord, AppRecords, DataKey, EventKind, Name, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers_on};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
@@ -86,11 +86,11 @@ pub(super) async fn check_leftovers(
     agent: &VolumeContext,
     app: &str,
     record: &AppRecord,
-) -> Result<BTreeMap<String, ForkCheck>, AgentError> {
+) -> Result<BTreeMap<DataKey, ForkCheck>, AgentError> {
     // If the file is missing or damaged, the leftovers are merely checked again.
     let path = agent.copies.scratch(app).join("fork-checks.json");
     let json = async_fs::read(&path).await.unwrap_or_default();
-    let on_disk: BTreeMap<String, StoredLeftoverCheck> =
+    let on_disk: BTreeMap<DataKey, StoredLeftoverCheck> =
         serde_json::from_slice(&json).unwrap_or_default();
     let mut checks = on_disk.clone();
 
@@ -98,7 +98,7 @@ pub(super) async fn check_leftovers(
     let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::is_reachable);
     let mut unchecked = Vec::new();
     for leftover in own_leftovers(app, record, agent.cluster.me()) {
-        if let Some(stored) = checks.get_mut(leftover.key)
+        if let Some(stored) = checks.get_mut(leftover.key.as_str())
             && let Some(check) =
                 stored.reuse(&leftover.generation.id(), &leftover.current.id(), is_reachable)
         {

@@ -91,7 +91,7 @@ pub(super) async fn update_snapshot_notes(
 /// now.
 fn is_of_former_owner(repository: &RepositoryId, apps: &AppRecords) -> bool {
     let Some(record) = apps.get(&repository.app) else { return false };
-    let histories = || record.ownership.data.histories.values();
+    let histories = || record.data.histories.values();
     histories().any(|history| history.was_ever_owned_by(repository.owner))
         && histories().all(|history| history.owner() != Some(repository.owner))
 }
@@ -118,7 +118,7 @@ fn changed_snapshots(
 ) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (app, record) in apps {
-        let recorded = record.ownership.data.kept_snapshots.get(&me);
+        let recorded = record.data.kept_snapshots.get(&me);
         let volumes = kept_volumes(app, record);
         if (record.is_removed() || recorded.is_some() || !volumes.is_empty())
             && let Some(kept) = kept_snapshots(app, &volumes, repositories)
@@ -163,7 +163,7 @@ mod tests {
     fn holder_clears_only_its_own_record_when_its_snapshots_are_gone() {
         let holder = key(1).node_id();
         let mut removed = AppRecord::default();
-        removed.ownership.data.kept_snapshots.entry(holder).or_default().has_named = true;
+        removed.data.kept_snapshots.entry(holder).or_default().has_named = true;
         let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
 
         assert!(matches!(changed_snapshots(holder, &apps, &[])[..], [FieldChange::Unset { .. }]));

@@ -187,7 +187,7 @@ impl Controller for KeptVolumeCopier {
     fn input(view: &ClusterView) -> Self::Input {
         let mut apps = AppRecords::new();
         for (app, record) in view.document.apps_with_removed.iter() {
-            if !record.ownership.data.kept_snapshots.is_empty() {
+            if !record.data.kept_snapshots.is_empty() {
                 apps.insert(app.clone(), Arc::clone(record));
             }
         }

@@ -15,7 +15,7 @@ use raptor_model::manifest::{is_within, path_in_app_directory};
 use raptor_model::snapshot::{OmissionReason, RepositoryId, Snapshot};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, EventKind, TaskPhase};
+use raptor_model::{AppRecord, DataKey, EventKind, TaskPhase};
 use raptor_planner::services::DrainState;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
 use raptor_planner::services::member_report::TaskAction;
@@ -259,7 +259,7 @@ impl MoveInProgress<'_> {
         let is_sent = |volume: &&AppVolume| sources.iter().any(|source| source.name == volume.name);
         let sent = self.volumes.iter().filter(is_sent);
         // The target drops every path of a project directory that the request does not name.
-        let keys_of = |volume: &AppVolume| -> BTreeSet<String> {
+        let keys_of = |volume: &AppVolume| -> BTreeSet<DataKey> {
             let moving =
                 self.plan.keys.iter().filter(|key| data_name(&volume.app, key) == volume.name);
             moving.chain(&volume.ownership_keys).cloned().collect()
@@ -376,7 +376,7 @@ impl MoveInProgress<'_> {
 
         // The view decides, not the result: another write may have changed the owner as well.
         let is_still_here = agent.cluster.apps().get(app).is_some_and(|record| {
-            plan.keys.iter().all(|key| record.ownership.volumes.get(key) == Some(&plan.source))
+            plan.keys.iter().all(|key| record.owners.get(key) == Some(&plan.source))
         });
         if is_still_here {
             return Err(written
@@ -396,9 +396,10 @@ impl MoveInProgress<'_> {
         let Ok(written) = written_paths(own.directory.join(name)).await else { return true };
 
         let is_recorded = |path: &String| {
-            let mut recorded =
-                self.record.ownership.volumes.keys().filter(|key| key.starts_with('.'));
-            recorded.any(|key| is_within(&path_in_app_directory(path), &path_in_app_directory(key)))
+            let mut recorded = self.record.owners.keys().filter(|key| key.is_project_path());
+            recorded.any(|key| {
+                is_within(&path_in_app_directory(path), &path_in_app_directory(key.as_str()))
+            })
         };
         !written.iter().all(is_recorded)
     }

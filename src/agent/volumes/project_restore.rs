@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::DataKey;
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::manifest::{is_within, path_in_app_directory};
 use raptor_model::shell::quote_for_hint;
@@ -24,7 +25,7 @@ const PATH_LENGTH_MAX: usize = 100;
 
 /// Returns whether `volume` is a project directory, whose keys are relative paths.
 fn has_paths(volume: &VolumeRestore) -> bool {
-    volume.keys.iter().any(|key| key.starts_with('.'))
+    volume.keys.iter().any(|key| key.is_project_path())
 }
 
 /// Returns `request` with a distinct volume name for each part of a project directory, so that the
@@ -65,11 +66,11 @@ pub(super) async fn join_parts(
         // The author of either snapshot may have planted a link where the other snapshot's paths
         // belong.
         let taken = requested_paths(own, request, part).taken;
-        let selection = PathSelection { taken, kept: first.keys.clone() };
+        let selection = PathSelection { taken, kept: paths_of(&first.keys) };
         prune(own, &destination, requested_paths(own, request, first)).await?;
         prune(own, &source, selection.clone()).await?;
 
-        first.keys.extend(selection.taken.iter().cloned());
+        first.keys.extend(selection.taken.iter().cloned().map(DataKey::ProjectPath));
         own.replace_content(VolumeDriver::Directory, &destination, &source, Some(selection))
             .await?;
     }
@@ -105,10 +106,11 @@ pub(super) async fn select_paths(
         && own.locate_files(VolumeDriver::Directory, &restore_marker_name(name)).await?.is_none();
 
     let mut selection = requested_paths(own, request, volume);
-    let mut expected = volume.keys.clone();
+    let named = paths_of(&volume.keys);
+    let mut expected = named.clone();
     if is_restore && !is_intact && volume.repository.owner == own.me {
         // No recovery names these paths, but they were lost with the directory.
-        for path in stationary_paths(own, &request.app, name) {
+        for path in paths_of(&stationary_paths(own, &request.app, name)) {
             selection.kept.remove(&path);
             selection.taken.insert(path.clone());
             expected.insert(path);
@@ -122,7 +124,7 @@ pub(super) async fn select_paths(
     }
 
     for path in pruned.missing.intersection(&expected) {
-        let mut present = volume.keys.difference(&pruned.missing);
+        let mut present = named.difference(&pruned.missing);
         let is_nested = present
             .any(|outer| is_within(&path_in_app_directory(path), &path_in_app_directory(outer)));
         let outcome = if is_restore && is_intact && !is_nested {
@@ -153,7 +155,7 @@ pub(super) async fn select_paths(
 
 /// Returns this member's paths in the directory `name` that only global services or earlier
 /// revisions write.
-fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String> {
+fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<DataKey> {
     let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
     let uses = own.uses(VolumeDriver::Directory, name);
 
@@ -187,7 +189,7 @@ fn requested_paths(
     }
 
     kept.retain(|path| !volume.keys.contains(path));
-    PathSelection { taken, kept }
+    PathSelection { taken: paths_of(&taken), kept: paths_of(&kept) }
 }
 
 fn format_paths(paths: &BTreeSet<String>) -> String {
@@ -210,4 +212,8 @@ impl FileJob for PruneProject {
     fn perform(self) -> anyhow::Result<Self::Output> {
         Ok(self.selection.prune(&self.root)?)
     }
+}
+
+fn paths_of(keys: &BTreeSet<DataKey>) -> BTreeSet<String> {
+    keys.iter().map(ToString::to_string).collect()
 }

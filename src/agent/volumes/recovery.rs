@@ -16,8 +16,8 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::timeouts::MEMBER_QUERY_TIMEOUT;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
-    AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Purpose,
-    Status,
+    AppRecord, AppRecords, DataKey, EventKind, FieldChange, MemberAttributes, Name, NewEvent,
+    Purpose, Status,
 };
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
@@ -306,9 +306,8 @@ fn ownership_changes(
     seen: &FleetObservation,
 ) -> Result<Vec<FieldChange>, AgentError> {
     let app = plan.app.as_str();
-    let is_lost = |key: &&String| {
-        apps.get(app)
-            .is_some_and(|record| record.ownership.volumes.get(*key) == Some(&plan.previous_owner))
+    let is_lost = |key: &&DataKey| {
+        apps.get(app).is_some_and(|record| record.owners.get(*key) == Some(&plan.previous_owner))
     };
     let are_all_lost = plan.volumes.iter().flat_map(|volume| &volume.keys).all(|key| is_lost(&key));
     // The owner may have come back, and an operator may have allowed it to continue.
@@ -319,16 +318,16 @@ fn ownership_changes(
     };
 
     // An exclusive service has a key of its own.
-    let is_exclusive = |name: &&String| {
-        record
-            .current_specs()
-            .any(|spec| spec.services.get(*name).is_some_and(|service| service.exclusive))
+    let is_exclusive = |key: &&DataKey| {
+        let mut services =
+            record.current_specs().filter_map(|spec| spec.services.get(key.as_str()));
+        plan.services.contains(key.as_str()) && services.any(|service| service.exclusive)
     };
-    let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
+    let exclusive = record.owners.keys().filter(is_exclusive).filter(is_lost);
 
     let history = HistoryChangeBuilder { app, record };
     let same_volume =
-        |key: &str| DataOrigin::SameVolume { parent: history.current_generation_id(key) };
+        |key: &DataKey| DataOrigin::SameVolume { parent: history.current_generation_id(key) };
     let changes_owner = plan.owner != plan.previous_owner;
     let mut changes = Vec::new();
     for volume in &plan.volumes {

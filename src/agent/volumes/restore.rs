@@ -18,7 +18,7 @@ use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{
     BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
 };
-use raptor_model::{EventKind, Name, TaskId};
+use raptor_model::{DataKey, EventKind, Name, TaskId};
 use raptor_planner::services::deploy::change_to_record_leftover_data;
 use raptor_planner::services::forks::volumes_needing_fork;
 use raptor_planner::services::replication::ancestor_content_hashes;
@@ -229,9 +229,8 @@ async fn check_request(
         }
 
         let record = own.apps.get(&request.app);
-        let is_own = |key: &String| {
-            record.is_some_and(|record| record.ownership.volumes.get(key) == Some(&own.me))
-        };
+        let is_own =
+            |key: &DataKey| record.is_some_and(|record| record.owners.get(key) == Some(&own.me));
         let uses = own.uses(driver(volume), name);
         let owners: Vec<_> = uses.iter().filter_map(|used| used.node).collect();
         let conflict = match request.mode {
@@ -397,7 +396,7 @@ async fn replace(
     for (volume, selection) in request.volumes.iter().zip(selections) {
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::BecomeOwner && !uses_of(volume).is_empty();
-        if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
+        if !is_shared || volume.keys.iter().all(|key| key.is_project_path()) {
             let mut new = staging_volume_name(volume);
             if let Some(reason) = unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;

@@ -13,10 +13,10 @@ use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget_leftover_p
 use raptor_client::volumes::list::{VolumeRow, list};
 use raptor_client::volumes::restore_options::RestoreOptions;
 use raptor_client::volumes::{VolumePlan, history, offsite, recovery, snapshots};
-use raptor_model::Name;
 use raptor_model::display::{format_bytes, format_duration};
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::VolumeProtectionStatus;
+use raptor_model::{DataKey, Name};
 use raptor_planner::services::volumes::UnusedData;
 use raptor_sys::clock::wall_clock;
 
@@ -340,7 +340,7 @@ pub async fn run(
                 .await
                 .map(Outcome::from)
         }
-        VolumeCommand::Rm { name, node, .. } if name.starts_with('/') => {
+        VolumeCommand::Rm { name, node, .. } if DataKey::from(name.as_str()).is_host_path() => {
             // Normalise the path, because the recorded path has no trailing or doubled slashes.
             let path: PathBuf = Path::new(&name).components().collect();
             forget_leftover_path(globals, connection, path.display().to_string(), node)

@@ -572,8 +572,7 @@ impl Rollback {
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);
-        let by =
-            DeployRecord::new(operator_name(), wall_clock(), record.observed.last_good.clone());
+        let by = DeployRecord::new(operator_name(), wall_clock(), record.last_good.clone());
         let Some(json) = record.intent.revisions.get(&revision) else {
             return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("run `raptor service history {app}` to list its revisions")));
@@ -670,19 +669,15 @@ impl Rollback {
 /// Returns the default target of a rollback: the revision that still runs during a deploy, and
 /// otherwise the one that ran before the current revision.
 pub(super) fn default_rollback_target(record: &AppRecord) -> Option<&Revision> {
-    let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
-        && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());
-    if is_under_way {
-        record.observed.last_good.as_ref()
-    } else {
-        record.observed.previous_good.as_ref()
-    }
+    let is_under_way = !record.failed.contains_key(&record.intent.desired)
+        && record.last_good.as_ref() != Some(record.intent.desired.revision());
+    if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raptor_model::{AppIntent, AppObservations, AttemptFailure};
+    use raptor_model::{AppIntent, AttemptFailure};
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {
@@ -692,17 +687,14 @@ mod tests {
             ..AppRecord::default()
         };
         assert_eq!(default_rollback_target(&record), None, "the first deploy");
-        record.observed.last_good = good("a");
+        record.last_good = good("a");
         assert_eq!(default_rollback_target(&record), good("a").as_ref());
-        record.observed.failed = [("b".into(), AttemptFailure::default())].into();
+        record.failed = [("b".into(), AttemptFailure::default())].into();
         assert_eq!(default_rollback_target(&record), None, "it was rolled back already");
         record = AppRecord {
             intent: AppIntent { desired: "b.2".into(), ..AppIntent::default() },
-            observed: AppObservations {
-                last_good: good("b"),
-                previous_good: good("a"),
-                ..AppObservations::default()
-            },
+            last_good: good("b"),
+            previous_good: good("a"),
             ..AppRecord::default()
         };
         assert_eq!(default_rollback_target(&record), good("a").as_ref());

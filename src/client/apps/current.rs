@@ -32,7 +32,7 @@ pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
     let Some(record) = record else { return false };
     let spec = running_spec(record).and_then(|spec| spec.services.get(service));
     spec.is_some_and(|spec| {
-        spec.replicas != Replicas::Count(0) || record.intent.scale.contains_key(service)
+        spec.replicas != Replicas::Count(0) || record.scale.contains_key(service)
     })
 }
 
@@ -82,7 +82,7 @@ mod tests {
             ..AppRecord::default()
         };
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web", "cache"]);
-        record.intent.scale.insert("cache".to_owned(), 2);
+        record.scale.insert("cache".to_owned(), 2);
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web"]);
     }
 }

@@ -270,7 +270,7 @@ impl PreparedDeploy {
             warnings.extend(UnconfirmedMembers::new(&members).warning());
         }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
-        let replaces = surveyed.observed.last_good.clone();
+        let replaces = surveyed.last_good.clone();
         let by = DeployRecord::new(operator_name(), wall_clock(), replaces);
 
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
@@ -283,7 +283,7 @@ impl PreparedDeploy {
         warnings.extend(unknown_outcome_warnings(record.as_ref(), &jobs));
         let is_unchanged = writes.is_empty()
             && files.upload.is_empty()
-            && !surveyed.intent.scale.keys().any(|service| deploy::resets_scale(&spec, service));
+            && !surveyed.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
         check_write_size(&spec.name, &[writes.as_slice(), &data_writes].concat())?;
 
@@ -552,8 +552,7 @@ impl PreparedDeploy {
             return Ok(Deployed { snapshot, ..self.result(started, false) });
         }
 
-        let has_earlier =
-            self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
+        let has_earlier = self.record.as_ref().is_some_and(|record| record.last_good.is_some());
         let (mut outcome, effects) =
             follow_attempt(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
         // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow`
@@ -562,7 +561,7 @@ impl PreparedDeploy {
             && self
                 .record
                 .as_ref()
-                .is_some_and(|record| record.observed.last_good.as_ref() == Some(revision))
+                .is_some_and(|record| record.last_good.as_ref() == Some(revision))
         {
             outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
         }

@@ -35,7 +35,7 @@ pub fn plan(
             placed.observed.nodes.entry(service.clone()).or_default().insert(*node);
         }
     }
-    let old = record.and_then(|record| record.spec(record.observed.last_good.as_ref()?));
+    let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
     plan_exposure(&placed, old, spec, networks, session.yes || session.ui.can_confirm())
 }
 

@@ -77,19 +77,19 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
     let mut before = None;
     for &(attempt, deploy) in &deploys {
         let revision = attempt.revision();
-        let error = record.observed.failed.get(attempt).map(ToString::to_string);
+        let error = record.failed.get(attempt).map(ToString::to_string);
         // A revision that has become ready forgets why its earlier attempts failed.
         let is_repeated = deploys.iter().any(|(other, later)| {
             other.revision() == revision
                 && later.at > deploy.at
-                && !record.observed.failed.contains_key(*other)
+                && !record.failed.contains_key(*other)
         });
         let state = match Some(revision) {
             _ if error.is_some() => "failed",
             _ if is_repeated => "repeated",
-            good if good == record.observed.last_good.as_ref() => "running",
+            good if good == record.last_good.as_ref() => "running",
             _ if *attempt == record.intent.desired => "deploying",
-            good if good == record.observed.previous_good.as_ref() => "previous",
+            good if good == record.previous_good.as_ref() => "previous",
             _ => "earlier",
         };
 
@@ -121,7 +121,7 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::{AppIntent, AppObservations};
+    use raptor_model::AppIntent;
     use raptor_model::{AppSpec, DeployRecord, ServiceSpec};
 
     use super::*;
@@ -159,12 +159,9 @@ mod tests {
     fn each_attempt_has_its_state_and_its_changes_against_what_ran() {
         let mut record = AppRecord {
             intent: AppIntent { desired: "e".into(), ..AppIntent::default() },
-            observed: AppObservations {
-                last_good: Some("d".into()),
-                previous_good: Some("b".into()),
-                failed: [("c".into(), raptor_model::AttemptFailure::default())].into(),
-                ..AppObservations::default()
-            },
+            last_good: Some("d".into()),
+            previous_good: Some("b".into()),
+            failed: [("c".into(), raptor_model::AttemptFailure::default())].into(),
             ..AppRecord::default()
         };
         for (millis, attempt) in (1..).zip(["z", "b", "c", "d", "d.2", "e"]) {

@@ -98,8 +98,8 @@ fn doubtful_volumes<'a>(record: &'a AppRecord, spec: &'a AppSpec) -> Vec<Doubtfu
             continue;
         }
 
-        let owner = record.ownership.volumes.get(name);
-        let owner = owner.or_else(|| record.ownership.global_volumes.get(name)?.first());
+        let owner = record.owners.get(name.as_str());
+        let owner = owner.or_else(|| record.ownership.global_volumes.get(name.as_str())?.first());
         if let Some(&owner) = owner {
             let old_image = old.and_then(image_of);
             doubtful.push(DoubtfulVolume { name, target, image, old_image, owner });
@@ -192,7 +192,7 @@ mod tests {
             record.intent.revisions = [("a".into(), old.to_canonical_json().into())].into();
             let volume = UnnamedVolume { service: "db".into(), slot: 1, target: "/data".into() };
             record.ownership.unnamed_volumes.insert("anonymous".to_owned(), volume);
-            record.ownership.volumes.insert("anonymous".to_owned(), key(1).node_id());
+            record.owners.insert("anonymous".into(), key(1).node_id());
 
             let doubtful = doubtful_volumes(&record, &new);
             doubtful.iter().filter_map(|volume| volume.image).collect::<Vec<_>>().concat()

@@ -94,7 +94,7 @@ pub(crate) fn unknown_outcome_warnings(
     record: Option<&AppRecord>,
     jobs: &BTreeSet<String>,
 ) -> Vec<String> {
-    let runs = record.into_iter().flat_map(|record| &record.observed.job_runs);
+    let runs = record.into_iter().flat_map(|record| &record.job_runs);
     runs.filter(|(job, runs)| {
         jobs.contains(*job) && runs.values().any(|run| run.state == JobState::Unknown)
     })

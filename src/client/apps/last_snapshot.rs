@@ -125,7 +125,7 @@ async fn groups_to_save(
     let mut groups = volume_groups(app, &record);
 
     if record.is_removed() {
-        let pending = &record.ownership.data.pending_deletions;
+        let pending = &record.data.pending_deletions;
         groups = kept_volume_groups(app, &record, |volume| {
             pending.iter().any(|deletion| deletion.name == volume.name)
                 && is_kept_with_copies(&record, &volume.name)

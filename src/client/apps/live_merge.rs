@@ -78,13 +78,13 @@ pub(super) async fn find_live_merges(
 /// Returns the members that have data in the project path `path`.
 fn owners(record: &AppRecord, path: &str) -> BTreeSet<NodeId> {
     let mut owners = BTreeSet::new();
-    for (key, owner) in &record.ownership.volumes {
-        if paths_overlap(key, path) {
+    for (key, owner) in &record.owners {
+        if paths_overlap(key.as_str(), path) {
             owners.insert(*owner);
         }
     }
     for (key, members) in &record.ownership.global_volumes {
-        if paths_overlap(key, path) {
+        if paths_overlap(key.as_str(), path) {
             owners.extend(members);
         }
     }

@@ -230,14 +230,14 @@ impl DeployedFiles {
     fn from_record(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
             revision == record.intent.desired.revision()
-                && !record.observed.failed.contains_key(&record.intent.desired)
+                && !record.failed.contains_key(&record.intent.desired)
         };
         let mut revisions: Vec<&Revision> = record.intent.revisions.keys().collect();
         revisions.sort_by_key(|&revision| {
             let deploys =
                 record.intent.deploys.iter().filter(|(attempt, _)| attempt.revision() == revision);
             let at = deploys.map(|(_, deploy)| deploy.at.as_millis()).max();
-            (is_desired(revision), record.observed.last_good.as_ref() == Some(revision), at)
+            (is_desired(revision), record.last_good.as_ref() == Some(revision), at)
         });
         Self {
             specs: revisions
@@ -245,11 +245,10 @@ impl DeployedFiles {
                 .filter_map(|revision| record.spec(revision).cloned())
                 .collect(),
             data_paths: record
-                .ownership
-                .volumes
+                .owners
                 .keys()
-                .filter(|key| key.starts_with('.'))
-                .cloned()
+                .filter(|key| key.is_project_path())
+                .map(ToString::to_string)
                 .collect(),
             manifests: BTreeMap::new(),
             stored: BTreeSet::new(),

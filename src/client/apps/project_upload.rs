@@ -2,7 +2,7 @@
 //! member. On this host, a pack exists only as a list of files.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read as _};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -17,11 +17,10 @@ use raptor_model::{NoProgress, Progress};
 use raptor_store::secrets::AppKey;
 use raptor_sys::files::copy_with_sha256;
 use raptor_sys::task::spawn_blocking;
-use sha2::Sha256;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 
 use crate::apps::project_scan::{LocalFile, unreadable_file_error};
-use crate::display;
 use crate::error::CommandError;
 use crate::transfer::Transfer;
 

@@ -230,8 +230,8 @@ async fn check_owners_unchanged(
     let Some(planned) = planned.get(app) else { return Ok(()) };
     let current = all_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
 
-    for (key, owner) in &current.ownership.volumes {
-        if planned.ownership.volumes.get(key).is_some_and(|former| former != owner) {
+    for (key, owner) in &current.owners {
+        if planned.owners.get(key).is_some_and(|former| former != owner) {
             let message =
                 format!("{app} was not removed, because {key} has just moved to another member");
             return Err(CommandError::remote(message).with_hint("run the command again"));
@@ -262,10 +262,7 @@ pub async fn check_removable(
 
     // An app is still listed while its last tasks stop, but its file no longer tells which volumes
     // are its own.
-    if all_apps
-        .get(app)
-        .is_some_and(|record| record.is_removed() && !record.ownership.volumes.is_empty())
-    {
+    if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.owners.is_empty()) {
         return Err(
             CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
         );

@@ -88,7 +88,7 @@ pub(crate) fn needs_snapshot(
     // An update that is still in progress has begun with a snapshot. Its tasks may hang while they
     // start, which would block another snapshot, and with it the repair.
     let attempt = &record.intent.desired;
-    let is_saved = !record.observed.failed.contains_key(attempt)
+    let is_saved = !record.failed.contains_key(attempt)
         && record.spec(attempt.revision()).is_some_and(|desired| {
             may_change_data(record, desired, &changes(running_spec(record), desired))
         });
@@ -99,7 +99,7 @@ pub(crate) fn needs_snapshot(
 /// service that writes data, or run a job, which may be a migration.
 fn may_change_data(record: &AppRecord, spec: &AppSpec, changes: &[ServiceChange]) -> bool {
     let groups = volume_groups(&spec.name, record);
-    if record.observed.last_good.is_none() || groups.is_empty() {
+    if record.last_good.is_none() || groups.is_empty() {
         return false;
     }
 
@@ -180,7 +180,7 @@ pub(crate) async fn snapshot_before_deploy(
     progress: &dyn Progress,
 ) -> Option<PreDeploySnapshot> {
     let record = record?;
-    let old = record.spec(record.observed.last_good.as_ref()?)?;
+    let old = record.spec(record.last_good.as_ref()?)?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
     if spec.services.values().flat_map(ServiceSpec::images).all(is_known)
@@ -272,7 +272,7 @@ pub async fn describe_new_replication(
     let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
         return Ok(Vec::new());
     };
-    let before = before.filter(|record| record.observed.last_good.is_some());
+    let before = before.filter(|record| record.last_good.is_some());
     let known = before.map_or_default(|record| volume_groups(app, record));
     let known: Vec<&String> =
         known.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name).collect();

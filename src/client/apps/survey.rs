@@ -45,7 +45,7 @@ pub(crate) async fn locate_and_adopt_data(
 
     let mut members = Vec::new();
     let mut takeover = record.intent.takeover.clone();
-    let is_first = record.observed.last_good.is_none();
+    let is_first = record.last_good.is_none();
     if is_first {
         members = survey_members(connection, reading, spec, &record).await?;
         takeover = find_takeover(spec, &record, &members)

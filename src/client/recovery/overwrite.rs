@@ -60,7 +60,9 @@ pub(super) fn restorable_part(saved: &Value, running: &Value) -> Value {
 pub(super) fn describe_differences(restored: &Value, running: &Value) -> Vec<String> {
     let mut lines = Vec::new();
 
-    let wishes = |record: &AppRecord| AppIntent { commanded_at: None, ..record.intent.clone() };
+    let wishes = |record: &AppRecord| {
+        (AppIntent { commanded_at: None, ..record.intent.clone() }, record.scale.clone())
+    };
     let old_apps = deployed_app_records(running);
     let new_apps = deployed_app_records(restored);
     for app in old_apps.keys().chain(new_apps.keys()).collect::<BTreeSet<_>>() {

@@ -40,13 +40,12 @@ pub(super) async fn reversions(
         let Some(record) = running.get(&app) else { continue };
         // The backup may have been made during a deploy, which then continues.
         let mut specs = Vec::from_iter(running_spec(&restored));
-        if !restored.observed.failed.contains_key(&restored.intent.desired) {
+        if !restored.failed.contains_key(&restored.intent.desired) {
             specs.extend(restored.spec(restored.intent.desired.revision()));
         }
         specs.dedup();
         for spec in specs {
-            reversions
-                .push(Reversion::plan(session, client, record, spec, &restored.intent.scale).await);
+            reversions.push(Reversion::plan(session, client, record, spec, &restored.scale).await);
         }
     }
     reversions
@@ -169,7 +168,7 @@ fn deleted_volumes(
     let mut deleted = BTreeSet::new();
     for volume in saved {
         let Some(record) = apps.get(&volume.app) else { continue };
-        let histories = &record.ownership.data.histories;
+        let histories = &record.data.histories;
         let mut own = volume.ownership_keys.iter().filter_map(|key| histories.get(key)).peekable();
         if own.peek().is_some() && own.all(|history| history.owner().is_none()) {
             deleted.insert(volume.name);

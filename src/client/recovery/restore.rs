@@ -32,7 +32,6 @@ use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
 use crate::confirm::Risk;
 use crate::connect::agent::{self, Connection};
-use crate::display;
 use crate::error::{CommandError, ErrorKind, ExitStatus, format_distinct_causes, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::RunReport;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use futures_util::StreamExt as _;
 use raptor_api::error::format_error_chain;
 use raptor_machines::compute::{Driver, SecretLookup, local, secret_lookup};
 use raptor_machines::config::{Config, Home, Modules};

@@ -56,6 +56,7 @@ pub(super) fn recovery_key_changes(
 #[cfg(test)]
 mod tests {
     use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
     use raptor_store::secrets::{AgeIdentity, seal};
 
     use super::*;

@@ -70,7 +70,7 @@ pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandErro
     let mut rows: Vec<VolumeRow> = volumes.into_iter().map(row).collect();
 
     let is_gone = |node: &NodeId| members.iter().all(|member| member.id != *node);
-    if all_apps.values().flat_map(|record| record.ownership.volumes.values()).any(is_gone) {
+    if all_apps.values().flat_map(|record| record.owners.values()).any(is_gone) {
         let repositories = connection.client.call(&ListSnapshots).await?.repositories;
         rows.extend(orphaned_kept_volumes(&all_apps, &members, &repositories));
     }
@@ -148,7 +148,7 @@ pub(crate) fn may_have_unsaved_fork(
 fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
-        let owned = record.ownership.volumes.iter().filter(|(_, owner)| **owner == node);
+        let owned = record.owners.iter().filter(|(_, owner)| **owner == node);
         names.extend(owned.map(|(key, _)| data_name(app, key)));
     }
     names

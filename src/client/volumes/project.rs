@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::shell::quote_for_hint;
-use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
+use raptor_model::{AppRecord, AppRecords, DataKey, Member, NodeId, Timestamp};
 use raptor_planner::services::replication::{paths_owned_by_author, written_paths_on};
 use raptor_planner::services::restore::VolumeRestore;
 use raptor_planner::services::volumes::{histories_of, project_volume_name, volumes_of};
@@ -17,7 +17,7 @@ pub struct ProjectDirectory<'a> {
     name: String,
     record: &'a AppRecord,
     /// The paths that the deployed app writes.
-    used_paths: BTreeSet<String>,
+    used_paths: BTreeSet<DataKey>,
 }
 
 /// The paths of a project directory that a restore does not replace.
@@ -41,12 +41,12 @@ impl<'a> ProjectDirectory<'a> {
     }
 
     /// Returns the paths that the snapshot of `row` may replace on `node`.
-    pub fn replaceable_paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
+    pub fn replaceable_paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<DataKey> {
         let mut paths = paths_owned_by_author(self.record, &row.repository, &row.snapshot);
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
         if !self.used_paths.is_empty() {
-            paths.retain(|path| self.record.ownership.volumes.get(path) == Some(&node));
+            paths.retain(|path| self.record.owners.get(path) == Some(&node));
         }
         paths
     }
@@ -76,15 +76,15 @@ impl<'a> ProjectDirectory<'a> {
     /// commands that would restore those paths. `rows` are all snapshots of the requested volume.
     pub fn other_paths(
         &self,
-        restored: &BTreeSet<String>,
+        restored: &BTreeSet<DataKey>,
         options: &RestoreOptions,
         rows: &[HistoryRow],
         members: &[Member],
         now: Timestamp,
     ) -> OtherPaths {
         let mut others = OtherPaths::default();
-        for (path, owner) in &self.record.ownership.volumes {
-            if !path.starts_with('.') || restored.contains(path) {
+        for (path, owner) in &self.record.owners {
+            if !path.is_project_path() || restored.contains(path) {
                 continue;
             }
             others.warnings.push(format!("this restore leaves {path} of {} as it is", self.name));

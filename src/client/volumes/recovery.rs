@@ -300,7 +300,7 @@ async fn fence_previous_owner(session: &Session, connection: &Connection, plan: 
 async fn read_recovered_app(client: &ApiClient, plan: &RecoveryPlan) -> Option<Arc<AppRecord>> {
     let record = deployed_app_records(&client.app_sections().await.ok()?).remove(&plan.app)?;
     let mut keys = plan.volumes.iter().flat_map(|volume| &volume.keys);
-    if keys.any(|key| record.ownership.volumes.get(key) == Some(&plan.previous_owner)) {
+    if keys.any(|key| record.owners.get(key) == Some(&plan.previous_owner)) {
         return None;
     }
     Some(record)

@@ -281,7 +281,7 @@ impl RestoreOptions {
             return Ok(Vec::new());
         }
 
-        let owner_in = |app: &str| apps.get(app)?.ownership.volumes.get(&self.volume).copied();
+        let owner_in = |app: &str| apps.get(app)?.owners.get(self.volume.as_str()).copied();
         let users = uses_of_volume(apps, &self.volume);
         let mut owners: BTreeSet<NodeId> = if users.is_empty() {
             apps.keys().filter_map(|app| owner_in(app)).collect()

@@ -22,7 +22,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use raptor_model::data_marker::DataMarker;
 use raptor_model::timeouts::SSHD_GREETING_TIMEOUT;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
@@ -32,6 +32,7 @@ use raptor_sys::process::{ProcessGroup, ProcessStat, is_installed, last_lines};
 use raptor_sys::sync::lock;
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::OnceCell;

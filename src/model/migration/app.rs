@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::app::{Attempt, AttemptFailure, DeployRecord};
 use crate::identity::NodeId;
@@ -48,11 +48,8 @@ pub(super) fn convert_apps(document: &mut Value) {
     let apps = document.get_mut("apps").and_then(Value::as_object_mut).into_iter().flatten();
     for (name, app) in apps.filter(|(_, app)| app.is_object()) {
         convert_app_fields(app);
-        let owners = app.get("volumes").map_or(Ok(BTreeMap::new()), BTreeMap::deserialize);
         // Unreadable owners stay where they are, so that the app does not start on new volumes.
-        if let Ok(owners) = owners
-            && let Ok(found) = volume_histories(&owners, app.get("generations"))
-        {
+        if let Some(Ok(found)) = app.as_object().map(volume_histories) {
             take(app, "volumes");
             take(app, "generations");
             histories_by_app.insert(name.clone(), found);
@@ -67,6 +64,11 @@ pub(super) fn convert_apps(document: &mut Value) {
             }
         }
     }
+}
+
+/// Returns whether the `unknown` fields of an app's record need [`convert_app_fields`].
+pub(crate) fn has_old_app_fields(unknown: &Map<String, Value>) -> bool {
+    ["last_good", "previous_good", "job_runs"].iter().any(|key| unknown.contains_key(*key))
 }
 
 /// Converts the fields of an app's record, except those about the owners of its volumes.
@@ -121,11 +123,12 @@ fn convert_good_revisions(app: &mut Value) {
 /// Returns the history of each volume from an app's old fields `volumes` and `generations`. The
 /// epochs stay, because snapshots refer to them.
 pub(crate) fn volume_histories(
-    owners: &BTreeMap<String, NodeId>,
-    generations: Option<&Value>,
+    app: &Map<String, Value>,
 ) -> serde_json::Result<BTreeMap<String, VolumeHistory>> {
+    let owners: BTreeMap<String, NodeId> =
+        app.get("volumes").map_or(Ok(BTreeMap::new()), BTreeMap::deserialize)?;
     let mut changes: BTreeMap<String, BTreeMap<String, OldGeneration>> =
-        generations.map_or(Ok(BTreeMap::new()), BTreeMap::deserialize)?;
+        app.get("generations").map_or(Ok(BTreeMap::new()), BTreeMap::deserialize)?;
     for key in owners.keys() {
         changes.entry(key.clone()).or_default();
     }

@@ -71,10 +71,10 @@ fn converted(format: OldFormat) -> Value {
 
 #[test]
 fn volumes_keep_their_owners_epochs_and_origins() {
-    let ownership = read_shop(&converted(OldFormat::First)).ownership;
-    assert_eq!(ownership.volumes, [("db".into(), node(3)), ("files".into(), node(1))].into());
+    let record = read_shop(&converted(OldFormat::First));
+    assert_eq!(record.owners, [("db".into(), node(3)), ("files".into(), node(1))].into());
     let lineage: Vec<_> =
-        ownership.data.histories["db"].lineage().map(|it| (it.epoch, it.origin.clone())).collect();
+        record.data.histories["db"].lineage().map(|it| (it.epoch, it.origin.clone())).collect();
     let recovery = DataOrigin::Snapshot {
         parent: Generation::id_of(1, node(2)),
         content: "y".to_owned(),
@@ -83,16 +83,19 @@ fn volumes_keep_their_owners_epochs_and_origins() {
     };
     let moved = DataOrigin::Move { parent: Generation::id_of(0, node(1)), content: "x".to_owned() };
     assert_eq!(lineage, [(2, recovery), (1, moved), (0, DataOrigin::Unrelated)]);
-    assert!(ownership.data.histories["deleted"].current().unwrap().is_end());
+    assert!(record.data.histories["deleted"].current().unwrap().is_end());
 }
 
 #[test]
 fn app_keeps_its_rollback_target_failures_and_job_runs() {
-    let AppRecord { intent, observed, ownership, unreadable, rest } =
-        read_shop(&converted(OldFormat::First));
-    assert_eq!((unreadable, rest.len()), (None, 0));
-    assert_eq!((observed.last_good, observed.previous_good), (Some("a".into()), Some("b".into())));
-    assert_eq!(observed.failed[&intent.desired].to_string(), "web: it exited: 1");
+    let document = converted(OldFormat::First);
+    assert!(
+        crate::StoredApp::parse(&document["apps"]["shop"].to_string()).unwrap().rest.is_empty()
+    );
+    let AppRecord { intent, observed, ownership, last_good, previous_good, failed, .. } =
+        read_shop(&document);
+    assert_eq!((last_good, previous_good), (Some("a".into()), Some("b".into())));
+    assert_eq!(failed[&intent.desired].to_string(), "web: it exited: 1");
     assert_eq!(observed.recorded_runs["init"]["1"].latest().unwrap().state.name(), "succeeded");
     assert_eq!(intent.moved, [("web".to_owned(), node(3))].into());
     assert_eq!(intent.takeover.unwrap().directory, "/srv/shop");

@@ -98,7 +98,7 @@ pub fn changes_with_order(
     for change in &mut found {
         if let Some(service) = new.services.get(&change.service)
             && service.replicas == Replicas::Unset
-            && let Some(scaled) = record.intent.scale.get(&change.service)
+            && let Some(scaled) = record.scale.get(&change.service)
         {
             change.replicas = *scaled;
         }
@@ -218,8 +218,8 @@ fn stop_first_reason(service: &ServiceSpec) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::UnnamedVolume;
     use raptor_model::service::PullPolicy;
-    use raptor_model::{AppIntent, UnnamedVolume};
 
     use super::*;
 
@@ -252,10 +252,7 @@ mod tests {
         let mut new = app("a:2", &["api", "web"]);
         new.services.get_mut("api").unwrap().replicas = Replicas::Count(2);
         let scale = [("api".to_owned(), 5), ("web".to_owned(), 3)].into();
-        let record = AppRecord {
-            intent: AppIntent { scale, ..AppIntent::default() },
-            ..AppRecord::default()
-        };
+        let record = AppRecord { scale, ..AppRecord::default() };
 
         let found = changes_with_order(&record, Some(&old), &new, &BTreeSet::new());
         let replicas: Vec<u32> = found.iter().map(|change| change.replicas).collect();

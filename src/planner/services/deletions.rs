@@ -17,14 +17,14 @@ pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
     for (name, record) in apps {
         // A new deploy of the app cancels the deletion.
         if name.as_str() == app && record.is_removed() {
-            pending.clone_from(&record.ownership.data.pending_deletions);
+            pending.clone_from(&record.data.pending_deletions);
         }
     }
 
     // Another app may have adopted a volume since.
     for (other, record) in apps.iter().filter(|(other, _)| other.as_str() != app) {
         pending.retain(|deletion| {
-            let is_owned = record.ownership.volumes.get(&deletion.name) == Some(&deletion.node);
+            let is_owned = record.owners.get(deletion.name.as_str()) == Some(&deletion.node);
             let is_used = volumes_of(other, record).iter().any(|used| used.name == deletion.name);
             !is_owned && !is_used
         });
@@ -74,7 +74,7 @@ pub fn deletion_remedy(app: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::{AppRecord, DataOwnership};
+    use raptor_model::AppRecord;
     use std::sync::Arc;
 
     use raptor_model::AppRecords;
@@ -89,7 +89,7 @@ mod tests {
             is_container: true,
         };
         let mut record = AppRecord::default();
-        record.ownership.data.pending_deletions.push(deletion);
+        record.data.pending_deletions.push(deletion);
         [("shop".to_owned(), record.into())].into()
     }
 
@@ -109,14 +109,10 @@ mod tests {
     #[test]
     fn pending_deletion_spares_a_volume_that_another_app_has_adopted() {
         let mut apps = interrupted_removal();
-        let volumes = [("shop_db".to_owned(), key(1).node_id())].into();
+        let volumes = [("shop_db".into(), key(1).node_id())].into();
         apps.insert(
             "store".to_owned(),
-            AppRecord {
-                ownership: DataOwnership { volumes, ..DataOwnership::default() },
-                ..AppRecord::default()
-            }
-            .into(),
+            AppRecord { owners: volumes, ..AppRecord::default() }.into(),
         );
 
         assert!(problems(&apps).is_empty());

@@ -10,8 +10,8 @@ use raptor_model::limits::ReplicaLimitError;
 use raptor_model::sections::{APPS_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_model::service::{Mount, Replicas};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, NodeId,
-    Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
+    AppRecord, AppRecords, AppSpec, Attempt, DataKey, DeployRecord, FieldChange, MachineRecords,
+    NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp, limits,
 };
 use serde_json::Value;
 
@@ -45,8 +45,7 @@ pub fn all_app_records(document: &Value) -> AppRecords {
 /// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if
 /// earlier attempts have failed.
 pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
-    let has_failed =
-        |name: &Attempt| record.is_some_and(|record| record.observed.failed.contains_key(name));
+    let has_failed = |name: &Attempt| record.is_some_and(|record| record.failed.contains_key(name));
     let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
     names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
 }
@@ -208,7 +207,7 @@ fn reacceptance_change(
     revision: &Revision,
     now: Timestamp,
 ) -> Option<FieldChange> {
-    if record.observed.last_good.as_ref() != Some(revision) {
+    if record.last_good.as_ref() != Some(revision) {
         return None;
     }
     let acceptance =
@@ -220,7 +219,7 @@ fn reacceptance_change(
 /// the deploy command, or just after the latest recorded time if that is later. The command's clock
 /// may be wrong.
 fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
-    match record.observed.accepted.keys().next_back() {
+    match record.accepted.keys().next_back() {
         Some(latest) => asked_at.max(latest.after(Duration::from_millis(1))),
         None => asked_at,
     }
@@ -236,7 +235,7 @@ pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
 /// discards.
 fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange> {
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
-    services.extend(record.into_iter().flat_map(|record| record.intent.scale.keys()));
+    services.extend(record.into_iter().flat_map(|record| record.scale.keys()));
     services.retain(|service| resets_scale(spec, service));
     services
         .into_iter()
@@ -253,7 +252,7 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange>
 /// would otherwise keep the deploy's data with it.
 pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
-    kept.extend(record.observed.previous_good.iter().chain([new]));
+    kept.extend(record.previous_good.iter().chain([new]));
 
     let mut deploys = Vec::from_iter(&record.intent.deploys);
     deploys.sort_by_key(|(_, deploy)| deploy.at);
@@ -267,8 +266,7 @@ pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -
     for revision in record.intent.revisions.keys().filter(|revision| !kept.contains(revision)) {
         changes.push(IntentFields(app).revisions().entry(revision).unset());
     }
-    for (at, _) in record.observed.accepted.iter().filter(|(_, revision)| !kept.contains(revision))
-    {
+    for (at, _) in record.accepted.iter().filter(|(_, revision)| !kept.contains(revision)) {
         changes.push(ObservedFields(app).accepted().entry(at).unset());
     }
     for attempt in record.intent.deploys.keys().filter(|attempt| !kept.contains(attempt.revision()))
@@ -293,7 +291,7 @@ pub fn removal_changes(
     changes.extend(history.preserve_snapshot_holders());
     changes.extend(history.preserve_unnamed_volumes());
 
-    for key in record.ownership.volumes.keys() {
+    for key in record.owners.keys() {
         let is_empty = !filled.contains(&data_name(app, key));
         if !outlives_app(apps, app, key, is_empty) {
             changes.extend(history.end_ownership(key));
@@ -319,7 +317,7 @@ pub fn change_to_record_leftover_data(
 /// Returns the specification of the app's last good revision, or of its desired revision if none
 /// has been good yet.
 pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
-    record.spec(record.observed.last_good.as_ref().unwrap_or(record.intent.desired.revision()))
+    record.spec(record.last_good.as_ref().unwrap_or(record.intent.desired.revision()))
 }
 
 /// Returns `old` with the services in `only` replaced by their versions from `new`. If `only` is
@@ -400,7 +398,7 @@ pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> 
         for (old_name, old_volume) in &record.ownership.unnamed_volumes {
             if old_name != name && old_volume == volume {
                 changes.push(OwnershipFields(app).unnamed_volumes().entry(old_name).unset());
-                changes.extend(history.end_ownership(old_name));
+                changes.extend(history.end_ownership(&DataKey::Volume(old_name.clone())));
             }
         }
         changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
@@ -419,7 +417,6 @@ mod merge_tests;
 mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::{AppIntent, AttemptFailure, DataOwnership, HostPathRecord};
-    use serde_json::json;
 
     use super::*;
 
@@ -462,7 +459,7 @@ mod tests {
     fn failed_revision_gets_another_attempt() {
         let mut record = AppRecord::default();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a");
-        record.observed.failed =
+        record.failed =
             ["a", "a.2"].map(|attempt| (attempt.into(), AttemptFailure::default())).into();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a.3");
         assert_eq!(attempt_name(None, &"a".into()).as_str(), "a");
@@ -475,7 +472,8 @@ mod tests {
         let node = key(1).node_id();
         let scale = [("web".to_owned(), 3)].into();
         let record = AppRecord {
-            intent: AppIntent { node: Some(node), scale, ..AppIntent::default() },
+            intent: AppIntent { node: Some(node), ..AppIntent::default() },
+            scale,
             ..AppRecord::default()
         };
         let unset = |spec: &AppSpec| {

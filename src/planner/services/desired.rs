@@ -10,9 +10,8 @@ use raptor_model::service::{
     AppSpec, Dependency, DependencyCondition, FailureAction, HealthTest, Healthcheck,
     LifecycleCommand, Mount, MountSource, Placement, PublishedPort, Replicas, RestartCondition,
     RestartPolicy, Runtime, SECRET_REFERENCE, ServiceSpec, UpdateOrder, UpdatePolicy,
-    paths_overlap,
 };
-use raptor_model::{AppRecord, Fingerprint, NodeId};
+use raptor_model::{AppRecord, DataKey, Fingerprint, NodeId};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -263,7 +262,7 @@ fn unaccepted_excess(app: &AppRecord, spec: &AppSpec) -> Option<ReplicaLimitErro
     let excess_of = |spec: &AppSpec| {
         check_replicas(spec.services.iter().filter(|(name, _)| !is_pre_start(name))).err()
     };
-    let last_good = app.observed.last_good.as_ref().and_then(|revision| app.spec(revision));
+    let last_good = app.last_good.as_ref().and_then(|revision| app.spec(revision));
     excess_of(spec).filter(|excess| last_good.and_then(excess_of).as_ref() != Some(excess))
 }
 
@@ -295,11 +294,11 @@ fn unnamed_volumes(
     app: &AppRecord,
     name: &str,
     service: &ServiceSpec,
-) -> BTreeMap<u32, BTreeSet<HostResource>> {
+) -> BTreeMap<u32, BTreeSet<DataKey>> {
     let is_unnamed = |mount: &Mount| {
         matches!(mount.source, MountSource::Volume { .. }) && mount.volume().is_none()
     };
-    let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
+    let mut slots: BTreeMap<u32, BTreeSet<DataKey>> = BTreeMap::new();
     // A `pre_start` command prepares the volumes of its service's first replica.
     let owner = owning_service(name);
     for (key, volume) in
@@ -307,7 +306,7 @@ fn unnamed_volumes(
     {
         let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
         if mount.is_none_or(is_unnamed) {
-            slots.entry(volume.slot).or_default().insert(HostResource::Volume(key.clone()));
+            slots.entry(volume.slot).or_default().insert(DataKey::Volume(key.clone()));
         }
     }
     slots
@@ -347,7 +346,7 @@ fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
         Replicas::Unset | Replicas::Global => 1,
     };
     // The planner allocates memory for each replica, so no stored number may exceed the limit.
-    let scaled = app.intent.scale.get(name).copied().filter(|count| *count <= REPLICAS_MAX);
+    let scaled = app.scale.get(name).copied().filter(|count| *count <= REPLICAS_MAX);
     scaled.unwrap_or(in_file.min(REPLICAS_MAX))
 }
 
@@ -436,59 +435,52 @@ fn fingerprint_input(
 ///
 /// A read-only path ties the service to the written paths that it overlaps. The read-only path
 /// itself is not returned, because every path in the app's record counts as written.
-fn binds(
-    app: &AppRecord,
-    spec: &AppSpec,
-    name: &str,
-    service: &ServiceSpec,
-) -> BTreeSet<HostResource> {
-    let mut binds = holds(spec, name, service);
-    binds
-        .retain(|resource| !matches!(resource, HostResource::Port(_) | HostResource::UnknownPorts));
-    for mount in service.mounts.iter().filter(|mount| !mount.is_local_data()) {
-        match mounted_data(spec, mount) {
-            Some(HostResource::Directory(path)) => {
-                let now =
-                    spec.services.values().flat_map(|other| written_ownership_keys(spec, other));
-                // An absolute path that is no longer written binds nothing: each deploy asks which
-                // members have it.
-                let earlier =
-                    app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
-                let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
-                binds.extend(written.map(HostResource::Directory));
-            }
-            Some(volume) => {
-                binds.insert(volume);
-            }
-            None => {}
+fn binds(app: &AppRecord, spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<DataKey> {
+    let mut binds = BTreeSet::new();
+    for mount in &service.mounts {
+        let Some(key) = mounted_data(spec, mount) else { continue };
+        if mount.is_local_data() || matches!(key, DataKey::Volume(_)) {
+            binds.insert(key);
+            continue;
         }
+
+        let now = spec.services.values().flat_map(|other| written_ownership_keys(spec, other));
+        // An absolute path that is no longer written binds nothing: each deploy asks which members
+        // have it.
+        let earlier = app.owners.keys().filter(|key| key.is_project_path()).cloned();
+        binds.extend(now.chain(earlier).filter(|written| written.overlaps(&key)));
+    }
+
+    // This comes last, so that a volume with the service's name still counts as data.
+    if service.exclusive {
+        binds.insert(DataKey::ExclusiveService(name.to_owned()));
     }
     binds
 }
 
 /// Returns the named volume or the path on a member that `mount` refers to, or `None` for any other
 /// mount.
-pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource> {
+pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<DataKey> {
     match &mount.source {
-        MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
-            Some(HostResource::Directory(path.clone()))
+        MountSource::HostPath { path } => Some(DataKey::HostPath(path.clone())),
+        MountSource::Project { path, is_written: true, .. } => {
+            Some(DataKey::ProjectPath(path.clone()))
         }
-        _ => mount.volume().map(|key| HostResource::Volume(volume_name(spec, key))),
+        _ => mount.volume().map(|key| DataKey::Volume(spec.volume_name(key))),
     }
 }
 
 /// Returns the ownership keys of the named volumes and the paths that a service writes.
-pub(super) fn written_ownership_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+pub(super) fn written_ownership_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<DataKey> {
     let mounts = service.mounts.iter().filter(|mount| mount.is_local_data());
-    mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
+    mounts.filter_map(|mount| mounted_data(spec, mount)).collect()
 }
 
 /// Returns the resources that a task occupies: the data that it writes, its host ports, and its
 /// exclusive right to run.
 fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
-    let data = service.mounts.iter().filter(|mount| mount.is_local_data());
-    let mut resources: BTreeSet<HostResource> =
-        data.filter_map(|mount| mounted_data(spec, mount)).collect();
+    let data = written_ownership_keys(spec, service).into_iter();
+    let mut resources: BTreeSet<HostResource> = data.map(HostResource::Data).collect();
 
     if service.owns_host_port() {
         let ports =
@@ -501,13 +493,6 @@ fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
         resources.insert(HostResource::Exclusive(name.to_owned()));
     }
     resources
-}
-
-/// Returns the name on a member of the volume that the Compose file calls `key`: its `name`, or
-/// else `APP_KEY`.
-pub fn volume_name(spec: &AppSpec, key: &str) -> String {
-    let own = spec.volumes.get(key).and_then(|volume| volume.name.clone());
-    own.unwrap_or_else(|| format!("{}_{key}", spec.name))
 }
 
 fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<ServiceDependency> {
@@ -618,7 +603,7 @@ mod tests {
         let spec = app(&json!({"web": {"replicas": {"count": 1500}}}));
         let mut record = AppRecord::default();
         record.intent.revisions.insert(spec.revision(), spec.to_canonical_json().into());
-        record.observed.last_good = Some(spec.revision());
+        record.last_good = Some(spec.revision());
 
         let web = &targets(&record, &spec)["web"];
         assert_eq!((web.replicas, &web.defect), (1000, &None));
@@ -627,7 +612,7 @@ mod tests {
     #[test]
     fn stored_scale_above_the_limit_is_ignored() {
         let mut record = AppRecord::default();
-        record.intent.scale.insert("web".to_owned(), 4_000_000_000);
+        record.scale.insert("web".to_owned(), 4_000_000_000);
         assert_eq!(targets(&record, &app(&json!({"web": {}})))["web"].replicas, 1);
     }
 

@@ -17,7 +17,8 @@ use std::fmt;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::{
-    AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Timestamp,
+    AppRecord, AppRecords, DataKey, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
+    Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +27,7 @@ use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::replication::{latest_copy, split_by_path, volume_groups};
 use crate::services::volumes::{
-    AppVolume, MODULE_DATA_KEY, app_data_locations, can_have_copies, data_name, is_internal_volume,
-    volumes_of,
+    AppVolume, MODULE_DATA_KEY, app_data_locations, data_name, is_internal_volume, volumes_of,
 };
 
 pub use disk_check::{DiskCheck, OriginalVolumes, UnreachableMember, may_run_unseen};
@@ -255,7 +255,7 @@ impl Departure {
     /// A machine that was added with `raptor slave` keeps its volumes.
     fn original_survives(&self, app: &str, volume: &str) -> bool {
         let Some(record) = self.apps.get(app) else { return false };
-        record.ownership.volumes.iter().any(|(key, owner)| {
+        record.owners.iter().any(|(key, owner)| {
             let is_added = self.machines.values().any(|machine| {
                 machine.node == Some(*owner) && machine.compute_type == ADOPTED_COMPUTE_TYPE
             });
@@ -325,14 +325,13 @@ impl Departure {
                     .any(|repository| repository.holder == *node && repository.id.app == *app)
                     || record.ownership.standbys.values().any(|standbys| standbys.contains(node))
                     || record
-                        .ownership
                         .data
                         .histories
                         .values()
                         .any(|history| history.was_ever_owned_by(*node))
             };
             if self.leaving.keys().any(may_have_copy) {
-                owners.extend(record.ownership.volumes.values());
+                owners.extend(record.owners.values());
             }
         }
         &owners & &self.reachable
@@ -345,12 +344,12 @@ impl Departure {
 /// Only the fields that [`latest_copy`] needs are set.
 fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mounted = volumes_of(app, record);
-    let is_kept = |key: &str| {
-        can_have_copies(record, key)
+    let is_kept = |key: &DataKey| {
+        key.can_have_snapshots()
             && !mounted.iter().any(|volume| volume.ownership_keys.contains(key))
     };
 
-    let volume = |(key, owner): (&String, &NodeId)| AppVolume {
+    let volume = |(key, owner): (&DataKey, &NodeId)| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),
         key: String::new(),
@@ -360,7 +359,7 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
         node: Some(*owner),
         ownership_keys: [key.clone()].into(),
     };
-    record.ownership.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
+    record.owners.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
 
 /// A member that is to be removed. Its `check_` methods add the data that would be lost to
@@ -432,7 +431,7 @@ impl<'a> LeavingMember<'a> {
         if !self.is_reachable() {
             return LossReason::Unreachable;
         }
-        if name.starts_with('/') {
+        if DataKey::from(name).is_host_path() {
             return unmovable("it is a directory on the host");
         }
         if record.unreadable.is_some() {
@@ -484,11 +483,11 @@ impl<'a> LeavingMember<'a> {
                 !leftover.is_current_data_of(departure.apps.values().map(AsRef::as_ref))
             });
 
-            for (key, history) in &record.ownership.data.histories {
+            for (key, history) in &record.data.histories {
                 let Some(last) = history.last_generation_owned_by(self.node) else { continue };
                 let is_former_owner =
                     history.current().is_some_and(|current| current.owner != self.node);
-                if !is_former_owner || key.starts_with('/') {
+                if !is_former_owner || key.is_host_path() {
                     continue;
                 }
 
@@ -496,7 +495,7 @@ impl<'a> LeavingMember<'a> {
                 // If the history ended here, the next owner did not start from these files.
                 let has_files = !last.is_end()
                     && (unused.remove(&name).is_some()
-                        || (key.starts_with('.') && self.lists(&name)));
+                        || (key.is_project_path() && self.lists(&name)));
                 let is_unavailable =
                     history.owner().is_some_and(|owner| !departure.has_original(owner, &name));
                 if has_files && is_unavailable && !self.is_on_shared_engine(&name) {

@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
-use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, Reason, Subject, Timestamp};
+use raptor_model::{
+    AppRecord, AppRecords, DataKey, Name, NodeId, Problem, Reason, Subject, Timestamp,
+};
 
 use crate::services::replication::volume_groups;
 use crate::services::volumes::{
-    AppVolume, app_data_locations, can_have_copies, data_name, histories_of, volumes_of,
+    AppVolume, app_data_locations, data_name, histories_of, volumes_of,
 };
 
 /// An old copy of a volume that remains on a former owner after the volume got a new owner. Nobody
@@ -23,8 +25,8 @@ use crate::services::volumes::{
 pub struct Leftover<'a> {
     app: &'a str,
     record: &'a AppRecord,
-    /// The volume's key in [`raptor_model::DataOwnership::volumes`].
-    pub key: &'a String,
+    /// The volume's key in [`raptor_model::AppRecord::owners`].
+    pub key: &'a DataKey,
     /// The name of the volume.
     pub name: String,
     /// All generations of the volume.
@@ -38,9 +40,9 @@ pub struct Leftover<'a> {
 /// Returns the unchecked files that former owners have of an app's volumes, on all members.
 pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     let mut found = Vec::new();
-    for (key, history) in &record.ownership.data.histories {
+    for (key, history) in &record.data.histories {
         let Some(current) = history.current() else { continue };
-        if history.generations.len() == 1 || !can_have_copies(record, key) {
+        if history.generations.len() == 1 || !key.can_have_snapshots() {
             continue;
         }
 
@@ -102,7 +104,7 @@ struct ForkedVolume {
 
 fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
     let mut found = Vec::new();
-    for (key, history) in &record.ownership.data.histories {
+    for (key, history) in &record.data.histories {
         for generation in history.generations.values() {
             // A member is no longer a snapshot holder once a user has forgotten its forks.
             if let Some(check) = history.valid_fork_check(generation)
@@ -179,9 +181,9 @@ impl Leftover<'_> {
     /// Returns whether this outdated volume is in use again, because one of `apps` has moved or
     /// recovered its data back to the same member.
     pub(crate) fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
-        apps.filter_map(|record| record.volume_generation(&self.name)).any(|current| {
-            current.owner == self.generation.owner && current.previous_owner.is_some()
-        })
+        apps.filter_map(|record| record.volume_generation(&DataKey::Volume(self.name.clone()))).any(
+            |current| current.owner == self.generation.owner && current.previous_owner.is_some(),
+        )
     }
 
     /// Returns the volume as the app uses it now, or `None` if raptor takes no snapshots of it.
@@ -308,10 +310,9 @@ pub fn lost_fork_problems(
 /// that data.
 pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
-        let keys: Vec<&String> =
-            record.ownership.volumes.keys().filter(|key| data_name(app, key) == *volume).collect();
-        !keys.is_empty()
-            && keys.iter().all(|key| record.ownership.data.continues_fork(key, &fork.name))
+        let keys: Vec<&DataKey> =
+            record.owners.keys().filter(|key| data_name(app, key) == *volume).collect();
+        !keys.is_empty() && keys.iter().all(|key| record.data.continues_fork(key, &fork.name))
     })
 }
 

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::{Ownership, VolumeOwner};
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppSpec, NodeId, TaskId};
+use raptor_model::{AppRecord, AppSpec, DataKey, NodeId, TaskId};
 
 use crate::services::volumes::data_keys;
 
 /// Returns the owner of each volume of an app, as in [`Ownership::volumes`].
 pub fn volume_owners(app: &str, record: &AppRecord) -> BTreeMap<String, VolumeOwner> {
     let mut owners = BTreeMap::new();
-    for (key, member) in &record.ownership.volumes {
+    for (key, member) in &record.owners {
         let Some(generation) = record.volume_generation(key) else { continue };
         let owner = VolumeOwner {
             app_created_at: record.intent.created_at,
@@ -52,12 +52,10 @@ pub fn add_task(
     let unnamed = unnamed
         .filter(|(_, volume)| volume.service == task.service() && volume.slot == task.slot());
     let mut keys = shared_keys(record, spec, task.service());
-    keys.extend(unnamed.map(|(key, _)| key.clone()));
+    keys.extend(unnamed.map(|(name, _)| DataKey::Volume(name.clone())));
 
     for key in keys {
-        if record.ownership.volumes.get(&key) == Some(&me)
-            || former_owners(record, &key).contains(&me)
-        {
+        if record.owners.get(&key) == Some(&me) || former_owners(record, &key).contains(&me) {
             let volumes = ownership.task_volumes.entry(task.to_string()).or_default();
             volumes.insert(format!("{}/{key}", task.app()));
         }
@@ -65,17 +63,17 @@ pub fn add_task(
 }
 
 /// Returns the ownership keys of the data that all replicas of `service` mount.
-fn shared_keys(record: &AppRecord, spec: &AppSpec, service: &str) -> Vec<String> {
+fn shared_keys(record: &AppRecord, spec: &AppSpec, service: &str) -> Vec<DataKey> {
     // A global service has separate data on each member.
     let service = spec.services.get(service).filter(|service| service.replicas != Replicas::Global);
     let mut keys = service.map_or_else(Vec::new, |service| data_keys(spec, service));
-    keys.retain(|key| record.ownership.volumes.contains_key(key));
+    keys.retain(|key| record.owners.contains_key(key));
     keys
 }
 
 /// Returns the members that have owned the volume `key` before its current owner.
-fn former_owners(record: &AppRecord, key: &str) -> BTreeSet<NodeId> {
-    let Some(history) = record.ownership.data.histories.get(key) else { return BTreeSet::new() };
+fn former_owners(record: &AppRecord, key: &DataKey) -> BTreeSet<NodeId> {
+    let Some(history) = record.data.histories.get(key) else { return BTreeSet::new() };
     let Some(owner) = history.owner() else { return BTreeSet::new() };
     let all = history.generations.values().map(|generation| generation.owner);
     all.filter(|member| *member != owner).collect()
@@ -84,13 +82,15 @@ fn former_owners(record: &AppRecord, key: &str) -> BTreeSet<NodeId> {
 /// Returns the members on which every task of `service` would use outdated data.
 fn former_owners_of_service(record: &AppRecord, spec: &AppSpec, service: &str) -> BTreeSet<NodeId> {
     let unnamed = record.ownership.unnamed_volumes.iter();
-    let unnamed = unnamed.filter(|(_, volume)| volume.service == service).map(|(key, _)| key);
+    let unnamed = unnamed
+        .filter(|(_, volume)| volume.service == service)
+        .map(|(name, _)| DataKey::Volume(name.clone()));
     let mut members: BTreeSet<NodeId> =
-        unnamed.clone().flat_map(|key| former_owners(record, key)).collect();
+        unnamed.clone().flat_map(|key| former_owners(record, &key)).collect();
 
     // Each replica has its own anonymous volumes, so a member that has lost one replica may still
     // run another. Its own gateway tells them apart.
-    for owner in unnamed.filter_map(|key| record.ownership.volumes.get(key)) {
+    for owner in unnamed.filter_map(|key| record.owners.get(&key)) {
         members.remove(owner);
     }
 
@@ -125,7 +125,7 @@ mod tests {
                     origin: DataOrigin::Unrelated,
                     app_removed_at: None,
                 };
-                let history = data.histories.entry((*name).to_owned()).or_default();
+                let history = data.histories.entry((*name).into()).or_default();
                 history.generations.insert(generation.id(), generation);
             }
         }

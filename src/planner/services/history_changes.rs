@@ -9,7 +9,7 @@ use raptor_model::volume_history::{
     DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, RestoredFork, VolumeHistory,
 };
 use raptor_model::{
-    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
+    AppRecord, AppRecords, DataKey, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
 };
 use serde_json::{Value, json};
 
@@ -20,10 +20,9 @@ use crate::services::forks::leftovers;
 use crate::services::replication::{snapshot_origin, volume_group};
 use crate::services::restore::{RestoreMode, RestoreVolumes};
 use crate::services::survey::DataPlan;
-use crate::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};
+use crate::services::volumes::{app_volumes, data_name, histories_of};
 
-/// Builds the changes of the volume histories of one app, which may have been removed. Every `key`
-/// is a key of [`raptor_model::DataOwnership::volumes`].
+/// Builds the changes of the volume histories of one app, which may have been removed.
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryChangeBuilder<'a> {
     /// The app's name.
@@ -35,8 +34,8 @@ pub struct HistoryChangeBuilder<'a> {
 impl HistoryChangeBuilder<'_> {
     /// Returns the change that makes `owner` the owner of the volume `key`, starting with whatever
     /// files it has. Returns `None` if it is already the owner.
-    pub fn set_owner(self, key: &str, owner: NodeId) -> Option<FieldChange> {
-        if self.record.ownership.volumes.get(key) == Some(&owner) {
+    pub fn set_owner(self, key: &DataKey, owner: NodeId) -> Option<FieldChange> {
+        if self.record.owners.get(key) == Some(&owner) {
             return None;
         }
         Some(self.add_generation(key, owner, DataOrigin::Unrelated))
@@ -46,13 +45,18 @@ impl HistoryChangeBuilder<'_> {
     /// `owner`, even if that member already owns the volume.
     ///
     /// If the volume's history has ended, `origin` is replaced by [`DataOrigin::Recreated`].
-    pub fn add_generation(self, key: &str, owner: NodeId, mut origin: DataOrigin) -> FieldChange {
+    pub fn add_generation(
+        self,
+        key: &DataKey,
+        owner: NodeId,
+        mut origin: DataOrigin,
+    ) -> FieldChange {
         if self.record.volume_generation(key).is_some_and(Generation::is_end) {
             origin = DataOrigin::Recreated { parent: self.current_generation_id(key) };
         }
 
         let mut epoch = self.next_epoch(key, owner);
-        let mut previous_owner = self.record.ownership.volumes.get(key).copied();
+        let mut previous_owner = self.record.owners.get(key).copied();
 
         if previous_owner == Some(owner) {
             if matches!(origin, DataOrigin::SameVolume { .. }) {
@@ -65,14 +69,14 @@ impl HistoryChangeBuilder<'_> {
             }
         }
 
-        let app_removed_at = self.record.ownership.data.app_removed_at;
+        let app_removed_at = self.record.data.app_removed_at;
         let generation = Generation { epoch, owner, previous_owner, origin, app_removed_at };
-        self.set(&["histories", key, "generations", &generation.id()], json!(generation))
+        self.set(&["histories", key.as_str(), "generations", &generation.id()], json!(generation))
     }
 
     /// Returns the id of the volume's current ownership period, for use as the parent in a
     /// [`DataOrigin`]. The id is empty if the volume has no history.
-    pub fn current_generation_id(self, key: &str) -> String {
+    pub fn current_generation_id(self, key: &DataKey) -> String {
         self.record.volume_generation(key).map_or_default(Generation::id)
     }
 
@@ -80,17 +84,21 @@ impl HistoryChangeBuilder<'_> {
     /// writes that the current generation lacks.
     pub fn set_fork_check(
         self,
-        key: &str,
+        key: &DataKey,
         generation: &Generation,
         check: &ForkCheck,
     ) -> FieldChange {
-        self.set(&["histories", key, "checks", &generation.id()], json!(check))
+        self.set(&["histories", key.as_str(), "checks", &generation.id()], json!(check))
     }
 
     /// Returns the change that records whether the volume `key` has been restored from a fork.
     /// Returns `None` if `snapshot` is not a fork and no fork is recorded.
-    pub(crate) fn set_restored_fork(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
-        let path = self.path(&["restored_forks", key]);
+    pub(crate) fn set_restored_fork(
+        self,
+        key: &DataKey,
+        snapshot: &Snapshot,
+    ) -> Option<FieldChange> {
+        let path = self.path(&["restored_forks", key.as_str()]);
         if snapshot.kind == SnapshotKind::Fork {
             let fork = RestoredFork {
                 name: snapshot.name.clone(),
@@ -99,7 +107,7 @@ impl HistoryChangeBuilder<'_> {
             return Some(FieldChange::Set { path, value: json!(fork) });
         }
 
-        if !self.record.ownership.data.restored_forks.contains_key(key) {
+        if !self.record.data.restored_forks.contains_key(key) {
             return None;
         }
         Some(FieldChange::Unset { path })
@@ -147,7 +155,7 @@ impl HistoryChangeBuilder<'_> {
     pub(crate) fn preserve_unnamed_volumes(self) -> Vec<FieldChange> {
         let current = &self.record.ownership.unnamed_volumes;
         let mut changes = Vec::new();
-        for (name, kept) in &self.record.ownership.data.kept_unnamed_volumes {
+        for (name, kept) in &self.record.data.kept_unnamed_volumes {
             if !current.contains_key(name) && current.values().any(|volume| volume == kept) {
                 changes.push(self.forget_unnamed_volume(name));
             }
@@ -168,8 +176,8 @@ impl HistoryChangeBuilder<'_> {
 
     /// Returns the changes that end the history of the volume `key`, so that the volume has no
     /// owner.
-    pub(crate) fn end_ownership(self, key: &str) -> Vec<FieldChange> {
-        let Some(history) = self.record.ownership.data.histories.get(key) else {
+    pub(crate) fn end_ownership(self, key: &DataKey) -> Vec<FieldChange> {
+        let Some(history) = self.record.data.histories.get(key) else {
             return Vec::new();
         };
         let Some(owner) = history.owner() else { return Vec::new() };
@@ -181,7 +189,7 @@ impl HistoryChangeBuilder<'_> {
             for id in
                 history.generations.keys().filter(|id| **id != self.current_generation_id(key))
             {
-                let path = self.path(&["histories", key, "generations", id]);
+                let path = self.path(&["histories", key.as_str(), "generations", id]);
                 changes.push(FieldChange::Unset { path });
             }
         }
@@ -191,7 +199,7 @@ impl HistoryChangeBuilder<'_> {
     /// Returns the epoch, which is the sequence number, for a new ownership period of the volume
     /// `key` on `owner`. The paths of a project directory share their snapshots, so they also share
     /// one sequence of epochs.
-    fn next_epoch(self, key: &str, owner: NodeId) -> u64 {
+    fn next_epoch(self, key: &DataKey, owner: NodeId) -> u64 {
         let name = data_name(self.app, key);
         let histories = histories_of(self.app, self.record, &name);
         let latest: Vec<&Generation> = histories.filter_map(VolumeHistory::current).collect();
@@ -200,7 +208,7 @@ impl HistoryChangeBuilder<'_> {
         let own_epoch = self.record.volume_generation(key).map(|generation| generation.epoch);
         let siblings = latest.iter().filter(|other| other.owner == owner && !other.is_end());
         if let Some(epoch) = siblings.map(|other| other.epoch).max()
-            && !self.record.ownership.volumes.contains_key(key)
+            && !self.record.owners.contains_key(key)
             && Some(epoch) > own_epoch
         {
             return epoch;
@@ -227,11 +235,11 @@ impl HistoryChangeBuilder<'_> {
 pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
     let used = app_volumes(apps);
     let mut changes = Vec::new();
-    for (key, node) in plan.volumes.iter().filter(|(key, _)| !key.starts_with(['.', '/'])) {
+    for (key, node) in plan.volumes.iter().filter(|(key, _)| matches!(key, DataKey::Volume(_))) {
         for (other, record) in apps.iter().filter(|(other, _)| *other != app) {
-            let is_used = is_exclusivity_key(record, key)
-                || used.iter().any(|volume| volume.app == *other && volume.name == *key);
-            if record.ownership.volumes.get(key) == Some(node) && !is_used {
+            let is_used =
+                used.iter().any(|volume| volume.app == *other && volume.name == key.as_str());
+            if record.owner_of_data(key) == Some(*node) && !is_used {
                 changes.extend(HistoryChangeBuilder { app: other, record }.end_ownership(key));
             }
         }
@@ -244,8 +252,8 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Fi
 pub struct KeptVolume<'a> {
     /// The writer for the histories of the app that the volume belonged to.
     pub history: HistoryChangeBuilder<'a>,
-    /// The volume's key in [`raptor_model::DataOwnership::volumes`].
-    pub key: &'a str,
+    /// The volume's key in [`raptor_model::AppRecord::owners`].
+    pub key: &'a DataKey,
     /// The member that owns the volume, or `None` if the volume was deleted.
     pub owner: Option<NodeId>,
 }
@@ -258,10 +266,8 @@ impl<'a> KeptVolume<'a> {
             return found;
         }
         for (app, record) in apps {
-            for key in
-                record.ownership.data.histories.keys().filter(|key| data_name(app, key) == name)
-            {
-                let owner = record.ownership.volumes.get(key).copied();
+            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
+                let owner = record.owners.get(key).copied();
                 found.push(Self { history: HistoryChangeBuilder { app, record }, key, owner });
             }
         }
@@ -308,7 +314,7 @@ pub fn restore_changes(
         }
 
         for (app, record) in apps {
-            for (key, owner) in &record.ownership.volumes {
+            for (key, owner) in &record.owners {
                 let is_selected = volume.keys.is_empty() || volume.keys.contains(key);
                 if is_selected && *owner == restore.node && data_name(app, key) == volume.name {
                     changes.extend(
@@ -379,7 +385,7 @@ impl DeletedVolume<'_> {
                 }
             }
 
-            for (key, history) in &record.ownership.data.histories {
+            for (key, history) in &record.data.histories {
                 if data_name(app, key) == name
                     && let Some(generation) = history.last_generation_owned_by(node)
                     && let Some(check) = history.valid_fork_check(generation)
@@ -390,19 +396,20 @@ impl DeletedVolume<'_> {
                 }
             }
 
-            for (key, owner) in &record.ownership.volumes {
+            for (key, owner) in &record.owners {
                 if *owner == node && data_name(app, key) == name {
                     changes.extend(writer.end_ownership(key));
-                    changes.push(OwnershipFields(app).unnamed_volumes().entry(key).unset());
-                    if record.ownership.data.kept_unnamed_volumes.contains_key(key) {
-                        changes.push(writer.forget_unnamed_volume(key));
+                    changes
+                        .push(OwnershipFields(app).unnamed_volumes().entry(key.as_str()).unset());
+                    if record.data.kept_unnamed_volumes.contains_key(key.as_str()) {
+                        changes.push(writer.forget_unnamed_volume(key.as_str()));
                     }
                 }
             }
 
-            let mut pending = record.ownership.data.pending_deletions.clone();
+            let mut pending = record.data.pending_deletions.clone();
             pending.retain(|deletion| deletion.name != name || deletion.node != node);
-            if pending != record.ownership.data.pending_deletions {
+            if pending != record.data.pending_deletions {
                 changes.push(writer.set_pending_deletions(&pending));
             }
 

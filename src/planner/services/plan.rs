@@ -28,7 +28,7 @@ mod volumes_from;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{Attempt, AttemptFailure, NodeId, Revision};
+use raptor_model::{Attempt, AttemptFailure, DataKey, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::fetches::FetchGate;
@@ -169,9 +169,9 @@ pub struct ServicePlan {
     pub revision: Revision,
     /// The steps that are due now.
     pub steps: Vec<Step>,
-    /// The members on which the steps create data, by [`HostResource::key`]. These entries must be
-    /// in the document before the steps are performed.
-    pub volumes: BTreeMap<String, NodeId>,
+    /// The members on which the steps create data. These entries must be in the document before
+    /// the steps are performed.
+    pub volumes: BTreeMap<DataKey, NodeId>,
     /// The members that reserve memory and ports for replicas which are about to move, by service
     /// and slot.
     #[serde(skip)]

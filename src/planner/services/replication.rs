@@ -21,7 +21,6 @@ use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::volume_history::{Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
-use crate::services::desired::volume_name;
 use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
 
 pub(crate) use failover::keep_tasks_until_release;
@@ -176,7 +175,7 @@ pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'stat
         for mount in &service.mounts {
             let (name, mut reason) = match &mount.source {
                 MountSource::Volume { name: key, .. } if !key.is_empty() => {
-                    (volume_name(spec, key), exclusion_reason(spec, key))
+                    (spec.volume_name(key), exclusion_reason(spec, key))
                 }
                 _ if !mount.is_local_data() => continue,
                 MountSource::HostPath { path } => (path.clone(), Some("a directory on the host")),
@@ -197,7 +196,7 @@ pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'stat
 /// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left
 /// out.
 pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
-    if record.ownership.volumes.is_empty() {
+    if record.owners.is_empty() {
         return Vec::new();
     }
 
@@ -232,7 +231,7 @@ pub fn has_volume_moved_away(
     (service, names): (&str, &[String]),
     node: NodeId,
 ) -> bool {
-    record.ownership.data.histories.values().any(|history| history.generations.len() > 1)
+    record.data.histories.values().any(|history| history.generations.len() > 1)
         && volumes_of(app, record).iter().any(|volume| {
             names.contains(&volume.name)
                 && volume.services.iter().any(|name| name == service)
@@ -246,8 +245,7 @@ fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
 ) -> impl Iterator<Item = &'a Generation> {
-    let histories =
-        volume.ownership_keys.iter().filter_map(|key| record.ownership.data.histories.get(key));
+    let histories = volume.ownership_keys.iter().filter_map(|key| record.data.histories.get(key));
     histories.flat_map(|history| history.generations.values())
 }
 
@@ -266,7 +264,6 @@ pub fn formerly_owned_volumes(app: &str, record: &AppRecord, node: NodeId) -> Ve
 /// descends.
 pub fn ancestor_content_hashes(record: &AppRecord) -> BTreeSet<String> {
     record
-        .ownership
         .data
         .histories
         .values()
@@ -312,14 +309,13 @@ pub fn latest_copy<'a>(
                 || generations(record, volume).any(|former| former.owner == repository.id.owner))
     });
 
-    let histories =
-        volume.ownership_keys.iter().filter_map(|key| record.ownership.data.histories.get(key));
+    let histories = volume.ownership_keys.iter().filter_map(|key| record.data.histories.get(key));
     let first_epoch = histories.map(VolumeHistory::first_epoch).min().unwrap_or(0);
     let is_usable = |snapshot: &&Snapshot| {
         snapshot.kind.is_of_live_data()
             && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
-    let is_project = volume.ownership_keys.iter().any(|key| key.starts_with('.'));
+    let is_project = volume.ownership_keys.iter().any(|key| key.is_project_path());
 
     // `max_by_key` returns the last of equal elements, which is the newest snapshot of a
     // repository.
@@ -392,7 +388,7 @@ pub fn last_copy_holders(
         }
 
         // A volume without standbys still has the old files that a move has left behind.
-        for (key, history) in &record.ownership.data.histories {
+        for (key, history) in &record.data.histories {
             if let Some(owner) = history.owner()
                 && !is_reachable(owner)
                 && !record.ownership.standbys.contains_key(&owner)

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::NodeId;
 use raptor_model::snapshot::{RepositoryId, Snapshot};
+use raptor_model::{DataKey, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Restores volumes for a user, and then records the new owner of each volume that no app uses. The
@@ -69,11 +69,11 @@ pub struct VolumeRestore {
     /// The volume's keys in the app's record. Only these paths of a project directory are replaced.
     /// Without keys, the whole volume is replaced.
     #[serde(default)]
-    pub keys: BTreeSet<String>,
+    pub keys: BTreeSet<DataKey>,
     /// The paths of a project directory whose files the restore must not touch. The paths that the
     /// deployed app has on that member are kept in any case.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub kept_paths: BTreeSet<String>,
+    pub kept_paths: BTreeSet<DataKey>,
     /// In a recovery, the identity of the host on which the snapshot was taken. See
     /// [`Snapshot::computer`].
     #[serde(default)]

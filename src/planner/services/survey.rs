@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, MemberAttributes, Name, NodeId,
-    Purpose, Role, ServiceSpec, Takeover, UnnamedVolume,
+    AppRecord, AppRecords, AppSpec, DataKey, HostPathRecord, Labels, MemberAttributes, Name,
+    NodeId, Purpose, Role, ServiceSpec, Takeover, UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ pub struct Survey {
     /// The name of the app to deploy.
     pub app: String,
     /// The volumes and paths to look for, by their keys in
-    /// [`raptor_model::DataOwnership::volumes`].
+    /// [`raptor_model::AppRecord::owners`].
     pub data: BTreeMap<String, DataKind>,
     /// Whether a decision depends on the responses. If not, the deploy does not wait for a slow
     /// member.
@@ -232,15 +232,18 @@ impl Survey {
         data_uses.retain(|_, data_use| data_use.is_new || data_use.kind == DataKind::HostPath);
         let has_containers = spec.services.values().any(is_container);
         let is_needed = data_uses.values().any(|data_use| data_use.is_new)
-            || (has_containers && record.observed.last_good.is_none());
-        let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
+            || (has_containers && record.last_good.is_none());
+        let good = record.last_good.as_ref().and_then(|good| record.spec(good));
         let reads_new_path = read_paths(spec).any(|(_, new)| {
             good.into_iter().flat_map(read_paths).all(|(_, old)| old.path != new.path)
         });
 
         Self {
             app: spec.name.clone(),
-            data: data_uses.into_iter().map(|(key, data_use)| (key, data_use.kind)).collect(),
+            data: data_uses
+                .into_iter()
+                .map(|(key, data_use)| (key.into(), data_use.kind))
+                .collect(),
             is_needed: is_needed || reads_new_path,
             asks_engines: is_needed && has_containers,
             ..Self::default()
@@ -249,12 +252,14 @@ impl Survey {
 }
 
 impl MemberInventory {
-    fn found(&self, key: &str) -> Option<FoundContents> {
-        self.inventory.as_ref()?.found.get(key).copied()
+    fn found(&self, key: &DataKey) -> Option<FoundContents> {
+        self.inventory.as_ref()?.found.get(key.as_str()).copied()
     }
 
-    fn has_replaced(&self, key: &str) -> bool {
-        self.inventory.as_ref().is_some_and(|inventory| inventory.replaced_volumes.contains(key))
+    fn has_replaced(&self, key: &DataKey) -> bool {
+        self.inventory
+            .as_ref()
+            .is_some_and(|inventory| inventory.replaced_volumes.contains(key.as_str()))
     }
 
     /// Returns whether it is unknown if the member has data of this kind, because it or its engine
@@ -333,7 +338,7 @@ pub struct DataPlanInput<'a> {
 
 impl DataPlanInput<'_> {
     fn pending_takeover(&self) -> Option<&Takeover> {
-        if self.record.observed.last_good.is_none() { self.takeover } else { None }
+        if self.record.last_good.is_none() { self.takeover } else { None }
     }
 }
 
@@ -342,9 +347,8 @@ impl DataPlanInput<'_> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataPlan {
-    /// The owners of existing volumes and paths, by their keys in
-    /// [`raptor_model::DataOwnership::volumes`].
-    pub volumes: BTreeMap<String, NodeId>,
+    /// The owners of existing volumes and paths, by their keys.
+    pub volumes: BTreeMap<DataKey, NodeId>,
     /// The anonymous volumes that the app continues with, by volume name. They come from Compose's
     /// containers, or `service rm` has kept them.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
@@ -376,7 +380,7 @@ pub struct DataPlan {
 impl DataPlan {
     /// Applies the plan's entries to `record`, as the deploy will write them to the document.
     pub fn add_to(&self, record: &mut AppRecord) {
-        record.ownership.volumes.extend(self.volumes.clone());
+        record.owners.extend(self.volumes.clone());
         record
             .ownership
             .unnamed_volumes
@@ -396,7 +400,7 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
     let mut plan = DataPlan::default();
     let taken =
         input.pending_takeover().and_then(|pending| takeover::plan(input, pending, &mut plan));
-    if input.record.observed.last_good.is_none() {
+    if input.record.last_good.is_none() {
         takeover::check_projects_with_same_name(input, taken, &data_uses, &mut plan);
     }
     continuity::reuse_unnamed_volumes(input, &mut plan);
@@ -404,7 +408,7 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
 
     // Existing data is placed first, because it decides the member for everything that is mounted
     // together with it.
-    let mut data_uses: Vec<(&String, &DataUse<'_>)> = data_uses.iter().collect();
+    let mut data_uses: Vec<(&DataKey, &DataUse<'_>)> = data_uses.iter().collect();
     data_uses.sort_by_key(|(key, data_use)| {
         (
             input.members.iter().all(|member| member.found(key) != Some(FoundContents::Data)),
@@ -422,13 +426,13 @@ pub fn plan_data(input: &DataPlanInput<'_>) -> DataPlan {
 
 /// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including
 /// unnamed volumes.
-pub fn written_data_keys(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
+pub fn written_data_keys(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<DataKey> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
     let unnamed =
         record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
     written_ownership_keys(spec, own)
         .into_iter()
-        .chain(unnamed.map(|(name, _)| name.clone()))
+        .chain(unnamed.map(|(name, _)| DataKey::Volume(name.clone())))
         .collect()
 }
 
@@ -445,12 +449,12 @@ struct DataUse<'a> {
     is_new: bool,
 }
 
-type DataUses<'a> = BTreeMap<String, DataUse<'a>>;
+type DataUses<'a> = BTreeMap<DataKey, DataUse<'a>>;
 
 /// Returns the volumes and paths that `spec` mounts, and marks those that are new since the last
 /// good revision.
 fn data_uses<'a>(spec: &'a AppSpec, record: &AppRecord) -> DataUses<'a> {
-    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
     let old = good.map_or_default(mounted);
     let mut data_uses = mounted(spec);
     for (key, data_use) in &mut data_uses {
@@ -472,10 +476,11 @@ fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath
 /// files count as written.
 fn add_read_project_paths<'a>(input: &DataPlanInput<'a>, data_uses: &mut DataUses<'a>) {
     let spec = input.spec;
-    let recorded = &input.record.ownership.volumes;
+    let recorded = &input.record.owners;
     let inventories = input.members.iter().flat_map(|member| &member.inventory);
     let found = inventories.flat_map(|inventory| inventory.found.keys());
-    let mut keys: Vec<String> = found.filter(|key| key.starts_with('.')).cloned().collect();
+    let mut keys: Vec<DataKey> =
+        found.map(|text| text.as_str().into()).filter(DataKey::is_project_path).collect();
 
     // An unreachable member may have a path that other services of the Compose file write.
     for (_, mount) in read_paths(spec).filter(|(_, mount)| mount.is_written) {
@@ -483,14 +488,14 @@ fn add_read_project_paths<'a>(input: &DataPlanInput<'a>, data_uses: &mut DataUse
             .iter()
             .chain(data_uses.keys())
             .chain(recorded.keys())
-            .any(|key| paths_overlap(key, mount.path));
+            .any(|key| paths_overlap(key.as_str(), mount.path));
         if !is_known {
-            keys.push(mount.path.to_owned());
+            keys.push(DataKey::ProjectPath(mount.path.to_owned()));
         }
     }
 
     for key in keys.into_iter().filter(|key| !recorded.contains_key(key)) {
-        let readers = read_paths(spec).filter(|(_, mount)| paths_overlap(mount.path, &key));
+        let readers = read_paths(spec).filter(|(_, mount)| paths_overlap(mount.path, key.as_str()));
         let pinned: Vec<&ServiceSpec> = readers.map(|(service, _)| service).collect();
         if !pinned.is_empty() {
             data_uses.entry(key).or_insert(DataUse {
@@ -514,7 +519,7 @@ fn mounted(spec: &AppSpec) -> DataUses<'_> {
             let volume = mount.volume().and_then(|name| spec.volumes.get(name));
             let must_exist = volume.is_some_and(|volume| volume.external)
                 || mount.options.iter().any(|option| option == "nocreate")
-                || (kind == DataKind::HostPath && is_socket_or_device(&key));
+                || (kind == DataKind::HostPath && is_socket_or_device(key.as_str()));
             let data_use = data_uses.entry(key).or_insert_with(|| DataUse {
                 kind,
                 services: Vec::new(),
@@ -537,7 +542,7 @@ fn mounted(spec: &AppSpec) -> DataUses<'_> {
 
 /// Returns the ownership key and the kind of the data behind `mount`, or `None` if it has no data
 /// on a member.
-fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(String, DataKind)> {
+fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(DataKey, DataKind)> {
     let kind = match mount.source {
         MountSource::HostPath { .. } => DataKind::HostPath,
         MountSource::Project { .. } if mount.read_only => return None,
@@ -545,7 +550,7 @@ fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(Stri
         _ if is_container(service) => DataKind::DockerVolume,
         _ => DataKind::DirectoryVolume,
     };
-    Some((mounted_data(spec, mount)?.key(), kind))
+    Some((mounted_data(spec, mount)?, kind))
 }
 
 fn is_container(service: &ServiceSpec) -> bool {

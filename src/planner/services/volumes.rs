@@ -9,13 +9,13 @@ use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, p
 use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::{DataOrigin, VolumeHistory};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, ClusterId, MachineRecords, NodeId, Revision,
+    AppRecord, AppRecords, AppSpec, Attempt, ClusterId, DataKey, MachineRecords, NodeId, Revision,
     ServiceSpec, TaskSpec, UnnamedVolume,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::services::desired::{mounted_data, owning_service, volume_name};
+use crate::services::desired::{mounted_data, owning_service};
 
 /// The maximum length of the readable part of an unnamed volume's generated name.
 const READABLE_LENGTH_MAX: usize = 80;
@@ -42,10 +42,10 @@ pub struct AppVolume {
     pub is_external: bool,
     /// The member that has the volume, or `None` if the volume has no owner yet.
     pub node: Option<NodeId>,
-    /// The keys in [`raptor_model::DataOwnership::volumes`] that record the owner. The project
+    /// The keys under which the app records the owner. The project
     /// directory has a key for each written path. The set is empty for a global service, which has
     /// a separate volume on each member.
-    pub ownership_keys: BTreeSet<String>,
+    pub ownership_keys: BTreeSet<DataKey>,
 }
 
 /// Returns `APP.project`, the name of the volume with the paths of an app's project directory that
@@ -67,29 +67,28 @@ pub fn restore_marker_name(name: &str) -> String {
     format!("{name}.restoring")
 }
 
-/// Returns the volume name or the absolute path that a key of
-/// [`raptor_model::DataOwnership::volumes`] stands for.
-pub fn data_name(app: &str, key: &str) -> String {
-    if key.starts_with('.') { project_volume_name(app) } else { key.to_owned() }
+/// Returns the volume name or the absolute path that `key` stands for.
+pub fn data_name(app: &str, key: &DataKey) -> String {
+    if key.is_project_path() { project_volume_name(app) } else { key.to_string() }
 }
 
 /// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it
 /// writes.
-pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<DataKey> {
     let mounts =
         service.mounts.iter().filter(|mount| mount.is_local_data() || mount.volume().is_some());
-    mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
+    mounts.filter_map(|mount| mounted_data(spec, mount)).collect()
 }
 
 /// Returns whether a global service of the running or the desired revision uses the data `key`.
-pub fn is_used_globally(record: &AppRecord, key: &str) -> bool {
-    let unnamed = record.ownership.unnamed_volumes.get(key);
+pub fn is_used_globally(record: &AppRecord, key: &DataKey) -> bool {
+    let unnamed = record.ownership.unnamed_volumes.get(key.as_str());
     record.current_specs().any(|spec| {
         let mut global =
             spec.services.iter().filter(|(_, service)| service.replicas == Replicas::Global);
         global.any(|(name, service)| {
             unnamed.is_some_and(|volume| volume.service == *name)
-                || data_keys(spec, service).iter().any(|used| paths_overlap(used, key))
+                || data_keys(spec, service).iter().any(|used| used.overlaps(key))
         })
     })
 }
@@ -126,30 +125,30 @@ pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
 
 fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) -> Vec<AppVolume> {
     let Some(service) = spec.services.get(name) else { return Vec::new() };
-    let is_written = |key: &&String| {
-        project_paths(service).any(|mount| mount.is_written && paths_overlap(mount.path, key))
+    let is_written = |key: &&DataKey| {
+        project_paths(service)
+            .any(|mount| mount.is_written && paths_overlap(mount.path, key.as_str()))
     };
-    let written = record
-        .ownership
-        .volumes
-        .keys()
-        .chain(record.ownership.global_volumes.keys())
-        .filter(is_written);
+    let written =
+        record.owners.keys().chain(record.ownership.global_volumes.keys()).filter(is_written);
     let unnamed =
         record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
-    let keyless = unnamed.map(|(key, _)| key).chain(written).map(|key| ("", key.clone()));
+    let unnamed = unnamed.map(|(name, _)| DataKey::Volume(name.clone()));
+    let keyless = unnamed.chain(written.cloned()).map(|key| ("", key));
     let named = service.mounts.iter().filter_map(Mount::volume);
 
     let mut found = Vec::new();
-    for (key, recorded) in named.map(|key| (key, volume_name(spec, key))).chain(keyless) {
+    for (key, recorded) in
+        named.map(|key| (key, DataKey::Volume(spec.volume_name(key)))).chain(keyless)
+    {
         let volume = AppVolume {
             app: app.to_owned(),
             services: vec![name.to_owned()],
             key: key.to_owned(),
             name: data_name(app, &recorded),
-            is_docker_volume: service.runtime != Runtime::Process && !recorded.starts_with('.'),
+            is_docker_volume: service.runtime != Runtime::Process && !recorded.is_project_path(),
             is_external: spec.volumes.get(key).is_some_and(|volume| volume.external),
-            node: record.ownership.volumes.get(&recorded).copied(),
+            node: record.owners.get(&recorded).copied(),
             ownership_keys: BTreeSet::new(),
         };
         if service.replicas == Replicas::Global
@@ -172,7 +171,7 @@ pub fn histories_of<'a>(
     record: &'a AppRecord,
     name: &'a str,
 ) -> impl Iterator<Item = &'a VolumeHistory> {
-    let histories = record.ownership.data.histories.iter();
+    let histories = record.data.histories.iter();
     histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
 }
 
@@ -206,49 +205,28 @@ pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Op
     found
 }
 
-/// Returns the declarations of the volume `name` in all revisions.
-fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item = &'a VolumeSpec> {
-    record.all_specs().flat_map(move |spec| {
-        let named = spec.volumes.iter().filter(move |(key, _)| volume_name(spec, key) == name);
-        named.map(|(_, volume)| volume)
-    })
-}
-
-/// Returns whether an ownership key only ties an exclusive service to its member, and stands for no
-/// data.
-pub fn is_exclusivity_key(record: &AppRecord, key: &str) -> bool {
-    record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
-        && declarations(record, key).next().is_none()
-}
-
-/// Returns whether an ownership key can have snapshots. An absolute path or an exclusive service
-/// cannot.
-pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
-    !key.starts_with('/') && !is_exclusivity_key(record, key)
-}
-
 /// Returns whether the history of `key` is kept when the app is removed, so that the next app of
 /// that name must continue with the data.
 ///
 /// `is_empty` says that the owner has reported the volume as empty or missing.
-pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
+pub fn outlives_app(apps: &AppRecords, app: &str, key: &DataKey, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
     let Some(current) = record.volume_generation(key) else { return false };
-    if !can_have_copies(record, key) {
+    if !key.can_have_snapshots() {
         return false;
     }
 
     // The history of a shared volume continues with the app that stays.
     let is_shared = |other: &AppVolume| {
-        let history = apps[&other.app].ownership.data.histories.get(key);
+        let history = apps[&other.app].data.histories.get(key);
         other.app != app
-            && other.name == key
+            && other.name == key.as_str()
             && history.is_some_and(|history| history.was_ever_owned_by(current.owner))
     };
     if app_volumes(apps).iter().any(is_shared) {
         return false;
     }
-    if current.previous_owner.is_some() || record.ownership.data.predates_app_removal(key) {
+    if current.previous_owner.is_some() || record.data.predates_app_removal(key) {
         return true;
     }
 
@@ -256,7 +234,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
     let is_unmanaged = |volume: &VolumeSpec| {
         volume.external || volume.driver.is_some() || !volume.driver_options.is_empty()
     };
-    if declarations(record, key).any(is_unmanaged) {
+    if record.volume_declarations(key.as_str()).any(is_unmanaged) {
         return false;
     }
 
@@ -264,20 +242,17 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
     let mounts_key = |revision: &Revision| {
         record.spec(revision).is_some_and(|spec| {
             let mut keys = spec.services.values().flat_map(|service| data_keys(spec, service));
-            keys.any(|mounted| mounted == key)
+            keys.any(|mounted| mounted == *key)
         })
     };
-    let mut tried =
-        record.observed.failed.keys().chain([&record.intent.desired]).map(Attempt::revision);
-    let was_ready =
-        record.observed.last_good.iter().chain(&record.observed.previous_good).any(mounts_key);
+    let mut tried = record.failed.keys().chain([&record.intent.desired]).map(Attempt::revision);
+    let was_ready = record.last_good.iter().chain(&record.previous_good).any(mounts_key);
     !is_empty || was_ready || !tried.any(mounts_key)
 }
 
 /// Returns the member and the name of each volume and written path that an app has or once had.
 pub fn app_data_locations(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
-    let pinned =
-        record.ownership.volumes.iter().filter(|(key, _)| !is_exclusivity_key(record, key));
+    let pinned = record.owners.iter().filter(|(key, _)| !key.is_exclusive_service());
     let global = record.ownership.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
@@ -429,7 +404,7 @@ pub fn unnamed_volume_name(
         return name.clone();
     }
 
-    let origin = json!([cluster, record.ownership.data.app_removed_at]).to_string();
+    let origin = json!([cluster, record.data.app_removed_at]).to_string();
     generate_name(app, volume, &origin)
 }
 
@@ -457,7 +432,7 @@ fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppIntent, AppObservations, DataOwnership, Timestamp};
+    use raptor_model::{AppIntent, DataOwnership, Timestamp};
 
     use super::*;
 
@@ -486,11 +461,8 @@ mod tests {
                 revisions: [("a".into(), spec.to_canonical_json().into())].into(),
                 ..AppIntent::default()
             },
-            observed: AppObservations { last_good: Some("a".into()), ..AppObservations::default() },
-            ownership: DataOwnership {
-                volumes: [("shop_db".to_owned(), other), ("photos".to_owned(), one)].into(),
-                ..DataOwnership::default()
-            },
+            last_good: Some("a".into()),
+            owners: [("shop_db".into(), other), ("photos".into(), one)].into(),
             ..AppRecord::default()
         };
         let found = app_volumes(&[("shop".to_owned(), record.into())].into());
@@ -540,7 +512,7 @@ mod tests {
         let global = ServiceSpec { replicas: Replicas::Global, ..service.clone() };
         assert_eq!(names("shop.db.1.1", &global, &record), names("shop.db.2.1", &global, &record));
 
-        record.ownership.data.app_removed_at = Some(Timestamp::from_millis(1));
+        record.data.app_removed_at = Some(Timestamp::from_millis(1));
         let taken =
             UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/db".to_owned() };
         record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), taken);
@@ -578,10 +550,10 @@ mod tests {
                 ..AppIntent::default()
             },
             ownership: DataOwnership {
-                volumes: volumes.map(|(key, node)| (key.to_owned(), node)).into(),
-                global_volumes: [("shop_logs".to_owned(), [one, two].into())].into(),
+                global_volumes: [("shop_logs".into(), [one, two].into())].into(),
                 ..DataOwnership::default()
             },
+            owners: volumes.map(|(key, node)| (key.into(), node)).into(),
             ..AppRecord::default()
         };
         let apps: AppRecords = [("shop".to_owned(), record.into())].into();

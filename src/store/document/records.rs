@@ -16,7 +16,7 @@ use raptor_model::sections::{
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
     MachineRecords, MemberRecord, NodeId, Revision, SchedulingStamp, SecretRecord, SecretRecords,
-    StoredSpec, TicketRecord, Tombstone, Tombstones,
+    StoredApp, StoredSpec, TicketRecord, Tombstone, Tombstones,
 };
 use serde::de::DeserializeOwned;
 
@@ -74,7 +74,7 @@ pub struct Records {
     /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their
     /// data.
     pub apps: Arc<AppRecords>,
-    /// Why each invalid record was skipped. Apps are never skipped: see [`AppRecord::read`].
+    /// Why each invalid record was skipped. Apps are never skipped: see [`StoredApp::read`].
     pub malformed: BTreeMap<FieldPath, MalformedRecordError>,
     stamps: RecordStamps,
 }
@@ -200,7 +200,7 @@ impl Parser<'_> {
                 .filter(|json| is_object(json));
 
             self.parsed_count += 1;
-            if let Some(record) = AppRecord::from_app_and_volumes(deployed, volumes.as_deref()) {
+            if let Some(record) = AppRecord::from_stored(deployed, volumes.as_deref()) {
                 apps.insert(name, Arc::new(record));
             }
         }
@@ -208,17 +208,18 @@ impl Parser<'_> {
 
     /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come
     /// from `previous`.
-    fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<AppRecord> {
+    fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<StoredApp> {
         let app = self.tree.find(&[APPS_SECTION, name])?;
         if let Some(revisions) = self.read_revisions(name, previous)
             && let Some(other_fields) = self.tree.object_without(app, REVISIONS)
-            && let Ok(record) = AppRecord::read_with_revisions(&other_fields, revisions)
+            && let Ok(mut stored) = StoredApp::parse(&other_fields)
         {
-            return Some(record);
+            stored.intent.revisions = revisions;
+            return Some(stored);
         }
 
         let json = self.tree.json(app).filter(|json| is_object(json))?;
-        Some(AppRecord::read(&json))
+        Some(StoredApp::read(&json))
     }
 
     /// Reads the revisions of `app`, reusing the unchanged ones from `previous`. Returns `None` if

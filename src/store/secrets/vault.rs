@@ -213,6 +213,8 @@ mod tests {
     use raptor_model::{SecretOwner, SecretRecord, Timestamp};
 
     use super::*;
+
+    const AT: Timestamp = Timestamp::from_millis(5);
     use crate::secrets::seal;
 
     #[test]
@@ -239,7 +241,7 @@ mod tests {
         assert_eq!(vault.decrypt("theirs"), Err(SecretReadError::NotForUs));
         assert!(matches!(vault.decrypt("broken"), Err(SecretReadError::Broken(_))));
         assert_eq!(
-            (vault.secret_lookup())("theirs").unwrap_err().to_string(),
+            vault.decrypt("theirs").unwrap_err().to_string(),
             "this machine has no key to decrypt it"
         );
     }

@@ -227,12 +227,10 @@ fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
         let servers = world.servers(app);
 
         // Only an operator can help in these cases. `status` must say so.
-        let is_stranded = record.is_some_and(|record| {
-            record.ownership.volumes.values().any(|owner| !members.contains(owner))
-        });
-        let has_never_worked = record.is_some_and(|record| {
-            record.observed.last_good.is_none() && !record.observed.failed.is_empty()
-        });
+        let is_stranded = record
+            .is_some_and(|record| record.owners.values().any(|owner| !members.contains(owner)));
+        let has_never_worked =
+            record.is_some_and(|record| record.last_good.is_none() && !record.failed.is_empty());
         let may_lack_lease = app == App::Queue && members.len() == 1;
         let lacks_member =
             undrained.is_empty() || (app == App::Tool && !undrained.contains(&&world.id(0)));

@@ -39,24 +39,16 @@ impl Wish {
         let Some(record) = record else { return Self::default() };
 
         let mut replicas =
-            record.intent.scale.get(SERVER).map_or(app.default_replicas(), |count| *count as usize);
+            record.scale.get(SERVER).map_or(app.default_replicas(), |count| *count as usize);
         if record.intent.stopped.get(SERVER) == Some(&true) {
             replicas = 0;
         }
 
-        let is_decided = record.observed.failed.contains_key(&record.intent.desired)
-            || record.observed.last_good.as_ref() == Some(record.intent.desired.revision());
-        let owner = record
-            .ownership
-            .volumes
-            .get(&app.volume())
-            .copied()
-            .filter(|_| record.intent.moves.is_empty());
-        Self {
-            replicas,
-            owner,
-            revision: if is_decided { record.observed.last_good.clone() } else { None },
-        }
+        let is_decided = record.failed.contains_key(&record.intent.desired)
+            || record.last_good.as_ref() == Some(record.intent.desired.revision());
+        let owner =
+            record.owners.get(&app.volume()).copied().filter(|_| record.intent.moves.is_empty());
+        Self { replicas, owner, revision: if is_decided { record.last_good.clone() } else { None } }
     }
 }
 
@@ -154,7 +146,7 @@ impl TaskLog {
     fn check_failures(&mut self, world: &World, records: &AppRecords) -> Verdict {
         for (name, record) in records {
             let app = App::parse(name);
-            for (attempt, reason) in &record.observed.failed {
+            for (attempt, reason) in &record.failed {
                 if !self.failures.insert(attempt.clone()) {
                     continue;
                 }

@@ -123,6 +123,7 @@ mod tests {
     use raptor_sys::clock::wall_clock;
     use rustls::client::WebPkiServerVerifier;
     use rustls::client::danger::ServerCertVerifier as _;
+    use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
     use super::*;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raptor_model::timeouts::ACCEPT_PAUSE;
 use raptor_sys::task::spawn;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;

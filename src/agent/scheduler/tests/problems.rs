@@ -96,7 +96,7 @@ async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
             [first, second] => (first, second),
             _ => unreachable!(),
         };
-        let owners = cluster.record("shop").ownership.volumes.clone();
+        let owners = cluster.record("shop").owners.clone();
 
         host.docker.hang(&Call::ALL);
         // This is longer than the deadline of a change.
@@ -105,7 +105,7 @@ async fn task_that_must_stop_first_keeps_serving_while_its_engine_hangs() {
         assert!(report(&cluster).services[0].has_unobservable_tasks());
         assert!(host.gateway.ready().contains("shop.main.1.1"));
         assert_eq!(other.docker.started(), NONE);
-        assert_eq!(cluster.record("shop").ownership.volumes, owners);
+        assert_eq!(cluster.record("shop").owners, owners);
 
         host.docker.hang(&[]);
         pass(30).await;

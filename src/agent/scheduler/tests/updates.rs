@@ -62,7 +62,7 @@ async fn update_without_its_image_fails_and_leaves_the_old_task_running() {
     pass(5).await;
 
     let reasons: Vec<String> =
-        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
+        cluster.record("shop").failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("m0") && reasons[0].contains("no such image"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
@@ -83,7 +83,7 @@ async fn update_without_its_files_fails_and_leaves_the_old_task_running() {
     pass(70).await;
 
     let reasons: Vec<String> =
-        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
+        cluster.record("shop").failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("its files have not arrived"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
@@ -155,11 +155,11 @@ async fn update_that_hangs_is_rolled_back_without_anybody_watching() {
         cluster.members[0].docker.hang(&[hanging]);
         cluster.deploy("shop", service("two"));
         pass(290).await;
-        assert!(cluster.record("shop").observed.failed.is_empty());
+        assert!(cluster.record("shop").failed.is_empty());
 
         pass(20).await;
         let reasons: Vec<String> =
-            cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
+            cluster.record("shop").failed.values().map(ToString::to_string).collect();
         assert_eq!(reasons, [format!("main: no progress for 5 minutes: {cause}")]);
 
         cluster.members[0].docker.hang(&[]);

@@ -7,8 +7,8 @@ use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use raptor_api::{AgentError, WriteRequest};
+use raptor_model::DataKey;
 use raptor_planner::services::history_changes::HistoryChangeBuilder;
-use raptor_planner::services::volumes::is_exclusivity_key;
 use tokio::time::timeout;
 
 use crate::server::apps::{RESPONSE_TIMEOUT, other_coordinator, retry_while_unavailable};
@@ -49,9 +49,7 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
             && let Some(record) = apps.get(app)
         {
             // A volume that has been given an owner in the meantime must keep that owner.
-            let is_free = |key: &&String| {
-                !record.ownership.volumes.contains_key(*key) || is_exclusivity_key(record, key)
-            };
+            let is_free = |key: &&DataKey| record.owner_of_data(key).is_none();
             let history = HistoryChangeBuilder { app, record };
             let free = place.volumes.iter().filter(is_free);
             let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();

@@ -228,7 +228,7 @@ impl TaskManager {
         // The previous agent may have exited before it told the gateway of a new task.
         let is_being_deployed = self.known.get(task.id.app()).is_some_and(|app| {
             *app.record.intent.desired.revision() == task.revision
-                && app.record.observed.last_good.as_ref() != Some(&task.revision)
+                && app.record.last_good.as_ref() != Some(&task.revision)
         });
         if is_being_deployed { task.before_ready() } else { task.clone() }
     }

@@ -90,7 +90,7 @@ async fn client_that_leaves_early_and_a_removed_app_leave_nothing() {
 #[tokio::test(start_paused = true)]
 async fn task_goes_to_the_data_and_new_data_is_recorded_first() {
     let cluster = deployed(2, service(0)).await;
-    assert_eq!(place(&cluster).unwrap().volumes, ["shop_data"]);
+    assert_eq!(place(&cluster).unwrap().volumes, ["shop_data".into()]);
     let owner = cluster.members[1].id;
     cluster.give_volume_to(1).await;
     let found = place(&cluster).unwrap();

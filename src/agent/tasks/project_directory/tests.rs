@@ -64,7 +64,7 @@ impl Member {
             .insert(spec.revision(), StoredSpec::from(spec.to_canonical_json()));
         let mount = project_paths(&spec.services["a"]).next().unwrap();
         let mut notices = Vec::new();
-        self.projects.merge(app, mount, manifest, &self.record, &mut notices)?;
+        self.projects.merge(app, mount, manifest, &self.record.intent, &mut notices)?;
         Ok(notices)
     }
 

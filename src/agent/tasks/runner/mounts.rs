@@ -8,7 +8,6 @@ use std::time::Duration;
 use raptor_api::error::format_error_chain;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
-use raptor_planner::services::desired::volume_name;
 use raptor_runtime::TaskError;
 use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::time::{Instant, sleep};
@@ -71,7 +70,7 @@ impl TaskRunner {
         // An existing volume keeps its `device`, whatever the Compose file says now.
         for key in service.mounts.iter().filter_map(Mount::volume) {
             if service.runtime != Runtime::Process
-                && let Some(options) = runtime.volume_options(&volume_name(revision, key)).await?
+                && let Some(options) = runtime.volume_options(&revision.volume_name(key)).await?
             {
                 Arc::make_mut(&mut app).volumes.entry(key.to_owned()).or_default().driver_options =
                     options;

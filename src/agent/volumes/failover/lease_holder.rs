@@ -447,7 +447,7 @@ impl LeaseKeeper {
         let own = self.agent.tasks.own.borrow();
         own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
             || (may_fail_over(record)
-                && record.ownership.volumes.values().any(|node| *node == self.agent.cluster.me()))
+                && record.owners.values().any(|node| *node == self.agent.cluster.me()))
             || (own.version == 0 && self.path.exists())
     }
 

@@ -78,7 +78,7 @@ impl Controller for SnapshotScheduler {
         let me = agent.cluster.me();
         let is_concerned = |app: &String| {
             apps.get(app).is_some_and(|record| {
-                record.ownership.volumes.values().any(|node| *node == me)
+                record.owners.values().any(|node| *node == me)
                     || !forks::own_leftovers(app, record, me).is_empty()
             })
         };
@@ -236,7 +236,7 @@ impl AppSnapshotSchedule {
                 .map(|volume| (volume.name.clone(), current_epoch(record, volume)))
                 .collect(),
             interval: group.interval(),
-            has_been_ready: record.observed.last_good.is_some(),
+            has_been_ready: record.last_good.is_some(),
         });
         if self.basis != basis {
             self.basis = basis;
@@ -245,8 +245,7 @@ impl AppSnapshotSchedule {
 
         // An app that has never been ready waits longer, because a half-initialised database cannot
         // start from a copy.
-        let delay =
-            if record.observed.last_good.is_some() { FIRST_DELAY } else { group.interval() };
+        let delay = if record.last_good.is_some() { FIRST_DELAY } else { group.interval() };
         for standby in standbys {
             self.report.since.entry(standby).or_insert_with(wall_clock);
             self.due.entry(standby).or_insert_with(|| NextAttempt::at(Instant::now() + delay));

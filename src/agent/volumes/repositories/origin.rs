@@ -48,7 +48,7 @@ impl Repositories {
 
         // A restore keeps the histories of the volumes and the recovery key, but not the members.
         if let Some(record) = agent.cluster.apps_with_removed().get(&repository.app)
-            && record.ownership.data.generations().any(|generation| generation.owner == owner)
+            && record.data.generations().any(|generation| generation.owner == owner)
         {
             return Ok(true);
         }

@@ -96,11 +96,7 @@ impl Controller for RepositoryUpkeep {
     type Input = BTreeMap<String, AppVolumeHistories>;
 
     fn input(view: &ClusterView) -> Self::Input {
-        view.document
-            .apps
-            .iter()
-            .map(|(name, app)| (name.clone(), app.ownership.data.clone()))
-            .collect()
+        view.document.apps.iter().map(|(name, app)| (name.clone(), app.data.clone())).collect()
     }
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
@@ -274,8 +270,7 @@ impl Repositories {
         let mut needed = self.change(repository, mark).await?;
 
         // While an owner is unreachable, nobody knows whether its standby has a later copy.
-        let stranded =
-            record.ownership.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
+        let stranded = record.owners.iter().filter(|(_, owner)| !reachable.contains(owner));
         needed.extend(stranded.map(|(key, _)| data_name(&repository.app, key)));
 
         if record

@@ -158,7 +158,6 @@ fn remember_endpoints(
 
 #[cfg(test)]
 mod tests {
-    use raptor_machines::executor::MachineOutcome;
     use raptor_model::identity::testing::key;
     use raptor_model::{Name, Role};
 

@@ -29,10 +29,9 @@ pub fn due_jobs(
 ) -> BTreeSet<String> {
     let empty = AppRecord::default();
     let record = record.unwrap_or(&empty);
-    let changes_app = *attempt != record.intent.desired
-        && record.observed.last_good.as_ref() != Some(attempt.revision());
+    let changes_app =
+        *attempt != record.intent.desired && record.last_good.as_ref() != Some(attempt.revision());
     let last_good = record
-        .observed
         .last_good
         .as_ref()
         .and_then(|revision| record.spec(revision))
@@ -55,7 +54,7 @@ pub fn due_jobs(
             }
             Some(_) if only.contains(name) => true,
             Some(_) => {
-                let has_never_run = !record.observed.job_runs.contains_key(name);
+                let has_never_run = !record.job_runs.contains_key(name);
                 let is_selected = only.is_empty() && !behind_profile.contains(name);
                 changes_app && (is_selected || has_never_run || is_awaited_by_selection(name))
             }
@@ -130,13 +129,13 @@ mod tests {
                 ..AppIntent::default()
             },
             observed: AppObservations {
-                last_good: Some(spec.revision()),
                 observed_jobs: ["seed", "reset"].map(|job| (job.to_owned(), true)).into(),
-                job_runs: ["migrate", "seed", "reset"]
-                    .map(|job| (job.to_owned(), [("1".to_owned(), run)].into()))
-                    .into(),
                 ..AppObservations::default()
             },
+            last_good: Some(spec.revision()),
+            job_runs: ["migrate", "seed", "reset"]
+                .map(|job| (job.to_owned(), [("1".to_owned(), run)].into()))
+                .into(),
             ..AppRecord::default()
         }
     }

@@ -1,11 +1,15 @@
 //! Runs commands on two copies of a real document, as on both sides of a network partition, and
 //! merges.
 
+use std::collections::BTreeMap;
+
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
+use raptor_client::apps::secret_names::compose_secret_name;
 use raptor_model::volume_history::{DataOrigin, PendingDeletion};
-use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey, UnnamedVolume};
+use raptor_model::{AttemptFailure, FieldChange, SecretKey, UnnamedVolume};
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
+use raptor_store::secrets::AppKey;
 use serde_json::json;
 
 use super::*;
@@ -59,11 +63,11 @@ fn writes(
     me: NodeId,
     now: Timestamp,
 ) -> Vec<Vec<FieldChange>> {
-    let deploy = DeployRecord::new("test".to_owned(), now, record.observed.last_good.clone());
+    let deploy = DeployRecord::new("test".to_owned(), now, record.last_good.clone());
     let history = HistoryChangeBuilder { app: APP, record };
-    let parent = history.current_generation_id(VOLUME);
+    let parent = history.current_generation_id(&VOLUME.into());
     let content = now.to_string();
-    let owner = record.ownership.volumes.get(VOLUME);
+    let owner = record.owners.get(VOLUME);
 
     let changes = match command {
         Command::Deploy(version) => {
@@ -111,11 +115,11 @@ fn writes(
         }
         Recover if owner.is_some_and(|owner| *owner != me) => {
             let origin = DataOrigin::Snapshot { parent, content, taken_at: now, current_at: now };
-            vec![history.add_generation(VOLUME, me, origin)]
+            vec![history.add_generation(&VOLUME.into(), me, origin)]
         }
         Move if owner == Some(&me) => {
             vec![history.add_generation(
-                VOLUME,
+                &VOLUME.into(),
                 key(3).node_id(),
                 DataOrigin::Move { parent, content },
             )]
@@ -124,7 +128,7 @@ fn writes(
         Accept => {
             let mut changes =
                 vec![acceptance_change(APP, record, record.intent.desired.revision())];
-            changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
+            changes.extend(history.set_owner(&VOLUME.into(), *owner.unwrap_or(&me)));
             changes
         }
         Fail => vec![
@@ -244,11 +248,9 @@ impl Partition {
             let winner =
                 last(|command| !matches!(command, Recover | Move | Accept | Fail)).unwrap();
             let expected = AppRecord {
-                ownership: DataOwnership {
-                    data: merged.ownership.data.clone(),
-                    volumes: merged.ownership.volumes.clone(),
-                    ..before[winner.side].ownership.clone()
-                },
+                ownership: before[winner.side].ownership.clone(),
+                data: merged.data.clone(),
+                owners: merged.owners.clone(),
                 ..before[winner.side].clone()
             };
             assert_eq!(*merged, expected, "the side of the last command decides");
@@ -262,7 +264,7 @@ impl Partition {
             assert_eq!(merged.intent.stopped, run.after.intent.stopped);
         }
         if let Some(run) = last(|command| matches!(command, Scale(_))) {
-            assert_eq!(merged.intent.scale, run.after.intent.scale);
+            assert_eq!(merged.scale, run.after.scale);
         }
     }
 }
@@ -279,11 +281,11 @@ fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
 /// either be in the current data, or be on a member whose files raptor will check for lost writes.
 fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
     let leftovers = leftovers(APP, merged);
-    let mut watched: BTreeSet<NodeId> = merged.ownership.volumes.values().copied().collect();
+    let mut watched: BTreeSet<NodeId> = merged.owners.values().copied().collect();
     watched.extend(leftovers.iter().map(|leftover| leftover.generation.owner));
 
-    for known in before.iter().filter_map(|record| record.volume_generation(VOLUME)) {
-        let history = &merged.ownership.data.histories[VOLUME];
+    for known in before.iter().filter_map(|record| record.volume_generation(&VOLUME.into())) {
+        let history = &merged.data.histories[VOLUME];
         assert!(history.generations.contains_key(&known.id()), "no generation is lost");
         let of_owner = history.generations.values().filter(|other| other.owner == known.owner);
         let last = of_owner.max_by_key(|generation| generation.epoch).unwrap();
@@ -353,7 +355,7 @@ fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
             let changes_only_data = matches!(later, Recover | Move);
             let is_removed = later == Remove || (earlier == Remove && changes_only_data);
             assert_eq!(merged.is_removed(), is_removed, "{earlier:?}, then {later:?}");
-            assert!(merged.ownership.volumes.contains_key(VOLUME));
+            assert!(merged.owners.contains_key(VOLUME));
         }
     }
 }
@@ -363,7 +365,7 @@ fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
     // The removal also ends the history of this volume, because no revision has become ready.
     let mut partition = Partition::after(&[Command::Deploy(0)]);
     let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
-    partition.write(0, &[history.set_owner(VOLUME, key(1).node_id()).unwrap()]);
+    partition.write(0, &[history.set_owner(&VOLUME.into(), key(1).node_id()).unwrap()]);
     partition.heal();
 
     let record = partition.record(1);
@@ -371,10 +373,10 @@ fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
     let pending =
         PendingDeletion { name: VOLUME.to_owned(), node: key(1).node_id(), is_container: true };
     let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
-    let mut removal = removal_changes(APP, &apps, &[], at(5));
+    let mut removal = removal_changes(APP, &apps, &BTreeSet::new(), at(5));
     removal.push(history.set_pending_deletions(&[pending]));
     partition.write(1, &removal);
-    assert!(partition.record(1).ownership.volumes.is_empty());
+    assert!(partition.record(1).owners.is_empty());
 
     partition.run(0, Command::Deploy(1));
     let expected = partition.sides[0].1.value();
@@ -387,19 +389,19 @@ fn later_deploy_undoes_everything_that_an_earlier_removal_wrote() {
 #[test]
 fn volume_that_the_losing_removal_has_deleted_is_missing_and_not_new() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
-    let owner = partition.record(0).ownership.volumes[VOLUME];
+    let owner = partition.record(0).owners[VOLUME];
     partition.run(1, Remove);
     let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node: owner, had_files: true };
     partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
-    assert!(partition.record(1).ownership.volumes.is_empty());
+    assert!(partition.record(1).owners.is_empty());
 
     partition.run(0, Command::Deploy(5));
     partition.receive(1, 0);
     partition.receive(0, 1);
     let merged = partition.record(1);
-    assert_eq!(merged.ownership.volumes[VOLUME], owner);
-    assert!(merged.ownership.data.predates_app_removal(VOLUME));
+    assert_eq!(merged.owners[VOLUME], owner);
+    assert!(merged.data.predates_app_removal(&VOLUME.into()));
 }
 
 #[test]
@@ -408,7 +410,7 @@ fn anonymous_volume_of_a_losing_redeploy_stays_in_use_and_the_redeploy_is_report
     let create = |partition: &mut Partition, side: usize, name: &str| {
         let record = partition.record(side);
         let history = HistoryChangeBuilder { app: APP, record: &record };
-        let owner = history.set_owner(name, key(1).node_id()).unwrap();
+        let owner = history.set_owner(&name.into(), key(1).node_id()).unwrap();
         partition
             .write(side, &[owner, OwnershipFields(APP).unnamed_volumes().entry(name).set(&mount)]);
     };
@@ -428,9 +430,9 @@ fn anonymous_volume_of_a_losing_redeploy_stays_in_use_and_the_redeploy_is_report
     let hidden = partition.receive(1, 0);
     partition.receive(0, 1);
 
-    let merged = partition.record(1).ownership;
-    assert_eq!(merged.unnamed_volumes, [("new".to_owned(), mount.clone())].into());
-    assert!(merged.volumes.contains_key("new") && !merged.volumes.contains_key("old"));
+    let merged = partition.record(1);
+    assert_eq!(merged.ownership.unnamed_volumes, [("new".to_owned(), mount.clone())].into());
+    assert!(merged.owners.contains_key("new") && !merged.owners.contains_key("old"));
     assert_eq!(hidden[0].redeploy.as_ref().map(|command| command.at), Some(redeployed_at));
 }
 
@@ -475,7 +477,7 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
     for (side, command) in [(0, Rollback), (0, Accept), (1, Command::Deploy(5)), (1, Fail)] {
         partition.run(side, command);
     }
-    assert_eq!(partition.heal().observed.last_good, Some(spec(4, &Secrets::new()).revision()));
+    assert_eq!(partition.heal().last_good, Some(spec(4, &Secrets::new()).revision()));
 }
 
 #[test]
@@ -486,7 +488,7 @@ fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
 
     let record = partition.heal();
     assert!(record.intent.stopped.is_empty());
-    assert!(record.ownership.data.predates_app_removal(VOLUME));
+    assert!(record.data.predates_app_removal(&VOLUME.into()));
 }
 
 #[test]
@@ -494,11 +496,11 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     let owner = key(1).node_id();
     let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
-    let origin = DataOrigin::SameVolume { parent: history.current_generation_id(VOLUME) };
-    partition.write(0, &[history.add_generation(VOLUME, owner, origin)]);
+    let origin = DataOrigin::SameVolume { parent: history.current_generation_id(&VOLUME.into()) };
+    partition.write(0, &[history.add_generation(&VOLUME.into(), owner, origin)]);
     partition.run(1, Recover);
 
-    let current = partition.heal().volume_generation(VOLUME).unwrap().clone();
+    let current = partition.heal().volume_generation(&VOLUME.into()).unwrap().clone();
     assert_eq!((current.owner, current.epoch), (owner, 2));
 }
 
@@ -506,15 +508,15 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
 fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
     let mut partition = Partition::after(&[Command::Deploy(1), Accept, Remove]);
     let record = partition.record(0);
-    let node = record.ownership.volumes[VOLUME];
+    let node = record.owners[VOLUME];
     let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
     let change = HistoryChangeBuilder { app: APP, record: &record }.set_pending_deletions(&pending);
     partition.write(0, &[change]);
     partition.heal();
-    assert_eq!(partition.record(1).ownership.data.pending_deletions, pending);
+    assert_eq!(partition.record(1).data.pending_deletions, pending);
 
     let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
     partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
-    assert!(partition.record(1).ownership.data.pending_deletions.is_empty());
+    assert!(partition.record(1).data.pending_deletions.is_empty());
 }

@@ -13,7 +13,7 @@ use raptor_model::{
 };
 
 use crate::services::evacuation::VolumeListing;
-use crate::services::volumes::{can_have_copies, data_name};
+use crate::services::volumes::data_name;
 
 /// The state of the original volumes, which shows whether the snapshots on a machine are only spare
 /// copies.
@@ -92,7 +92,7 @@ impl DiskCheck {
 
         let mut has_handed_over = false;
         for (key, history) in
-            record.ownership.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
+            record.data.histories.iter().filter(|(key, _)| key.can_have_snapshots())
         {
             let Some(last) = history.last_generation_owned_by(repository.owner) else { continue };
             let name = data_name(&repository.app, key);

@@ -94,7 +94,7 @@ impl Departure {
         let mut owners = Vec::new();
         let mut standbys = Vec::new();
         if let Some(record) = self.apps.get(&repository.id.app) {
-            owners.extend(record.ownership.volumes.values().copied());
+            owners.extend(record.owners.values().copied());
             standbys.extend(record.ownership.standbys.values().flatten().copied());
         }
         let is_beside_data = |holder: &SnapshotHolder| {

@@ -51,10 +51,10 @@ fn removing(leaving: &[u64]) -> Departure {
             ..AppIntent::default()
         },
         ownership: DataOwnership {
-            volumes: [(VOLUME.to_owned(), node(OWNER))].into(),
             standbys: [(node(OWNER), [node(STANDBY)].into())].into(),
             ..DataOwnership::default()
         },
+        owners: [(VOLUME.into(), node(OWNER))].into(),
         ..AppRecord::default()
     };
     let departure = Departure {
@@ -100,7 +100,7 @@ impl Departure {
             target: node(target),
             target_name: name(target),
             services: ["db".to_owned()].into(),
-            keys: [VOLUME.to_owned()].into(),
+            keys: [VOLUME.into()].into(),
             volumes: [VOLUME.to_owned()].into(),
         };
         self.drains
@@ -142,10 +142,10 @@ impl Departure {
             second.origin = DataOrigin::Move { parent: first.id(), content: String::new() };
         }
 
-        let history = self.shop().ownership.data.histories.entry(VOLUME.to_owned()).or_default();
+        let history = self.shop().data.histories.entry(VOLUME.into()).or_default();
         history.generations =
             [first, second].map(|generation| (generation.id(), generation)).into();
-        self.shop().ownership.volumes.insert(VOLUME.to_owned(), node(STANDBY));
+        self.shop().owners.insert(VOLUME.into(), node(STANDBY));
         self.with_volume(STANDBY, VOLUME, "second")
     }
 
@@ -223,9 +223,9 @@ fn data_that_cannot_move_is_named_with_the_cause() {
 
     let mut departure =
         removing(&[OWNER]).with_move_to(THIRD).with_machine(MODULE_DATA_KEY, &json!("swarm"));
-    departure.shop().ownership.volumes.insert("/srv".to_owned(), node(OWNER));
-    departure.shop().ownership.volumes.insert("shop_dropped".to_owned(), node(OWNER));
-    departure.shop().ownership.global_volumes.insert("shop_logs".to_owned(), [node(OWNER)].into());
+    departure.shop().owners.insert("/srv".into(), node(OWNER));
+    departure.shop().owners.insert("shop_dropped".into(), node(OWNER));
+    departure.shop().ownership.global_volumes.insert("shop_logs".into(), [node(OWNER)].into());
     let lost: Vec<String> = departure.plan().losses.into_iter().map(|loss| loss.data).collect();
     assert_eq!(lost, ["/srv", "shop_dropped", "shop_logs", "volumes"]);
 }
@@ -319,7 +319,7 @@ fn former_owner_stays_until_its_writes_are_saved() {
         is_partial: false,
         fork_holder: Some(node(THIRD)),
     };
-    let history = forked.shop().ownership.data.histories.get_mut(VOLUME).unwrap();
+    let history = forked.shop().data.histories.get_mut(VOLUME).unwrap();
     history.checks.insert(Generation::id_of(0, node(OWNER)), check);
     assert_eq!(forked.reasons(), []);
     assert_eq!(forked.with_unreachable(THIRD).reasons(), [LossReason::FormerOwner]);
@@ -333,7 +333,7 @@ fn former_owner_stays_until_its_writes_are_saved() {
 #[test]
 fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
     let mut departure = removing(&[OWNER]).with_standby_as_owner(false).with_unreachable(OWNER);
-    let mut data = departure.shop().ownership.data.clone();
+    let mut data = departure.shop().data.clone();
     let history = data.histories.get_mut(VOLUME).unwrap();
     let moved_back = Generation {
         epoch: 2,
@@ -384,7 +384,7 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
     let mut forked = removing(&[OWNER]).with_standby_as_owner(false);
     let mut ended = forked.clone();
 
-    let history = ended.shop().ownership.data.histories.get_mut(VOLUME).unwrap();
+    let history = ended.shop().data.histories.get_mut(VOLUME).unwrap();
     history.generations.get_mut(&first).unwrap().origin =
         DataOrigin::Ended { parent: String::new() };
     assert_eq!(ended.reasons(), [LossReason::Unused]);
@@ -395,7 +395,7 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
         is_partial: true,
         fork_holder: None,
     };
-    forked.shop().ownership.data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
+    forked.shop().data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
     assert_eq!(forked.reasons(), [LossReason::FormerOwner]);
 }
 

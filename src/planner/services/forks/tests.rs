@@ -61,7 +61,7 @@ impl Scenario {
     }
 
     fn history(&mut self) -> &mut VolumeHistory {
-        self.record.ownership.data.histories.entry(VOLUME.to_owned()).or_default()
+        self.record.data.histories.entry(VOLUME.into()).or_default()
     }
 
     fn with_generation(mut self, owner: u64, origin: DataOrigin) -> Self {
@@ -216,12 +216,7 @@ fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
 #[test]
 fn snapshot_stays_a_copy_while_another_of_its_volumes_awaits_recovery() {
     let mut scenario = Scenario::new().with_generation(2, DataOrigin::Unrelated);
-    scenario
-        .record
-        .ownership
-        .data
-        .histories
-        .insert("uploads".to_owned(), Scenario::new().history().clone());
+    scenario.record.data.histories.insert("uploads".into(), Scenario::new().history().clone());
     for snapshot in &mut scenario.snapshots {
         snapshot.volumes.insert("uploads".to_owned(), SnapshotVolume::default());
     }
@@ -233,8 +228,7 @@ fn obsolete_path_of_a_project_directory_does_not_hide_the_other_paths() {
     let mut scenario = Scenario::new().with_generation(2, recovery_from(1));
     let histories =
         [("./data", scenario.history().clone()), ("./old", Scenario::new().history().clone())];
-    scenario.record.ownership.data.histories =
-        histories.map(|(key, history)| (key.to_owned(), history)).into();
+    scenario.record.data.histories = histories.map(|(key, history)| (key.into(), history)).into();
     assert_eq!(scenario.members_with_leftovers(), [1]);
 }
 
@@ -255,9 +249,9 @@ fn path_that_was_added_during_a_recovery_does_not_hide_the_old_files() {
     };
 
     let mut scenario = Scenario::new().with_generation(2, recovery_from(5));
-    let mut data = record.ownership.data.clone();
-    data.histories.insert("./old".to_owned(), scenario.history().clone());
-    data.histories.insert("./new".to_owned(), Scenario::new().history().clone());
+    let mut data = record.data.clone();
+    data.histories.insert("./old".into(), scenario.history().clone());
+    data.histories.insert("./new".into(), Scenario::new().history().clone());
     scenario.record = record.with_volume_histories(data);
 
     assert_eq!(scenario.members_with_leftovers(), [1]);

@@ -236,7 +236,7 @@ fn misplaced_data(
             Err(error) => return Some(error.to_string()),
         };
         let member = members.get(&node).filter(|member| !member.meets_placement_rules(node, target))?;
-        let data: Vec<String> = target.pinning_resources_of(slot).map(super::HostResource::key).collect();
+        let data: Vec<String> = target.pinning_resources_of(slot).map(ToString::to_string).collect();
         Some(format!(
             "its data ({}) is on {}, where the Compose file does not allow it to run; allow that member \
              too, then move the data with `raptor service move`",

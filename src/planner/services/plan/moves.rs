@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::service::paths_overlap;
-use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId, Purpose};
+use raptor_model::{AppRecord, AppRecords, Attempt, DataKey, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::owning_service;
@@ -34,8 +33,8 @@ pub struct DataMove {
     pub target_name: Name,
     /// The services that move with the data.
     pub services: BTreeSet<String>,
-    /// The keys in [`raptor_model::DataOwnership::volumes`] whose owner changes.
-    pub keys: BTreeSet<String>,
+    /// The keys in [`raptor_model::AppRecord::owners`] whose owner changes.
+    pub keys: BTreeSet<DataKey>,
     /// The names of the volumes to transfer. This may be empty for an exclusive service.
     pub volumes: BTreeSet<String>,
 }
@@ -44,7 +43,7 @@ impl DataMove {
     /// Returns the volumes to transfer, or `None` if the app was deployed or its data has moved
     /// since the planning.
     pub fn current_volumes(&self, record: &AppRecord) -> Option<Vec<AppVolume>> {
-        let is_owned = |key: &String| record.ownership.volumes.get(key) == Some(&self.source);
+        let is_owned = |key: &DataKey| record.owners.get(key) == Some(&self.source);
         if record.intent.desired != self.attempt || !self.keys.iter().all(is_owned) {
             return None;
         }
@@ -125,7 +124,7 @@ enum DestinationError {
 #[derive(Default)]
 struct MoveGroup<'a> {
     services: BTreeMap<&'a str, &'a ServiceTarget>,
-    keys: BTreeSet<String>,
+    keys: BTreeSet<DataKey>,
 }
 
 /// A planner for the data moves of one app.
@@ -168,13 +167,11 @@ impl<'a> MovePlanner<'a> {
         let mut units: Vec<MoveGroup<'a>> = Vec::new();
         let services = view.revisions.get(view.target_revision()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
-            let data: Vec<String> =
-                target.all_pinning_resources().map(super::HostResource::key).collect();
             let is_used =
-                |key: &&String| data.iter().any(|used| used == *key || paths_overlap(used, key));
+                |key: &&DataKey| target.all_pinning_resources().any(|used| used.overlaps(key));
             let owned =
                 view.volumes.iter().filter(|(_, node)| **node == source).map(|(key, _)| key);
-            let keys: BTreeSet<String> = owned.filter(is_used).cloned().collect();
+            let keys: BTreeSet<DataKey> = owned.filter(is_used).cloned().collect();
             if keys.is_empty() {
                 continue;
             }
@@ -250,8 +247,8 @@ impl<'a> MovePlanner<'a> {
         record: &AppRecord,
         volumes: &[AppVolume],
     ) -> Result<Name, MoveError> {
-        if let Some(path) = unit.keys.iter().find(|key| key.starts_with('/')) {
-            return Err(MoveError::HostPath { path: path.clone() });
+        if let Some(path) = unit.keys.iter().find(|key| key.is_host_path()) {
+            return Err(MoveError::HostPath { path: path.to_string() });
         }
 
         let all = app_volumes(self.apps);
@@ -272,7 +269,7 @@ impl<'a> MovePlanner<'a> {
             }
         }
         if let Some(key) = unit.keys.iter().find(|key| is_used_globally(record, key)) {
-            return Err(MoveError::SharedWithGlobalService { key: key.clone() });
+            return Err(MoveError::SharedWithGlobalService { key: key.to_string() });
         }
 
         let mut leaders =
@@ -315,7 +312,7 @@ impl<'a> MovePlanner<'a> {
         let is_occupied = |node: NodeId| {
             unit.keys
                 .iter()
-                .any(|key| occupying_app(self.apps, &self.view.name, key, node).is_some())
+                .any(|key| occupying_app(self.apps, &self.view.name, key.as_str(), node).is_some())
         };
         others.sort_by_key(|(node, member)| {
             (is_occupied(**node), member.is_suspect, !standbys.contains(node), member.tasks)
@@ -371,7 +368,7 @@ impl<'a> MovePlanner<'a> {
     }
 }
 
-fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<AppVolume> {
+fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<DataKey>) -> Vec<AppVolume> {
     let mut volumes = volumes_of(app, record);
     volumes.retain(|volume| !volume.ownership_keys.is_disjoint(keys));
     volumes
@@ -379,7 +376,7 @@ fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<A
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::{AppIntent, AppObservations, DataOwnership, Role};
+    use raptor_model::{AppIntent, DataOwnership, Role};
     use serde_json::{Value, json};
 
     use super::*;
@@ -415,16 +412,16 @@ mod tests {
                 revisions: [("r".into(), spec.to_string().into())].into(),
                 ..AppIntent::default()
             },
-            observed: AppObservations { last_good: Some("r".into()), ..AppObservations::default() },
+            last_good: Some("r".into()),
             ownership: DataOwnership {
-                volumes: services
-                    .iter()
-                    .flat_map(|(_, data)| *data)
-                    .map(|key| ((*key).into(), node(1)))
-                    .collect(),
                 standbys: [(node(1), [node(3)].into())].into(),
                 ..DataOwnership::default()
             },
+            owners: services
+                .iter()
+                .flat_map(|(_, data)| *data)
+                .map(|key| ((*key).into(), node(1)))
+                .collect(),
             ..AppRecord::default()
         }
     }
@@ -437,9 +434,9 @@ mod tests {
         let record = &records[0];
         let view = AppView {
             name: spec(record).name,
-            volumes: record.ownership.volumes.clone(),
+            volumes: record.owners.clone(),
             desired: record.intent.desired.clone(),
-            last_good: record.observed.last_good.clone(),
+            last_good: record.last_good.clone(),
             revisions: [("r".into(), service_targets(record, &spec(record), &|_| String::new()))]
                 .into(),
             ..AppView::default()
@@ -498,7 +495,7 @@ mod tests {
     #[test]
     fn move_brings_split_data_together() {
         let mut shop = app("shop", &[("db", &["a", "b"])]);
-        shop.ownership.volumes.insert("a".to_owned(), node(2));
+        shop.owners.insert("a".into(), node(2));
         assert_eq!(planned(&[shop], &members(2), Some("db")), ["db with b to m2"]);
     }
 
@@ -513,10 +510,7 @@ mod tests {
         stays(&[shop("photos")], "photos (external)");
         stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog also uses b");
         stays(
-            &[AppRecord {
-                observed: AppObservations { last_good: None, ..shop("b").observed },
-                ..shop("b")
-            }],
+            &[AppRecord { observed: shop("b").observed, last_good: None, ..shop("b") }],
             "a deploy",
         );
     }

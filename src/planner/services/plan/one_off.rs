@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::NodeId;
+use raptor_model::{DataKey, NodeId};
 
 use crate::services::plan::placement::{MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, HostResource};
@@ -40,7 +40,7 @@ pub fn place_one_off(
     view: &AppView,
     members: &MemberViews,
     service: &str,
-) -> Result<(NodeId, BTreeMap<String, NodeId>), OneOffError> {
+) -> Result<(NodeId, BTreeMap<DataKey, NodeId>), OneOffError> {
     let mut target = view.service(service).ok_or(OneOffError::UnknownService)?.clone();
     let mut running_members = members.clone();
     running_members.retain(|node, _| {

@@ -5,7 +5,9 @@ mod error;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Purpose, Role};
+use raptor_model::{
+    AttemptFailure, DataKey, Labels, MemberAttributes, Name, NodeId, Purpose, Role,
+};
 
 use crate::services::desired::owning_service;
 use crate::services::plan::view::{
@@ -310,8 +312,8 @@ pub(super) struct Placer<'a> {
     pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
     /// The first changed service for which no member had capacity, with the reason.
     pub(super) shortage: Option<AttemptFailure>,
-    /// The members on which this plan creates data, by [`HostResource::key`].
-    pub(super) volumes: BTreeMap<String, NodeId>,
+    /// The members on which this plan creates data.
+    pub(super) volumes: BTreeMap<DataKey, NodeId>,
 }
 
 impl<'a> Placer<'a> {
@@ -395,11 +397,11 @@ impl<'a> Placer<'a> {
         }
 
         for data in target.pinning_resources_of(slot) {
-            if !matches!(data, HostResource::Exclusive(_))
+            if !data.is_exclusive_service()
                 && let Some(owner) = self.owners(data).into_iter().find(|owner| *owner != node)
             {
                 return Err(PlacementError::DataApartFromLeader {
-                    data: DataPlace { key: data.key(), member: self.name_of(owner) },
+                    data: DataPlace { key: data.clone(), member: self.name_of(owner) },
                     leader: leader.to_owned(),
                     leader_member: self.name_of(node),
                     remedy: Box::new(self.suggested_move(leader, owner)),
@@ -463,9 +465,9 @@ impl<'a> Placer<'a> {
         if target.is_global {
             return;
         }
-        for resource in &target.binds {
-            if self.view.volumes.get(&resource.key()) != Some(&node) {
-                self.volumes.insert(resource.key(), node);
+        for key in &target.binds {
+            if self.view.volumes.get(key) != Some(&node) {
+                self.volumes.insert(key.clone(), node);
             }
         }
     }
@@ -474,13 +476,12 @@ impl<'a> Placer<'a> {
     ///
     /// If the resource has no recorded owner itself, the owners of its parent and child directories
     /// count.
-    fn owners(&self, resource: &HostResource) -> Vec<NodeId> {
-        match self.view.volumes.get(&resource.key()) {
-            Some(node) => vec![*node],
-            None => {
-                resource.owners(&self.view.volumes).chain(resource.owners(&self.volumes)).collect()
-            }
+    fn owners(&self, key: &DataKey) -> Vec<NodeId> {
+        if let Some(node) = self.view.volumes.get(key) {
+            return vec![*node];
         }
+        let known = self.view.volumes.iter().chain(&self.volumes);
+        known.filter(|(other, _)| other.overlaps(key)).map(|(_, node)| *node).collect()
     }
 
     /// Returns the member on which `service` must create its data, because related data is already
@@ -490,7 +491,7 @@ impl<'a> Placer<'a> {
     /// network of `service`.
     fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
         let services = self.view.revisions.get(self.view.target_revision())?;
-        let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
+        let mut related: BTreeSet<&DataKey> = target.binds.iter().collect();
         if !self.view.moves.contains_key(service) {
             let followers =
                 services.values().filter(|other| other.network_of.as_deref() == Some(service));
@@ -536,19 +537,22 @@ impl<'a> Placer<'a> {
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<Option<NodeId>, PlacementError> {
-        let mut place: Option<(NodeId, String)> = None;
-        let data = target.pinning_resources_of(slot);
-        let locations =
-            data.flat_map(|data| self.owners(data).into_iter().map(move |node| (data, node)));
+        let mut place: Option<(NodeId, DataKey)> = None;
+        // Unavailable data is the better explanation, because it has a remedy.
+        let mut data: Vec<&DataKey> = target.pinning_resources_of(slot).collect();
+        data.sort_by_key(|key| key.is_exclusive_service());
+        let locations = data
+            .into_iter()
+            .flat_map(|data| self.owners(data).into_iter().map(move |node| (data, node)));
         for (resource, node) in locations {
-            let key = resource.key();
+            let key = resource.clone();
             let member = self.members.get(&node);
             if !member.is_some_and(|member| member.is_alive) {
                 let owner = member.map(|member| member.name.clone());
                 return Err(match (resource, owner) {
                     // The member of the exclusive service was evicted, and has stopped the task.
-                    (HostResource::Exclusive(_), None) => continue,
-                    (HostResource::Exclusive(_), Some(owner)) => {
+                    (DataKey::ExclusiveService(_), None) => continue,
+                    (DataKey::ExclusiveService(_), Some(owner)) => {
                         PlacementError::MayStillRun { owner }
                     }
                     (_, owner) => PlacementError::DataUnavailable { key, owner },
@@ -721,7 +725,7 @@ impl<'a> Placer<'a> {
             .collect();
         let neighbours = self.task_counts.get(&node).copied().unwrap_or(0);
         let has_directory =
-            target.binds.iter().any(|resource| matches!(resource, HostResource::Directory(_)));
+            target.binds.iter().any(|key| key.is_host_path() || key.is_project_path());
         let is_home = self.view.home == Some(node);
         let is_destination = self.view.moves.get(service) == Some(&node);
         let fetch = slot.and_then(|slot| self.view.fetch_state(service, slot, node));

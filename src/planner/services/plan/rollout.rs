@@ -229,9 +229,8 @@ impl<'a> Rollout<'a> {
     }
 
     fn is_data_elsewhere(&self, target: &ServiceTarget, task: &TaskView) -> bool {
-        let mut owners = target
-            .pinning_resources_of(task.slot)
-            .filter_map(|data| self.view.volumes.get(&data.key()));
+        let mut owners =
+            target.pinning_resources_of(task.slot).filter_map(|data| self.view.volumes.get(data));
         !target.is_global && owners.any(|node| *node != task.node)
     }
 

@@ -285,7 +285,7 @@ mod tests {
         assert!(!needs_write(&ServicePlan::default(), &members));
 
         let with_data =
-            ServicePlan { volumes: [("db".to_owned(), node)].into(), ..ServicePlan::default() };
+            ServicePlan { volumes: [("db".into(), node)].into(), ..ServicePlan::default() };
         assert!(needs_write(&with_data, &members));
 
         members.get_mut(&node).unwrap().role = Role::Worker;

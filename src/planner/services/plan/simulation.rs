@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use raptor_model::DataKey;
 
 use super::*;
 use crate::services::plan::placement::testing::members;
@@ -98,8 +99,8 @@ impl World {
             replicas: 1,
             fingerprint: format!("{keeper} {version}").into(),
             is_stop_first: true,
-            holds: BTreeSet::from([HostResource::Volume("data".to_owned())]),
-            binds: BTreeSet::from([HostResource::Volume("data".to_owned())]),
+            holds: BTreeSet::from([HostResource::Data("data".into())]),
+            binds: BTreeSet::from([DataKey::Volume("data".to_owned())]),
             ..base
         };
         let services = BTreeMap::from([("web".to_owned(), web), (keeper.to_owned(), db)]);

@@ -55,6 +55,8 @@ impl AppView {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::DataKey;
+
     use super::*;
     use crate::services::plan::placement::testing::{members, node};
     use crate::services::plan::tests::{ready, target, update};
@@ -84,7 +86,7 @@ mod tests {
             |web| web.has_data = true,
             |web| web.is_global = true,
             |web| web.job = Some(JobKind::Scheduled),
-            |web| web.binds = [HostResource::Exclusive("web".to_owned())].into(),
+            |web| web.binds = [DataKey::ExclusiveService("web".to_owned())].into(),
             |web| web.holds = [HostResource::Port(80)].into(),
         ];
         for (index, change) in others.into_iter().enumerate() {

@@ -115,11 +115,11 @@ fn update_starts_one_new_task_and_drains_an_old_one_when_it_has_proved_itself() 
 fn task_with_data_ends_before_its_successor_starts() {
     let holding = |fingerprint| ServiceTarget {
         is_stop_first: true,
-        holds: BTreeSet::from([HostResource::Volume("db".to_owned())]),
+        holds: BTreeSet::from([HostResource::Data("db".into())]),
         ..target(1, fingerprint)
     };
     let mut old = ready(1, "1");
-    old.holds.insert(HostResource::Volume("db".to_owned()));
+    old.holds.insert(HostResource::Data("db".into()));
     let mut view = update(holding("1"), holding("2"), vec![old]);
     assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
     view.assume_fetched("web", 1, node(1));
@@ -134,7 +134,7 @@ fn task_with_data_ends_before_its_successor_starts() {
 
 #[test]
 fn volume_or_port_moves_to_a_renamed_service_only_after_the_old_task_has_ended() {
-    let volume = || HostResource::Volume("db".to_owned());
+    let volume = || HostResource::Data("db".into());
     for (held, wanted) in
         [(volume(), volume()), (HostResource::UnknownPorts, HostResource::Port(80))]
     {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::service::{FailureAction, Placement, paths_overlap};
-use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
+use raptor_model::service::{FailureAction, Placement};
+use raptor_model::{Attempt, DataKey, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::VolumesFrom;
@@ -28,8 +28,8 @@ pub struct AppView {
     /// The member to which the last deploy connected. Placement prefers it for tasks with
     /// directories, and in a tie.
     pub home: Option<NodeId>,
-    /// The owner of each volume, written path and exclusive service, by [`HostResource::key`].
-    pub volumes: BTreeMap<String, NodeId>,
+    /// The owner of each volume, written path and exclusive service.
+    pub volumes: BTreeMap<DataKey, NodeId>,
     /// The destination of each `service move` in progress, by service name.
     pub moves: BTreeMap<String, NodeId>,
     /// Whether members were lost a moment ago. No attempt is declared failed then, because their
@@ -127,9 +127,7 @@ impl AppView {
     /// Returns whether `node` has data of `service`, or of a service that shares its network.
     pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
         self.network_group(service).any(|target| {
-            target
-                .all_pinning_resources()
-                .any(|resource| self.volumes.get(&resource.key()) == Some(&node))
+            target.all_pinning_resources().any(|key| self.volumes.get(key) == Some(&node))
         })
     }
 
@@ -257,7 +255,7 @@ pub struct ServiceTarget {
     /// free these first.
     pub holds: BTreeSet<HostResource>,
     /// The resources that tie all tasks to one member. [`AppView::volumes`] has their owners.
-    pub binds: BTreeSet<HostResource>,
+    pub binds: BTreeSet<DataKey>,
     /// The service whose network the tasks use, if any. The tasks must run on the member of that
     /// service.
     pub network_of: Option<String>,
@@ -278,7 +276,7 @@ pub struct ServiceTarget {
     /// Whether the Compose file defines a health check for the service.
     pub has_healthcheck: bool,
     /// The unnamed volumes of each slot. They tie only the task of that slot to a member.
-    pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
+    pub slot_binds: BTreeMap<u32, BTreeSet<DataKey>>,
     /// The members that lack an absolute path which the service mounts.
     pub members_lacking_paths: BTreeSet<NodeId>,
     /// The destination of the last `raptor service move` of this service. The next deploy clears
@@ -297,12 +295,12 @@ pub struct ServiceTarget {
 
 impl ServiceTarget {
     /// Returns the resources that tie any replica of the service to a member.
-    pub(super) fn all_pinning_resources(&self) -> impl Iterator<Item = &HostResource> {
+    pub(super) fn all_pinning_resources(&self) -> impl Iterator<Item = &DataKey> {
         self.binds.iter().chain(self.slot_binds.values().flatten())
     }
 
     /// Returns the resources that tie the task of `slot` to a member.
-    pub(super) fn pinning_resources_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
+    pub(super) fn pinning_resources_of(&self, slot: u32) -> impl Iterator<Item = &DataKey> {
         self.binds.iter().chain(self.slot_binds.get(&slot).into_iter().flatten())
     }
 
@@ -325,13 +323,11 @@ pub enum JobKind {
     Observed,
 }
 
-/// Something on a member that a task occupies, or that ties a task to that member.
+/// Something on a member that a task occupies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostResource {
-    /// A volume, identified by its name on the machine.
-    Volume(String),
-    /// An absolute path, or a path in the project directory such as `./data`.
-    Directory(String),
+    /// A volume or a path that the task writes.
+    Data(DataKey),
     /// The right to run a service that must never run twice.
     Exclusive(String),
     /// A port on which the task itself listens.
@@ -342,32 +338,13 @@ pub enum HostResource {
 }
 
 impl HostResource {
-    /// Returns the key under which [`AppView::volumes`] records the owner of this resource.
-    pub fn key(&self) -> String {
-        match self {
-            Self::Volume(name) | Self::Directory(name) | Self::Exclusive(name) => name.clone(),
-            Self::Port(port) => port.to_string(),
-            Self::UnknownPorts => String::new(),
-        }
-    }
-
     /// Returns whether both resources are or may be the same, or one directory is inside the other.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Directory(one), Self::Directory(other)) => paths_overlap(one, other),
+            (Self::Data(one), Self::Data(other)) => one.overlaps(other),
             (Self::UnknownPorts, Self::Port(_)) | (Self::Port(_), Self::UnknownPorts) => true,
             _ => self == other,
         }
-    }
-
-    /// Returns the members that own this resource or an overlapping path, according to `volumes`.
-    pub(super) fn owners<'a>(
-        &self,
-        volumes: &'a BTreeMap<String, NodeId>,
-    ) -> impl Iterator<Item = NodeId> + use<'a> {
-        let key = self.key();
-        let is_part = move |other: &str| other == key || paths_overlap(other, &key);
-        volumes.iter().filter(move |(other, _)| is_part(other)).map(|(_, node)| *node)
     }
 }
 

@@ -26,8 +26,8 @@ pub fn configured_failover_ms(spec: &AppSpec) -> Option<u64> {
 /// Returns `None` while tasks of a revision without automatic failover may run, because no fence
 /// stops those tasks.
 pub fn effective_failover_ms(record: &AppRecord) -> Option<u64> {
-    let good = configured_failover_ms(record.spec(record.observed.last_good.as_ref()?)?)?;
-    if record.observed.failed.contains_key(&record.intent.desired) {
+    let good = configured_failover_ms(record.spec(record.last_good.as_ref()?)?)?;
+    if record.failed.contains_key(&record.intent.desired) {
         return Some(good);
     }
     configured_failover_ms(record.spec(record.intent.desired.revision())?)
@@ -49,7 +49,7 @@ pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
 /// A new tenure begins each time the member loses a volume of the app, or resumes after its lease
 /// has expired.
 pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
-    let generations = record.ownership.data.generations();
+    let generations = record.data.generations();
     OwnerTenure {
         app_created_at: record.intent.created_at.unwrap_or_default(),
         losses: generations.filter(|generation| generation.previous_owner == Some(owner)).count(),
@@ -79,7 +79,7 @@ pub(crate) fn keep_tasks_until_release(
 ) {
     let Some(grantors) = lease.grantors else { return };
     let asks = |revision| record.spec(revision).and_then(configured_failover_ms).is_some();
-    if !record.observed.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
+    if !record.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
         return;
     }
 

@@ -9,7 +9,7 @@ use raptor_model::{AppRecord, NodeId};
 
 use crate::host_groups::HostGroups;
 use crate::services::replication::{VolumeGroup, current_epoch, latest_copy};
-use crate::services::volumes::{AppVolume, can_have_copies, data_name, volumes_of};
+use crate::services::volumes::{AppVolume, data_name, volumes_of};
 
 /// The last snapshot of a kept volume, or of one path of a kept project directory.
 #[derive(Debug, Clone)]
@@ -28,15 +28,15 @@ pub struct KeptCopy<'a> {
 /// A project directory has an entry for each path. The driver of a kept volume is not recorded, so
 /// [`AppVolume::is_docker_volume`] is always false.
 pub fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
-    if record.ownership.volumes.is_empty() {
+    if record.owners.is_empty() {
         return Vec::new();
     }
     let mounted = volumes_of(app, record);
 
     let mut kept = Vec::new();
-    for (key, owner) in &record.ownership.volumes {
+    for (key, owner) in &record.owners {
         let name = data_name(app, key);
-        if can_have_copies(record, key) && mounted.iter().all(|volume| volume.name != name) {
+        if key.can_have_snapshots() && mounted.iter().all(|volume| volume.name != name) {
             kept.push(AppVolume {
                 app: app.to_owned(),
                 services: Vec::new(),
@@ -110,7 +110,7 @@ pub fn holders_of_kept_volume<'a>(
     record: &'a AppRecord,
     name: &'a str,
 ) -> impl Iterator<Item = NodeId> + 'a {
-    let holders = record.ownership.data.kept_snapshots.iter();
+    let holders = record.data.kept_snapshots.iter();
     holders.filter(move |(_, kept)| kept.volumes.contains(name)).map(|(holder, _)| *holder)
 }
 

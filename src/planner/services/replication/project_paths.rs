@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryId, Snapshot};
 use raptor_model::volume_history::VolumeHistory;
-use raptor_model::{AppRecord, NodeId};
+use raptor_model::{AppRecord, DataKey, NodeId};
 
 use crate::services::volumes::{AppVolume, project_volume_name};
 
@@ -18,13 +18,13 @@ pub fn paths_owned_by_author(
     record: &AppRecord,
     repository: &RepositoryId,
     snapshot: &Snapshot,
-) -> BTreeSet<String> {
+) -> BTreeSet<DataKey> {
     let mut paths = BTreeSet::new();
     let Some(taken) = snapshot.volumes.get(&project_volume_name(&repository.app)) else {
         return paths;
     };
 
-    for (key, history) in &record.ownership.data.histories {
+    for (key, history) in &record.data.histories {
         let is_authored = if snapshot.kind.is_of_live_data() {
             was_owner(history, repository.owner, taken.epoch)
         } else {
@@ -32,7 +32,7 @@ pub fn paths_owned_by_author(
             // nothing about them.
             history.was_ever_owned_by(repository.owner)
         };
-        if key.starts_with('.') && is_authored {
+        if key.is_project_path() && is_authored {
             paths.insert(key.clone());
         }
     }
@@ -55,12 +55,11 @@ fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
 
 /// Returns the written paths whose current data is on `node`, including those of global services
 /// and of earlier revisions.
-pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
-    let pinned =
-        record.ownership.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
+pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<DataKey> {
+    let pinned = record.owners.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
     let global =
         record.ownership.global_volumes.iter().filter(|(_, owners)| owners.contains(&node));
-    pinned.chain(global.map(|(key, _)| key)).filter(|key| key.starts_with('.')).cloned().collect()
+    pinned.chain(global.map(|(key, _)| key)).filter(|key| key.is_project_path()).cloned().collect()
 }
 
 /// Splits a project directory into one volume for each path, because the latest copies of two paths
@@ -71,6 +70,6 @@ pub(crate) fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
     }
 
     let with_key =
-        |key: &String| AppVolume { ownership_keys: [key.clone()].into(), ..volume.clone() };
+        |key: &DataKey| AppVolume { ownership_keys: [key.clone()].into(), ..volume.clone() };
     volume.ownership_keys.iter().map(with_key).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{DataOrigin, Generation};
-use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId, Purpose};
+use raptor_model::{AppRecord, AppRecords, DataKey, MemberAttributes, Name, NodeId, Purpose};
 use serde::{Deserialize, Serialize};
 
 use crate::services::forks::{has_leftover, leftovers};
@@ -52,8 +52,8 @@ pub struct RecoveredVolume {
     pub name: String,
     /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
     pub is_container: bool,
-    /// The volume's keys in [`raptor_model::DataOwnership::volumes`].
-    pub keys: BTreeSet<String>,
+    /// The volume's keys in [`raptor_model::AppRecord::owners`].
+    pub keys: BTreeSet<DataKey>,
     /// The repository to restore from, the member that stores it, and the snapshot.
     ///
     /// This is `None` if nothing is restored, as for a cache with `copies: 0`, which starts empty.
@@ -66,7 +66,7 @@ pub struct RecoveredVolume {
 impl RecoveredVolume {
     /// Returns the data from which the new generation of `key` starts. `key` is one of
     /// [`Self::keys`].
-    pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> DataOrigin {
+    pub fn origin(&self, app: &str, record: &AppRecord, key: &DataKey) -> DataOrigin {
         if let Some((repository, _, snapshot)) = &self.copy {
             return snapshot_origin(app, record, key, repository, snapshot);
         }
@@ -86,14 +86,14 @@ impl RecoveredVolume {
 pub fn snapshot_origin(
     app: &str,
     record: &AppRecord,
-    key: &str,
+    key: &DataKey,
     repository: &RepositoryId,
     snapshot: &Snapshot,
 ) -> DataOrigin {
     let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else {
         return DataOrigin::Unrelated;
     };
-    let Some(history) = record.ownership.data.histories.get(key) else {
+    let Some(history) = record.data.histories.get(key) else {
         return DataOrigin::Unrelated;
     };
 
@@ -364,7 +364,9 @@ fn join_parts(parts: impl Iterator<Item = RecoveredVolume>) -> Vec<RecoveredVolu
 /// Returns the paths of the `wanted` volumes that no snapshot provides.
 fn uncopied_paths(wanted: &[AppVolume], found: &[RecoveredVolume]) -> Vec<String> {
     let keys = wanted.iter().flat_map(|volume| &volume.ownership_keys);
-    keys.filter(|key| found.iter().all(|volume| !volume.keys.contains(*key))).cloned().collect()
+    keys.filter(|key| found.iter().all(|volume| !volume.keys.contains(*key)))
+        .map(ToString::to_string)
+        .collect()
 }
 
 /// Explains why `member` cannot receive `volumes`, if another app has a volume of the same name
@@ -418,7 +420,7 @@ pub fn plan_recovery_in_place(
 /// This is false for the data of a global service, and for a volume that only an earlier revision
 /// mounted.
 fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
-    (data.starts_with('/') && record.ownership.volumes.contains_key(data))
+    record.owners.get_key_value(data).is_some_and(|(key, _)| key.is_host_path())
         || volumes_of(app, record)
             .iter()
             .any(|volume| volume.name == data && !volume.ownership_keys.is_empty())

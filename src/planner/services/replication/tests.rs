@@ -12,7 +12,7 @@ use raptor_model::snapshot::{
 };
 use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, RestoredFork};
 use raptor_model::{
-    AppIntent, AppObservations, DataOwnership, MemberAttributes, Name, Role, ServiceSpec, Timestamp,
+    AppIntent, DataOwnership, MemberAttributes, Name, Role, ServiceSpec, Timestamp,
 };
 use serde_json::json;
 
@@ -57,12 +57,10 @@ fn shop() -> AppRecord {
             ..AppIntent::default()
         },
         ownership: DataOwnership {
-            volumes: ["shop_db", "shop_cache", "photos", "/srv"]
-                .map(|key| (key.to_owned(), node(1)))
-                .into(),
             standbys: [(node(1), [node(2)].into())].into(),
             ..DataOwnership::default()
         },
+        owners: ["shop_db", "shop_cache", "photos", "/srv"].map(|key| (key.into(), node(1))).into(),
         ..AppRecord::default()
     }
 }
@@ -106,7 +104,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     }
     history.generations.insert(first.id(), first);
 
-    let histories = [("shop_db".to_owned(), history)].into();
+    let histories = [("shop_db".into(), history)].into();
     shop().with_volume_histories(AppVolumeHistories { histories, ..AppVolumeHistories::default() })
 }
 
@@ -129,7 +127,7 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
 #[test]
 fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
-    let generations = &mut record.ownership.data.histories.get_mut("shop_db").unwrap().generations;
+    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
     let id = |epoch| Generation::id_of(epoch, node(1));
     generations.get_mut(&id(1)).unwrap().origin = DataOrigin::Ended { parent: id(0) };
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
@@ -143,7 +141,7 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
 #[test]
 fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
     let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
-    let generations = &mut record.ownership.data.histories.get_mut("shop_db").unwrap().generations;
+    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
     let id = |epoch| Generation::id_of(epoch, node(1));
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
     let apps = [("shop".to_owned(), record.into())].into();
@@ -162,7 +160,7 @@ fn volume_that_was_deleted_since_its_snapshots_is_restored_and_not_recovered() {
 #[test]
 fn uncopied_volume_whose_member_has_left_has_a_remedy() {
     let mut record = shop();
-    record.ownership.volumes.retain(|key, _| key == "shop_cache");
+    record.owners.retain(|key, _| key.as_str() == "shop_cache");
 
     let (_, problems) = assess_replication(("shop", &record), &BTreeMap::new(), at(1));
 
@@ -184,7 +182,7 @@ fn kept_volume_keeps_its_last_snapshot_until_it_is_deleted() {
     assert_eq!(after_a_month(&removed), 1);
     assert!(kept_volumes("shop", &shop()).is_empty());
 
-    removed.ownership.volumes.remove("shop_db");
+    removed.owners.remove("shop_db");
     assert_eq!(after_a_month(&removed), 0);
 }
 
@@ -212,7 +210,7 @@ fn kept_volume_gets_a_new_copy_once_its_standby_is_lost() {
     let assess = |holders: &[u64], available: &[u64], awaited: &[u64]| {
         let mut removed = AppRecord { intent: AppIntent::default(), ..recovered(&[]) };
         for holder in holders {
-            let kept = removed.ownership.data.kept_snapshots.entry(node(*holder)).or_default();
+            let kept = removed.data.kept_snapshots.entry(node(*holder)).or_default();
             kept.volumes.insert("shop_db".to_owned());
         }
         let members = StorageMembers {
@@ -494,11 +492,11 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 
     let restored =
         RestoredFork { name: fork.name.clone(), generation: Generation::id_of(1, node(2)) };
-    record.ownership.data.restored_forks.insert("shop_db".to_owned(), restored);
+    record.data.restored_forks.insert("shop_db".into(), restored);
     assert!(is_fork_restored("shop", &record, &fork));
 
     let mut recovered_again = recovered(&[(1, 1, 2), (2, 2, 3)]);
-    recovered_again.ownership.data.restored_forks.clone_from(&record.ownership.data.restored_forks);
+    recovered_again.data.restored_forks.clone_from(&record.data.restored_forks);
     assert!(!is_fork_restored("shop", &recovered_again, &fork));
 
     fork.volumes.insert("shop_cache".to_owned(), SnapshotVolume::default());
@@ -706,7 +704,7 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
 fn recovery_avoids_a_different_volume_of_the_same_name() {
     // The other app has moved its own volume from member 4 to the standby.
     let mut stage = recovered(&[(1, 4, 2)]);
-    let history = stage.ownership.data.histories.get_mut("shop_db").unwrap();
+    let history = stage.data.histories.get_mut("shop_db").unwrap();
     history.generations.remove(&Generation::id_of(0, node(1)));
     let mut apps: AppRecords =
         [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
@@ -723,7 +721,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     );
 
     apps.insert("shop".to_owned(), shop_that_fails_over().into());
-    Arc::make_mut(apps.get_mut("stage").unwrap()).ownership.volumes.remove("shop_cache");
+    Arc::make_mut(apps.get_mut("stage").unwrap()).owners.remove("shop_cache");
     assert!(shared_volume_obstacle(&apps, "shop", node(1)).unwrap().contains("on the standby"));
 }
 
@@ -763,7 +761,8 @@ fn shop_that_fails_over() -> AppRecord {
     record.ownership.grantors.insert(node(1), (node(2), node(3)).into());
     AppRecord {
         intent: AppIntent { desired: "b".into(), ..record.intent },
-        observed: AppObservations { last_good: Some("b".into()), ..record.observed },
+        observed: record.observed,
+        last_good: Some("b".into()),
         ..record
     }
 }
@@ -779,7 +778,9 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
         let desired = desired.into();
         effective_failover_ms(&AppRecord {
             intent: AppIntent { desired, ..shop_that_fails_over().intent },
-            observed: AppObservations { last_good, failed, ..shop_that_fails_over().observed },
+            observed: shop_that_fails_over().observed,
+            last_good,
+            failed,
             ..shop_that_fails_over()
         })
         .is_some()

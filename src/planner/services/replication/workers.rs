@@ -52,7 +52,7 @@ pub enum UploadError {
 /// them keep repositories.
 pub fn destinations_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
     let standbys = record.ownership.standbys.values().flatten();
-    standbys.chain(record.ownership.volumes.values()).copied().collect()
+    standbys.chain(record.owners.values()).copied().collect()
 }
 
 /// A worker's attempt to write to its repository on the full member `holder`.

@@ -1,9 +1,8 @@
 //! Finds the changes of a Compose file that separate a service from the data that it has had.
 
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
-use raptor_model::{AppRecord, AppSpec, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, DataKey, ServiceSpec};
 
-use crate::services::desired::volume_name;
 use crate::services::survey::renaming::program;
 use crate::services::survey::{
     DataKind, DataPlan, DataPlanInput, DataUses, FoundContents, data_of, is_container, mounted,
@@ -13,7 +12,7 @@ use crate::services::volumes::{driver_change_error, is_generated_name};
 /// Gives the services that a deploy adds the anonymous volumes which `service rm` has kept for them.
 pub(super) fn reuse_unnamed_volumes(input: &DataPlanInput<'_>, plan: &mut DataPlan) {
     let record = input.record;
-    for (name, volume) in &record.ownership.data.kept_unnamed_volumes {
+    for (name, volume) in &record.data.kept_unnamed_volumes {
         let Some(service) = input.spec.services.get(&volume.service) else { continue };
         let is_added =
             record.current_specs().all(|spec| !spec.services.contains_key(&volume.service));
@@ -23,7 +22,7 @@ pub(super) fn reuse_unnamed_volumes(input: &DataPlanInput<'_>, plan: &mut DataPl
         let is_usable = if service.replicas == Replicas::Global {
             volume.slot == 0
         } else {
-            has_owner(record, name)
+            has_owner(record, &DataKey::Volume(name.clone()))
         };
         if is_added && is_usable && !is_taken_over && !hides_unnamed_volume(service, &volume.target)
         {
@@ -37,7 +36,7 @@ pub(super) fn reuse_unnamed_volumes(input: &DataPlanInput<'_>, plan: &mut DataPl
 /// Returns the reason to reject the deploy if the survey shows that the owner of the kept volume
 /// `name` has left or is unreachable. Its service would wait for that member.
 fn unavailable_owner_refusal(input: &DataPlanInput<'_>, name: &str) -> Option<String> {
-    let owner = *input.record.ownership.volumes.get(name)?;
+    let owner = *input.record.owners.get(name)?;
     let place = match input.members.iter().find(|member| member.node == owner) {
         Some(member) if !member.is_alive => format!("{}, which is unreachable", member.name),
         None if !input.members.is_empty() => "a member that has left".to_owned(),
@@ -53,7 +52,7 @@ fn unavailable_owner_refusal(input: &DataPlanInput<'_>, name: &str) -> Option<St
 /// and asks the user to confirm if a service would start without its data.
 pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
     let record = input.record;
-    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
     check_drivers(record, good, data_uses, plan);
 
     let abandoned = match good {
@@ -72,7 +71,7 @@ pub(super) fn check(input: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &
 /// Returns the action that the user must confirm if a return to the stored revision `spec` starts a
 /// service without the data that it has now.
 pub fn missing_data_after_rollback(record: &AppRecord, spec: &AppSpec) -> Option<String> {
-    let good = record.spec(record.observed.last_good.as_ref()?)?;
+    let good = record.spec(record.last_good.as_ref()?)?;
     missing_data_action(&replaced_data(record, good, spec, |_| false))
 }
 
@@ -108,7 +107,7 @@ fn check_drivers(
             None => record.all_specs().filter_map(kind_in).collect(),
         };
         if has_owner(record, key) && !earlier.is_empty() && !earlier.contains(&data_use.kind) {
-            plan.refusals.push(driver_change_error(key, wants_docker));
+            plan.refusals.push(driver_change_error(key.as_str(), wants_docker));
         }
     }
 }
@@ -120,7 +119,7 @@ fn replaced_data(
     record: &AppRecord,
     good: &AppSpec,
     spec: &AppSpec,
-    is_replacement: impl Fn(&str) -> bool,
+    is_replacement: impl Fn(&DataKey) -> bool,
 ) -> Vec<String> {
     let mounts_replacement = |service: &ServiceSpec, target: &str| {
         let data = mount_at(service, target).and_then(|mount| data_of(spec, service, mount));
@@ -134,7 +133,7 @@ fn replaced_data(
             let Some(new) = successor(spec, good, name, &mount.target) else { continue };
             let is_kept = new.mounts.iter().any(|other| is_same_source(good, mount, spec, other));
             if has_owner(record, &key) && !is_kept && !mounts_replacement(new, &mount.target) {
-                keys.push(key);
+                keys.push(key.into());
             }
         }
     }
@@ -173,24 +172,20 @@ fn unmounted_kept_data(
         return Vec::new();
     }
 
-    let kept = record
-        .ownership
-        .volumes
-        .keys()
-        .filter(|key| record.ownership.data.predates_app_removal(key));
-    let is_mounted = |key: &String| {
-        plan.unnamed_volumes.contains_key(key)
-            || record.ownership.unnamed_volumes.contains_key(key)
-            || data_uses.keys().any(|mounted_key| paths_overlap(mounted_key, key))
+    let kept = record.owners.keys().filter(|key| record.data.predates_app_removal(key));
+    let is_mounted = |key: &DataKey| {
+        plan.unnamed_volumes.contains_key(key.as_str())
+            || record.ownership.unnamed_volumes.contains_key(key.as_str())
+            || data_uses.keys().any(|mounted_key| mounted_key.overlaps(key))
     };
-    kept.filter(|key| !is_mounted(key)).cloned().collect()
+    kept.filter(|key| !is_mounted(key)).map(ToString::to_string).collect()
 }
 
 /// Returns whether the service of a kept anonymous volume is gone, and a new service may have
 /// an anonymous volume at the same path. That service would start empty. The volumes of its image are
 /// not known before a member has the image.
 fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
-    let kept = &input.record.ownership.data.kept_unnamed_volumes;
+    let kept = &input.record.data.kept_unnamed_volumes;
     let services = &input.spec.services;
     let is_new = |name: &String| kept.values().all(|volume| volume.service != *name);
 
@@ -206,8 +201,7 @@ fn renames_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
 /// Returns whether a service has a kept anonymous volume whose path the volume histories do not
 /// record, as after a removal by an earlier version. That service would start empty.
 fn has_unmatched_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
-    let ownership = &input.record.ownership;
-    let recorded = &ownership.data.kept_unnamed_volumes;
+    let recorded = &input.record.data.kept_unnamed_volumes;
     let mut unrecorded = input
         .spec
         .services
@@ -215,7 +209,11 @@ fn has_unmatched_unnamed_volume(input: &DataPlanInput<'_>) -> bool {
         .filter(|service| recorded.values().all(|volume| volume.service != **service));
 
     unrecorded.any(|service| {
-        ownership.volumes.keys().any(|name| is_generated_name(name, &input.spec.name, service))
+        input
+            .record
+            .owners
+            .keys()
+            .any(|key| is_generated_name(key.as_str(), &input.spec.name, service))
     })
 }
 
@@ -248,9 +246,7 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
         (
             MountSource::Volume { name, subpath },
             MountSource::Volume { name: new_name, subpath: new_subpath },
-        ) => {
-            volume_name(old_spec, name) == volume_name(new_spec, new_name) && subpath == new_subpath
-        }
+        ) => old_spec.volume_name(name) == new_spec.volume_name(new_name) && subpath == new_subpath,
         (MountSource::HostPath { path }, MountSource::HostPath { path: new_path })
         | (MountSource::Project { path, .. }, MountSource::Project { path: new_path, .. }) => {
             // Another directory at the same target hides the files, even if it contains them.
@@ -270,11 +266,11 @@ fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
     service.mounts.iter().find(|mount| mount.target == target)
 }
 
-pub(super) fn is_found(input: &DataPlanInput<'_>, key: &str) -> bool {
+pub(super) fn is_found(input: &DataPlanInput<'_>, key: &DataKey) -> bool {
     input.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
 }
 
-pub(super) fn has_owner(record: &AppRecord, key: &str) -> bool {
-    record.ownership.volumes.contains_key(key)
+pub(super) fn has_owner(record: &AppRecord, key: &DataKey) -> bool {
+    record.owners.contains_key(key)
         || record.ownership.global_volumes.get(key).is_some_and(|owners| !owners.is_empty())
 }

@@ -2,20 +2,19 @@
 //! created.
 
 use raptor_model::service::{Replicas, paths_overlap};
-use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
+use raptor_model::{AppRecord, AppSpec, DataKey, NodeId, Revision};
 
 use crate::services::desired::{service_targets, written_ownership_keys};
-use crate::services::plan::HostResource;
 use crate::services::survey::{
     ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, FoundContents,
     MemberInventory, is_container, names, one_per_host,
 };
-use crate::services::volumes::{app_volumes, data_name, is_exclusivity_key};
+use crate::services::volumes::{app_volumes, data_name};
 
 /// The members on which one volume or path may be, according to the app's record and the survey.
 struct DataLocator<'a> {
     input: &'a DataPlanInput<'a>,
-    key: &'a str,
+    key: &'a DataKey,
     data_use: &'a DataUse<'a>,
     /// The member that a takeover or the app's record has already chosen for the data.
     fixed: Option<NodeId>,
@@ -36,7 +35,7 @@ struct DataLocator<'a> {
 /// `taken` is the Compose project whose containers this deploy stops.
 pub(super) fn plan_data_owner(
     input: &DataPlanInput<'_>,
-    key: &str,
+    key: &DataKey,
     data_use: &DataUse<'_>,
     taken: Option<&ComposeProject>,
     plan: &mut DataPlan,
@@ -68,21 +67,16 @@ pub(super) fn plan_data_owner(
 ///
 /// The owner of an absolute path is not binding if only failed deploys have written the path. The
 /// survey then decides again where the path is.
-fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
+fn has_settled_owner(record: &AppRecord, key: &DataKey) -> bool {
     let writes = |spec: &AppSpec| {
         spec.services
             .values()
             .flat_map(|service| written_ownership_keys(spec, service))
-            .any(|other| other == key)
+            .any(|other| other == *key)
     };
     let has_failed = |revision: &Revision| {
-        record.observed.failed.keys().any(|attempt| attempt.revision() == revision)
-            && record
-                .observed
-                .last_good
-                .iter()
-                .chain(&record.observed.previous_good)
-                .all(|good| good != revision)
+        record.failed.keys().any(|attempt| attempt.revision() == revision)
+            && record.last_good.iter().chain(&record.previous_good).all(|good| good != revision)
     };
 
     let mut revisions = record
@@ -92,45 +86,44 @@ fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
         .filter(|revision| record.spec(revision).is_some_and(writes))
         .peekable();
     let is_only_tried =
-        key.starts_with('/') && revisions.peek().is_some() && revisions.all(has_failed);
-    record.ownership.volumes.contains_key(key) && !is_only_tried
+        key.is_host_path() && revisions.peek().is_some() && revisions.all(has_failed);
+    record.owners.contains_key(key) && !is_only_tried
 }
 
 /// Returns the member that has other data of the services which use `key`, or `None` if no such
 /// data has an owner.
-fn bound_member(input: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
+fn bound_member(input: &DataPlanInput<'_>, key: &DataKey, plan: &DataPlan) -> Option<NodeId> {
     let record = input.record;
-    let mut related: Vec<String> = Vec::new();
+    let mut related: Vec<DataKey> = Vec::new();
     for target in service_targets(record, input.spec, &|_| String::new()).into_values() {
         let data = target.binds.iter().chain(target.slot_binds.values().flatten());
-        let keys: Vec<String> = data.map(HostResource::key).collect();
-        if !target.is_global && keys.iter().any(|other| paths_overlap(other, key)) {
+        let keys: Vec<DataKey> = data.cloned().collect();
+        if !target.is_global && keys.iter().any(|other| other.overlaps(key)) {
             related.extend(keys);
         }
     }
 
-    let settled =
-        record.ownership.volumes.iter().filter(|(other, _)| has_settled_owner(record, other));
+    let settled = record.owners.iter().filter(|(other, _)| has_settled_owner(record, other));
     let mut known = settled.chain(&plan.volumes);
     known
-        .find(|(other, _)| related.iter().any(|related| paths_overlap(related, other)))
+        .find(|(other, _)| related.iter().any(|related| related.overlaps(other)))
         .map(|(_, node)| *node)
 }
 
 impl<'a> DataLocator<'a> {
     fn new(
         input: &'a DataPlanInput<'a>,
-        key: &'a str,
+        key: &'a DataKey,
         data_use: &'a DataUse<'a>,
         plan: &DataPlan,
     ) -> Self {
         let is_pinned = !data_use.pinned.is_empty();
-        let is_taken =
-            input.in_place.contains(key) || (is_pinned && input.pending_takeover().is_some());
+        let is_taken = input.in_place.contains(key.as_str())
+            || (is_pinned && input.pending_takeover().is_some());
         let fixed = if is_taken && let Some(takeover) = input.takeover {
             Some(takeover.node)
         } else if is_pinned && has_settled_owner(input.record, key) {
-            input.record.ownership.volumes.get(key).copied()
+            input.record.owners.get(key).copied()
         } else {
             None
         };
@@ -155,9 +148,11 @@ impl<'a> DataLocator<'a> {
         let Self { input, key, data_use, best, .. } = *self;
         let mut holders = self.candidates.clone();
         holders.retain(|member| member.found(key) == best);
-        let tried = input.record.ownership.volumes.iter().find(|(other, _)| {
-            paths_overlap(other, key) && !has_settled_owner(input.record, other)
-        });
+        let tried = input
+            .record
+            .owners
+            .iter()
+            .find(|(other, _)| other.overlaps(key) && !has_settled_owner(input.record, other));
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
         // Any member with an empty directory will do, but the planner would follow the owner from a
         // failed deploy.
@@ -167,13 +162,13 @@ impl<'a> DataLocator<'a> {
             if tried.is_some()
                 && let Some(holder) = holders.first()
             {
-                plan.volumes.insert(key.to_owned(), holder.node);
+                plan.volumes.insert(key.clone(), holder.node);
             }
             return;
         }
 
         let is_in_use = |member: &&MemberInventory| {
-            input.apps.values().any(|app| app.ownership.volumes.get(key) == Some(&member.node))
+            input.apps.values().any(|app| app.owners.get(key) == Some(&member.node))
         };
         let is_volume = data_use.kind.is_volume();
         if is_volume && holders.iter().any(is_in_use) {
@@ -192,13 +187,13 @@ impl<'a> DataLocator<'a> {
             ));
         }
 
-        plan.volumes.insert(key.to_owned(), holder.node);
+        plan.volumes.insert(key.clone(), holder.node);
         let is_left_by_compose = self.fixed.is_none()
             && !data_use.must_exist
             && holder
                 .inventory
                 .as_ref()
-                .is_some_and(|inventory| inventory.compose_volumes.contains(key));
+                .is_some_and(|inventory| inventory.compose_volumes.contains(key.as_str()));
         if is_left_by_compose {
             plan.findings.push(format!(
                 "uses {key} on {}, which Compose created. Without Compose's containers, raptor cannot \
@@ -219,8 +214,8 @@ impl<'a> DataLocator<'a> {
     /// app has left, for example because the app was renamed.
     fn kept_owners(&self) -> Vec<NodeId> {
         let Self { input, key, data_use, .. } = *self;
-        if let Some(owner) = input.record.ownership.volumes.get(key) {
-            return if input.record.ownership.data.predates_app_removal(key) {
+        if let Some(owner) = input.record.owners.get(key) {
+            return if input.record.data.predates_app_removal(key) {
                 vec![*owner]
             } else {
                 Vec::new()
@@ -229,13 +224,12 @@ impl<'a> DataLocator<'a> {
 
         let is_used = app_volumes(input.apps)
             .iter()
-            .any(|volume| volume.name == key && volume.node.is_some());
+            .any(|volume| volume.name == key.as_str() && volume.node.is_some());
         if !data_use.kind.is_volume() || data_use.must_exist || is_used {
             return Vec::new();
         }
 
-        let others = input.apps.values().filter(|record| !is_exclusivity_key(record, key));
-        others.filter_map(|record| record.ownership.volumes.get(key).copied()).collect()
+        input.apps.values().filter_map(|record| record.owner_of_data(key)).collect()
     }
 
     /// Returns whether the services can run on a member that has the files of `owner`.
@@ -334,7 +328,7 @@ impl<'a> DataLocator<'a> {
         }
         apps.push(input.record);
 
-        let histories = apps.into_iter().filter_map(|app| app.ownership.data.histories.get(key));
+        let histories = apps.into_iter().filter_map(|app| app.data.histories.get(key));
         let histories =
             histories.filter(|history| history.was_ever_owned_by(chosen.node)).collect::<Vec<_>>();
         if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
@@ -365,7 +359,8 @@ impl<'a> DataLocator<'a> {
     /// directory.
     fn record_path(&self, plan: &mut DataPlan) {
         let Self { input, key, data_use, best, .. } = *self;
-        let mut path = input.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
+        let mut path =
+            input.record.ownership.host_paths.get(key.as_str()).cloned().unwrap_or_default();
         // Each task of a global service has its own directory, including on a member that joins
         // later.
         let is_global =
@@ -378,7 +373,7 @@ impl<'a> DataLocator<'a> {
             best.is_none() && self.unresponsive.is_empty() && !self.candidates.is_empty();
         path.is_new = !data_use.must_exist && (stays_new || (is_unused && is_nowhere));
 
-        let is_in_place = input.in_place.contains(key);
+        let is_in_place = input.in_place.contains(key.as_str());
         let chosen = self.fixed.or(input.pending_takeover().map(|takeover| takeover.node));
         let lacks = |member: &&MemberInventory| {
             let lacked = path.lacking.contains(&member.node);
@@ -397,12 +392,12 @@ impl<'a> DataLocator<'a> {
             && data_use.is_written
             && let Some(node) = self.fixed
         {
-            plan.volumes.insert(key.to_owned(), node);
+            plan.volumes.insert(key.clone(), node);
         }
         if data_use.is_new && path.is_new {
             plan.findings.push(format!("creates the empty directory {key}"));
             if !is_in_place
-                && let Some(inner) = key.strip_prefix(input.directory)
+                && let Some(inner) = key.as_str().strip_prefix(input.directory)
                 && inner.starts_with('/')
             {
                 plan.refusals.push(format!(
@@ -411,7 +406,7 @@ impl<'a> DataLocator<'a> {
                 ));
             }
         }
-        plan.host_paths.insert(key.to_owned(), path);
+        plan.host_paths.insert(key.to_string(), path);
     }
 
     /// Lists the names of the members that have the data according to the document, but have not
@@ -447,7 +442,7 @@ impl<'a> DataLocator<'a> {
         // Compose may be running the app on a member whose engine does not respond.
         let mut hidden = self.candidates.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
-        let is_first = input.record.observed.last_good.is_none();
+        let is_first = input.record.last_good.is_none();
         let away = self.unreachable_members();
         if !away.is_empty() && !data_use.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(
@@ -517,7 +512,7 @@ impl<'a> DataLocator<'a> {
         let stopped = taken.map_or(&[][..], |project| &project.containers);
         for member in one_per_host(self.candidates.iter().copied()) {
             let writers = member.inventory.iter().flat_map(|inventory| &inventory.writers);
-            for writer in writers.filter(|writer| writer.writes(key)) {
+            for writer in writers.filter(|writer| writer.writes(key.as_str())) {
                 if stopped.iter().all(|container| container.id != writer.id) {
                     plan.refusals.push(format!(
                         "the container {} on {} writes {key}: stop it, or add `:ro` if the app only reads",

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, DataKey, ImageReference, ServiceSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::services::desired::volume_name;
 use crate::services::exposure::label;
 use crate::services::survey::continuity::{has_owner, hides_unnamed_volume, is_found};
 use crate::services::survey::{DataPlanInput, data_of, is_container};
@@ -42,7 +41,7 @@ pub struct FormerVolume {
 /// so it matches if it has left a counterpart of all the data that the deploy creates.
 pub(super) fn find_former_app(input: &DataPlanInput<'_>) -> Option<FormerApp> {
     let DataPlanInput { spec, record, .. } = *input;
-    if record.observed.last_good.is_some() || input.takeover.is_some() {
+    if record.last_good.is_some() || input.takeover.is_some() {
         return None;
     }
 
@@ -73,17 +72,24 @@ fn unnamed_counterparts(
     record: &AppRecord,
     other: &AppRecord,
 ) -> Vec<FormerVolume> {
-    if record.ownership.data.kept_unnamed_volumes.keys().any(|name| has_owner(record, name)) {
+    if record
+        .data
+        .kept_unnamed_volumes
+        .keys()
+        .any(|name| has_owner(record, &DataKey::Volume((*name).clone())))
+    {
         return Vec::new();
     }
     let unnamed = if other.is_removed() {
-        &other.ownership.data.kept_unnamed_volumes
+        &other.data.kept_unnamed_volumes
     } else {
         &other.ownership.unnamed_volumes
     };
 
     let mut volumes = Vec::new();
-    for (name, volume) in unnamed.iter().filter(|(name, _)| has_owner(other, name)) {
+    for (name, volume) in
+        unnamed.iter().filter(|(name, _)| has_owner(other, &DataKey::Volume((*name).clone())))
+    {
         let Some(service) = spec.services.get(&volume.service) else { return Vec::new() };
         // A container may get the volume from its image, but a process has to mount it.
         let may_use = is_container(service)
@@ -108,14 +114,17 @@ pub fn volumes_under_former_name(
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct WrittenData {
     /// The ownership key.
-    key: String,
+    key: DataKey,
     /// The volume's key in the Compose file, or `None` for a project path.
     volume: Option<String>,
 }
 
 impl WrittenData {
     fn counterpart(&self, app: &str, record: &AppRecord) -> Option<FormerVolume> {
-        let key = self.volume.as_ref().map_or(self.key.clone(), |key| format!("{app}_{key}"));
+        let key = self
+            .volume
+            .as_ref()
+            .map_or(self.key.clone(), |key| DataKey::Volume(format!("{app}_{key}")));
         if !has_owner(record, &key) {
             return None;
         }
@@ -129,8 +138,8 @@ fn written_data(spec: &AppSpec) -> BTreeSet<WrittenData> {
         for mount in service.mounts.iter().filter(|mount| mount.is_local_data()) {
             let Some((key, _)) = data_of(spec, service, mount) else { continue };
             let depends_on_app = match mount.volume() {
-                Some(volume) => volume_name(spec, volume) == format!("{}_{volume}", spec.name),
-                None => key.starts_with('.'),
+                Some(volume) => spec.volume_name(volume) == format!("{}_{volume}", spec.name),
+                None => key.is_project_path(),
             };
             if depends_on_app {
                 written.insert(WrittenData { key, volume: mount.volume().map(str::to_owned) });

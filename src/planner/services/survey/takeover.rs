@@ -6,7 +6,8 @@ use std::fmt;
 use raptor_model::manifest::resolve_lexically;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
-    AppRecord, AppSpec, ImageReference, Name, Purpose, ServiceSpec, Takeover, UnnamedVolume,
+    AppRecord, AppSpec, DataKey, ImageReference, Name, Purpose, ServiceSpec, Takeover,
+    UnnamedVolume,
 };
 
 use crate::services::survey::host::{check_firewall, check_port_bindings};
@@ -76,7 +77,7 @@ pub fn find_takeover(
     record: &AppRecord,
     members: &[MemberInventory],
 ) -> Result<Option<Takeover>, TakeoverError> {
-    if record.observed.last_good.is_some() {
+    if record.last_good.is_some() {
         return Ok(record.intent.takeover.clone());
     }
 
@@ -200,7 +201,7 @@ pub fn mount_existing_data(
     }
 
     // A path that was written once stays where it is.
-    let mut written: Vec<String> = record.ownership.volumes.keys().cloned().collect();
+    let mut written: Vec<String> = record.owners.keys().map(ToString::to_string).collect();
     let containers = spec.services.values().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
         match &mount.source {
@@ -316,17 +317,17 @@ fn keep_data(
             let volume = UnnamedVolume { service: name.clone(), slot, target: target.clone() };
             plan.unnamed_volumes.insert(source.clone(), volume);
             if !is_global {
-                plan.volumes.insert(source.clone(), member.node);
+                plan.volumes.insert(DataKey::Volume(source.clone()), member.node);
             }
             plan.findings
                 .push(format!("uses the unnamed volume at {target} of {}", container.name));
-        } else if service.is_some() && ours.as_ref() != Some(source) {
+        } else if service.is_some() && ours.as_ref().is_none_or(|key| key.as_str() != source) {
             plan.refusals.push(format!(
                 "{} on {} writes {source} at {target}, where {name} would get {}: use the same mount in \
                  the Compose file, or remove that container if its data does not matter",
                 container.name,
                 member.name,
-                ours.as_deref().unwrap_or("no mount")
+                ours.as_ref().map_or("no mount", DataKey::as_str)
             ));
         }
     }
@@ -348,7 +349,7 @@ pub(super) fn check_projects_with_same_name(
         let sharers: Vec<&MemberInventory> =
             input.members.iter().filter(|other| other.shares_host(member)).collect();
         let collides = |mount: &&ContainerMount| {
-            let data_use = data_uses.get(&mount.source);
+            let data_use = data_uses.get(mount.source.as_str());
             let data_use = data_use
                 .filter(|data_use| data_use.kind == DataKind::DockerVolume && !data_use.must_exist);
             let mut services = data_use.into_iter().flat_map(|data_use| &data_use.services);

@@ -160,7 +160,7 @@ impl Case {
     fn accept(&mut self) {
         let (spec, plan) = self.deploy();
         self.record.intent.revisions.insert(spec.revision(), spec.to_canonical_json().into());
-        self.record.observed.last_good = Some(spec.revision());
+        self.record.last_good = Some(spec.revision());
         plan.add_to(&mut self.record);
     }
 }
@@ -201,9 +201,8 @@ fn members_of_one_host_have_one_volume_and_another_app_decides_whose() {
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
     Arc::make_mut(case.apps.entry("other".to_owned()).or_default())
-        .ownership
-        .volumes
-        .insert("shop_db".to_owned(), node(2));
+        .owners
+        .insert("shop_db".into(), node(2));
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 }
 
@@ -261,7 +260,7 @@ fn path_that_has_had_data_is_never_new_again() {
     let path = "/opt/new";
     let mut case = Case::new(&["/opt/new:/data"]);
     case.accept();
-    case.record.ownership.volumes.insert(path.to_owned(), node(1));
+    case.record.owners.insert(path.into(), node(1));
     assert!(case.plan().host_paths[path].is_new);
     let mut case = case.has(1, path, DATA);
     case.accept();
@@ -354,9 +353,9 @@ fn written_and_missing_paths_stay_in_the_directory_of_compose() {
         let (spec, plan) = case.deploy();
         let expected = ["/srv/data:/d", "/srv/data/a:/a:ro", "/srv/shop/certs:/c:ro", mounts[3]];
         assert_eq!(spec.services["db"].mounts, expected.map(mount));
-        assert_eq!(plan.volumes, BTreeMap::from([("/srv/data".to_owned(), node(2))]));
+        assert_eq!(plan.volumes, BTreeMap::from([("/srv/data".into(), node(2))]));
         assert_eq!(plan.host_paths["/srv/shop/certs"].lacking, [node(1), node(3)].into());
-        assert_eq!(plan.question.is_some(), case.record.observed.last_good.is_none());
+        assert_eq!(plan.question.is_some(), case.record.last_good.is_none());
         assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
         case.accept();
     }
@@ -372,7 +371,7 @@ fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
     assert_eq!(case.plan().takeover, None);
     case.on(2).projects[0].has_same_file = true;
     let plan = case.plan();
-    assert_eq!((plan.volumes["prod_db"], plan.volumes[&anonymous]), (node(2), node(2)));
+    assert_eq!((plan.volumes["prod_db"], plan.volumes[anonymous.as_str()]), (node(2), node(2)));
     let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/x".to_owned() };
     assert_eq!(plan.unnamed_volumes[&anonymous], volume);
 }
@@ -426,12 +425,9 @@ fn new_path_is_on_the_member_of_the_other_data() {
 fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
     let mut case = Case::new(&["/backup:/backup"]);
     case.accept();
-    case.record.ownership.volumes.insert("/backup".to_owned(), node(2));
-    let revision = case.record.observed.last_good.take().unwrap();
-    case.record
-        .observed
-        .failed
-        .insert(Attempt::new(&revision, 1), raptor_model::AttemptFailure::default());
+    case.record.owners.insert("/backup".into(), node(2));
+    let revision = case.record.last_good.take().unwrap();
+    case.record.failed.insert(Attempt::new(&revision, 1), raptor_model::AttemptFailure::default());
     assert_eq!(case.plan().volumes["/backup"], node(2));
     case.db().placement.members = ["m3".to_owned()].into();
     let plan = case.plan();
@@ -442,9 +438,9 @@ fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
 fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
     let mut case = Case::new(&[".:/app", "./data:/data", "/srv:/srv:ro", "/srv/a:/a"]);
     case.db().mounts[0].read_only = true;
-    case.record.ownership.volumes.insert("./old".to_owned(), node(1));
+    case.record.owners.insert("./old".into(), node(1));
     let targets = service_targets(&case.record, &case.spec, &|_| String::new());
-    let keys: Vec<String> = targets["db"].binds.iter().map(HostResource::key).collect();
+    let keys: Vec<String> = targets["db"].binds.iter().map(ToString::to_string).collect();
     assert_eq!(keys, ["./data", "./old", "/srv/a"]);
 }
 
@@ -473,7 +469,7 @@ fn plan_reaches_the_record_of_a_dry_run() {
     let sent: DataPlan = serde_json::from_value(serde_json::json!(case.plan())).unwrap();
     sent.add_to(&mut case.record);
     assert_eq!(case.record.pending_takeover().unwrap().node, node(2));
-    assert_eq!(case.record.ownership.volumes["shop_db"], node(2));
+    assert_eq!(case.record.owners["shop_db"], node(2));
     assert_eq!(case.record.ownership.host_paths["/srv/media"].lacking, [node(1), node(3)].into());
 }
 
@@ -501,7 +497,7 @@ fn reader_finds_what_a_removed_writer_has_left() {
     assert!(!Survey::new(&case.spec, &case.record).is_needed);
     case.db().mounts.push(mount("./up:/d:ro"));
     assert!(Survey::new(&case.spec, &case.record).is_needed);
-    assert_eq!(case.plan().volumes, BTreeMap::from([("./up/a".to_owned(), node(2))]));
+    assert_eq!(case.plan().volumes, BTreeMap::from([("./up/a".into(), node(2))]));
 
     // A service that this deploy does not select writes the path.
     case.db().mounts[1].source = mount("./up:/d").source;
@@ -522,7 +518,7 @@ fn removed_after_recovery() -> AppRecord {
             origin: DataOrigin::Unrelated,
             app_removed_at: None,
         };
-        let history = data.histories.entry("shop_db".to_owned()).or_default();
+        let history = data.histories.entry("shop_db".into()).or_default();
         history.generations.insert(generation.id(), generation);
     }
     AppRecord::default().with_volume_histories(data)
@@ -551,7 +547,7 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
     let after_removal = |mounts: &[&str]| {
         let mut case = Case::new(mounts);
         case.record = removed_after_recovery();
-        case.record.ownership.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept.clone());
+        case.record.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept.clone());
         case
     };
 
@@ -575,7 +571,7 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
     }
 
     let mut deleted = after_removal(&[":/db"]);
-    deleted.record.ownership.volumes.clear();
+    deleted.record.owners.clear();
     assert!(deleted.plan().unnamed_volumes.is_empty());
 
     let mut without_owner = after_removal(&[":/db"]);
@@ -586,9 +582,9 @@ fn app_that_was_removed_reuses_its_anonymous_volumes() {
 #[test]
 fn kept_anonymous_volume_without_a_recorded_path_is_not_abandoned_unasked() {
     let missing_data = |name: &str| {
-        let mut data = removed_after_recovery().ownership.data;
+        let mut data = removed_after_recovery().data;
         let history = data.histories.remove("shop_db").unwrap();
-        data.histories.insert(name.to_owned(), history);
+        data.histories.insert(name.into(), history);
         let mut case = Case::new(&[]);
         case.record = AppRecord::default().with_volume_histories(data);
         case.plan().missing_data
@@ -604,7 +600,7 @@ fn renamed_app_is_recognised_by_its_anonymous_volume() {
     let former_app = |mounts: &[&str], service: &str| {
         let mut former = removed_after_recovery();
         let kept = UnnamedVolume { service: service.to_owned(), slot: 1, target: "/db".to_owned() };
-        former.ownership.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept);
+        former.data.kept_unnamed_volumes.insert("shop_db".to_owned(), kept);
         let mut case = Case::new(mounts);
         case.apps.insert("store".to_owned(), former.into());
         case.plan().former_app.map(|former| former.name)
@@ -628,7 +624,7 @@ fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
 
 #[test]
 fn deleting_the_current_volume_does_not_revive_an_older_volume() {
-    let mut data = removed_after_recovery().ownership.data;
+    let mut data = removed_after_recovery().data;
     let history = data.histories.get_mut("shop_db").unwrap();
     let last = history.current().unwrap().clone();
     let end = Generation { epoch: 2, origin: DataOrigin::Ended { parent: last.id() }, ..last };
@@ -817,7 +813,7 @@ fn scaling_reports_only_data_that_gets_a_second_writer() {
         };
         assert_eq!((shares(&case, 1), shares(&case, 2)), (false, is_shared), "{mount}");
 
-        case.record.intent.scale.insert("db".to_owned(), 2);
+        case.record.scale.insert("db".to_owned(), 2);
         assert!(!shares(&case, 3), "{mount}");
     }
 }
@@ -847,8 +843,8 @@ fn deploy_and_rollback_report_a_second_writer_of_existing_data() {
 fn scaled_service_that_gains_an_existing_volume_is_a_second_writer() {
     let mut case = Case::new(&["db:/db:ro"]).has(1, "shop_db", DATA);
     case.accept();
-    case.record.ownership.volumes.insert("shop_db".to_owned(), node(1));
-    case.record.intent.scale.insert("db".to_owned(), 2);
+    case.record.owners.insert("shop_db".into(), node(1));
+    case.record.scale.insert("db".to_owned(), 2);
 
     case.db().mounts = vec![mount("db:/db")];
     assert_eq!(case.plan().shared_writes.len(), 1);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppSpec};
+use raptor_model::{AppRecord, AppSpec, DataKey};
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::written_ownership_keys;
@@ -19,7 +19,7 @@ pub struct SharedWrites {
     service: String,
     replicas: u32,
     /// The ownership keys of the volumes and paths.
-    keys: Vec<String>,
+    keys: Vec<DataKey>,
 }
 
 /// Formats the action that the user must confirm.
@@ -85,7 +85,7 @@ fn new_shared_writes(
 ) -> Option<SharedWrites> {
     let mut keys = shared_keys(spec, name, replicas);
 
-    let revision = record.observed.last_good.as_ref().unwrap_or(record.intent.desired.revision());
+    let revision = record.last_good.as_ref().unwrap_or(record.intent.desired.revision());
     if let Some(running) = record.spec(revision) {
         let running_replicas = replica_count(running, name, &record.scale_of_last_good());
         let shared_already = shared_keys(running, name, running_replicas);
@@ -100,7 +100,7 @@ fn new_shared_writes(
 
 /// Returns the keys of the data that several of `replicas` tasks write. An unnamed volume belongs to
 /// one replica, and each task of a global service has the data of its own member.
-fn shared_keys(spec: &AppSpec, name: &str, replicas: u32) -> Vec<String> {
+fn shared_keys(spec: &AppSpec, name: &str, replicas: u32) -> Vec<DataKey> {
     let Some(service) = spec.services.get(name) else { return Vec::new() };
     if replicas < 2 || service.replicas == Replicas::Global {
         return Vec::new();

@@ -403,8 +403,8 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
     ] {
         let mut apps = AppRecords::new();
         let histories =
-            &mut Arc::make_mut(apps.entry("shop".to_owned()).or_default()).ownership.data.histories;
-        histories.entry("shop_db".to_owned()).or_default().generations =
+            &mut Arc::make_mut(apps.entry("shop".to_owned()).or_default()).data.histories;
+        histories.entry("shop_db".into()).or_default().generations =
             [(first.id(), first.clone()), (next.id(), next)].into();
         let found = vec![FoundVolume { name: "shop_db".to_owned(), ..FoundVolume::default() }];
         let listing = VolumeListing { found, ..VolumeListing::default() };

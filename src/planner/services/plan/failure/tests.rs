@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::DataKey;
+
 use super::*;
+use crate::services::plan::Condition;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::tests::{plan, ready, starting, target, task, update};
-use crate::services::plan::{Condition, HostResource};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -93,12 +95,12 @@ fn exits_do_not_count_until_the_task_has_had_its_chance_with_its_dependency() {
 
 #[test]
 fn file_that_excludes_the_member_with_the_data_fails_and_stops_nothing() {
-    let binds = BTreeSet::from([HostResource::Volume("db".to_owned())]);
+    let binds = BTreeSet::from([DataKey::Volume("db".to_owned())]);
     let old = ServiceTarget { binds, ..with_data("1") };
     let mut new = old.clone();
     new.placement.members.insert("m2".to_owned());
     let mut view = update(old, new, vec![ready(1, "1")]);
-    view.volumes.insert("db".to_owned(), node(1));
+    view.volumes.insert("db".into(), node(1));
     let steps = crate::services::plan(&view, &members(2)).steps;
     let [Step::Fail { failure, .. }] = &steps[..] else { panic!("{steps:?}") };
     let reason = &failure.to_string();

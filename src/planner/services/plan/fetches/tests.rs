@@ -1,6 +1,6 @@
 //! Tests that no task stops before the image and files of its successor are fetched.
 
-use raptor_model::{JobTrigger, Timestamp};
+use raptor_model::{DataKey, JobTrigger, Timestamp};
 
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
@@ -81,12 +81,10 @@ fn rollback_waits_for_the_fetch_only_if_the_new_task_serves() {
 
 #[test]
 fn second_writer_stops_without_waiting_for_a_fetch() {
-    let db = ServiceTarget {
-        binds: [HostResource::Volume("db".to_owned())].into(),
-        ..stop_first(1, "1")
-    };
+    let db =
+        ServiceTarget { binds: [DataKey::Volume("db".to_owned())].into(), ..stop_first(1, "1") };
     let mut view = update(db.clone(), db, vec![ready(1, "1")]);
-    view.volumes.insert("db".to_owned(), node(2));
+    view.volumes.insert("db".into(), node(2));
 
     assert_eq!(plan(&view, &members(2)).steps, [drain("web.1.1")]);
 }
@@ -118,7 +116,7 @@ fn successor_starts_on_the_member_that_has_fetched_for_it() {
 
 #[test]
 fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
-    let holds = BTreeSet::from([HostResource::Volume("db".to_owned())]);
+    let holds = BTreeSet::from([HostResource::Data("db".into())]);
     let mut view = pending_update();
     view.tasks[0].holds.clone_from(&holds);
     let services = view.revisions.get_mut("b").unwrap();

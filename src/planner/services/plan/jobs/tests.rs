@@ -219,9 +219,8 @@ fn job_that_keeps_failing_is_ended_with_its_deploy() {
 fn old_task_ends_before_a_job_migrates_its_data_and_returns_if_that_fails() {
     let mut world = World::accepted();
     world.deploy();
-    let holds = std::collections::BTreeSet::from([crate::services::plan::HostResource::Volume(
-        "db".into(),
-    )]);
+    let holds =
+        std::collections::BTreeSet::from([crate::services::plan::HostResource::Data("db".into())]);
     for target in world.view.revisions.values_mut().flat_map(BTreeMap::values_mut) {
         target.holds.clone_from(&holds);
         target.is_stop_first = true;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::Name;
 use raptor_model::display::format_bytes;
 use raptor_model::shell::quote_for_hint;
+use raptor_model::{DataKey, Name};
 
 /// The first placement condition that no member meets. Each message continues a sentence about the
 /// service.
@@ -140,7 +140,7 @@ pub enum PlacementError {
     #[error("its data ({key}) is on {}", absent_owner(owner.as_ref()))]
     DataUnavailable {
         /// The name of the volume, or the path.
-        key: String,
+        key: DataKey,
         /// The member with the data, or `None` if that member has left the cluster.
         owner: Option<Name>,
     },
@@ -190,7 +190,7 @@ impl fmt::Display for ExcludedMembers {
 /// A piece of data, and the name of the member that has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataPlace {
-    pub key: String,
+    pub key: DataKey,
     pub member: String,
 }
 

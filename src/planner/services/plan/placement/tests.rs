@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raptor_model::{JobTrigger, Timestamp};
+use raptor_model::{DataKey, JobTrigger, Timestamp};
 
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
@@ -15,8 +15,8 @@ fn target(replicas: u32) -> ServiceTarget {
     ServiceTarget { replicas, fingerprint: "1".into(), ..ServiceTarget::default() }
 }
 
-fn volume(name: &str) -> BTreeSet<HostResource> {
-    BTreeSet::from([HostResource::Volume(name.to_owned())])
+fn volume(name: &str) -> BTreeSet<DataKey> {
+    BTreeSet::from([name.into()])
 }
 
 fn view(services: &[(&str, ServiceTarget)]) -> AppView {
@@ -81,12 +81,16 @@ fn replicas_are_spread_over_the_values_of_a_label_first() {
 
 #[test]
 fn data_binds_a_service_to_its_member_even_if_that_is_dead() {
-    let db = ServiceTarget { binds: volume("db"), holds: volume("db"), ..target(1) };
+    let db = ServiceTarget {
+        binds: volume("db"),
+        holds: [HostResource::Data("db".into())].into(),
+        ..target(1)
+    };
     let mut view = view(&[("db", db)]);
     let mut members = members(3);
     let first = plan(&view, &members);
-    assert_eq!(first.volumes, BTreeMap::from([("db".to_owned(), starts(&first)[0])]));
-    view.volumes = BTreeMap::from([("db".to_owned(), node(2))]);
+    assert_eq!(first.volumes, BTreeMap::from([("db".into(), starts(&first)[0])]));
+    view.volumes = BTreeMap::from([("db".into(), node(2))]);
     assert_eq!(starts(&plan(&view, &members)), [node(2)]);
     members.get_mut(&node(2)).unwrap().is_alive = false;
     let waiting = plan(&view, &members);
@@ -98,7 +102,11 @@ fn data_binds_a_service_to_its_member_even_if_that_is_dead() {
 
 #[test]
 fn services_that_share_a_volume_run_on_one_member() {
-    let writer = ServiceTarget { binds: volume("files"), holds: volume("files"), ..target(1) };
+    let writer = ServiceTarget {
+        binds: volume("files"),
+        holds: [HostResource::Data("files".into())].into(),
+        ..target(1)
+    };
     let reader = ServiceTarget { binds: volume("files"), ..target(2) };
     let found = starts(&plan(&view(&[("app", writer), ("web", reader)]), &members(3)));
     assert_eq!((found.len(), distinct(&found)), (3, 1));
@@ -303,12 +311,12 @@ fn dry_run_goes_on_after_a_service_that_must_complete() {
 fn restored_data_wins_over_the_member_that_comes_back() {
     let db = ServiceTarget {
         binds: volume("db"),
-        holds: volume("db"),
+        holds: [HostResource::Data("db".into())].into(),
         is_stop_first: true,
         ..target(1)
     };
     let mut view = view(&[("db", db)]);
-    view.volumes = BTreeMap::from([("db".to_owned(), node(2))]);
+    view.volumes = BTreeMap::from([("db".into(), node(2))]);
     let state = TaskState::Ready { lasted: Duration::from_secs(60) };
     view.tasks = vec![task("db", 1, node(1)), TaskView { state, ..task("db", 1, node(2)) }];
     assert_eq!(
@@ -317,8 +325,8 @@ fn restored_data_wins_over_the_member_that_comes_back() {
     );
 }
 
-fn directories(paths: &[&str]) -> BTreeSet<HostResource> {
-    paths.iter().map(|path| HostResource::Directory((*path).to_owned())).collect()
+fn directories(paths: &[&str]) -> BTreeSet<DataKey> {
+    paths.iter().copied().map(DataKey::from).collect()
 }
 
 #[test]
@@ -326,7 +334,7 @@ fn directory_inside_recorded_data_is_on_its_member() {
     for (path, is_inside) in [("./data/db", true), (".", true), ("./database", false)] {
         let mut view = view(&[("db", ServiceTarget { binds: directories(&[path]), ..target(1) })]);
         view.home = Some(node(1));
-        view.volumes.insert("./data".to_owned(), node(3));
+        view.volumes.insert("./data".into(), node(3));
         assert_eq!(starts(&plan(&view, &members(3))) == [node(3)], is_inside, "{path}");
     }
 }
@@ -336,7 +344,7 @@ fn new_data_goes_beside_the_data_that_another_service_mounts_with_it() {
     let bound = |paths| ServiceTarget { binds: directories(paths), ..target(1) };
     let mut view = view(&[("a", bound(&["./new"])), ("b", bound(&["./new", "./old"]))]);
     view.home = Some(node(1));
-    view.volumes.insert("./old".to_owned(), node(3));
+    view.volumes.insert("./old".into(), node(3));
     assert_eq!(starts(&plan(&view, &members(3))), [node(3), node(3)]);
 }
 
@@ -344,7 +352,7 @@ fn new_data_goes_beside_the_data_that_another_service_mounts_with_it() {
 fn each_replica_waits_for_the_member_of_its_unnamed_volume() {
     let slot_binds = BTreeMap::from([(1, volume("one")), (2, volume("two"))]);
     let mut view = view(&[("db", ServiceTarget { slot_binds, ..target(2) })]);
-    view.volumes.extend([("one".to_owned(), node(1)), ("two".to_owned(), node(3))]);
+    view.volumes.extend([("one".into(), node(1)), ("two".into(), node(3))]);
     let mut members = members(3);
     members.get_mut(&node(1)).unwrap().is_alive = false;
     let plan = plan(&view, &members);
@@ -392,7 +400,7 @@ fn view_with_split_data(added: &str) -> AppView {
     let binds = &volume("db") | &volume(added);
     let mut view = view(&[("db", ServiceTarget { binds, is_stop_first: true, ..target(1) })]);
     view.name = "shop".to_owned();
-    view.volumes = BTreeMap::from([("db".to_owned(), node(2)), (added.to_owned(), node(1))]);
+    view.volumes = BTreeMap::from([("db".into(), node(2)), (added.into(), node(1))]);
 
     let old = ServiceTarget { binds: volume("db"), fingerprint: "0".into(), ..target(1) };
     view.revisions.insert("old".into(), BTreeMap::from([("db".to_owned(), old)]));
@@ -432,7 +440,7 @@ fn service_does_not_follow_a_network_away_from_its_data() {
     let db = ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
     let mut view = view(&[("db", db), ("vpn", target(1))]);
     view.name = "shop".to_owned();
-    view.volumes.insert("db".to_owned(), node(1));
+    view.volumes.insert("db".into(), node(1));
     view.tasks = vec![task("vpn", 1, node(2))];
 
     let apart = plan(&view, &members(2));
@@ -445,7 +453,7 @@ fn service_does_not_follow_a_network_away_from_its_data() {
     // A new task of `vpn` prefers the member with that data.
     view.tasks.clear();
     for owner in [node(1), node(2)] {
-        view.volumes.insert("db".to_owned(), owner);
+        view.volumes.insert("db".into(), owner);
         assert_eq!(starts(&plan(&view, &members(2))), [owner]);
     }
 }
@@ -580,7 +588,7 @@ fn drain_leaves_a_service_beside_the_data_of_its_sidecar() {
     let view = AppView {
         name: "shop".to_owned(),
         tasks: vec![task("db", 1, node(1)), task("vpn", 1, node(1))],
-        volumes: [("db".to_owned(), node(1))].into(),
+        volumes: [("db".into(), node(1))].into(),
         ..view(&[("db", database), ("vpn", target(1))])
     };
 

@@ -50,12 +50,12 @@ fn pulling() -> AppView {
 }
 
 fn with_data(fingerprint: &str) -> ServiceTarget {
-    let data = BTreeSet::from([HostResource::Volume("db".to_owned())]);
+    let data = BTreeSet::from([HostResource::Data("db".into())]);
     ServiceTarget {
         has_data: true,
         is_stop_first: true,
-        holds: data.clone(),
-        binds: data,
+        holds: data,
+        binds: ["db".into()].into(),
         ..target(1, fingerprint)
     }
 }
@@ -83,7 +83,7 @@ fn migration() -> AppView {
 #[test]
 fn deploy_fails_if_its_data_stays_unreachable() {
     let mut view = update(with_data("1"), with_data("2"), Vec::new());
-    view.volumes.insert("db".to_owned(), node(2));
+    view.volumes.insert("db".into(), node(2));
     view.is_member_missing = true;
     let mut members = members(2);
     members.get_mut(&node(2)).unwrap().is_alive = false;

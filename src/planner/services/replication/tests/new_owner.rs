@@ -6,7 +6,7 @@ use crate::services::volumes::{UnusedData, classify_unused_volume};
 
 fn moved() -> AppRecord {
     let mut record = recovered(&[(1, 1, 2)]);
-    let generations = &mut record.ownership.data.histories.get_mut("shop_db").unwrap().generations;
+    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
     generations.get_mut(&Generation::id_of(1, node(2))).unwrap().origin =
         DataOrigin::Move { parent: Generation::id_of(0, node(1)), content: "moved".to_owned() };
     record.ownership.standbys = [(node(2), [node(1)].into())].into();

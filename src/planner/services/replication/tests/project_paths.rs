@@ -29,7 +29,7 @@ fn project(has_moved: bool) -> AppRecords {
             origin: DataOrigin::Unrelated,
             app_removed_at: None,
         };
-        let history = data.histories.entry(path.to_owned()).or_default();
+        let history = data.histories.entry(path.into()).or_default();
         history.generations.insert(generation.id(), generation);
     };
     add("./a", 0, 1);
