@@ -15,10 +15,10 @@ pub(crate) mod membership;
 mod port_status;
 mod replication_records;
 mod spare_images;
-mod stamps;
 mod term;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod watches;
 mod worker_reports;

@@ -18,7 +18,7 @@ use raptor_sys::sockets::is_connection_of;
 use raptor_sys::task::{spawn, spawn_blocking};
 use rustix::process::geteuid;
 use serde::Serialize;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
@@ -423,6 +423,8 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>
 
 #[cfg(test)]
 mod tests {
+
+    use futures_util::FutureExt as _;
 
     use super::*;
 

@@ -29,7 +29,6 @@ mod rootless;
 pub(crate) mod safety_snapshots;
 mod secret_file;
 mod secret_forecast;
-mod secret_names;
 mod survey;
 pub mod unreachable;
 mod upload_replication;

@@ -341,7 +341,29 @@ mod tests {
     use raptor_model::identity::testing::key;
 
     use super::*;
-    use crate::fields::members;
+
+    fn members(names: &[&str]) -> Vec<Member> {
+        let dc: Name = "default".parse().unwrap();
+        names
+            .iter()
+            .zip(0..)
+            .map(|(name, number)| {
+                let admitted = AdmittedMember {
+                    role: Role::Full,
+                    name: name.parse().unwrap(),
+                    endpoints: Vec::new(),
+                    added_at: Timestamp::default(),
+                };
+                build_member_row(
+                    key(number).node_id(),
+                    &dc,
+                    &admitted,
+                    &ObservedMember::default(),
+                    &BTreeMap::new(),
+                )
+            })
+            .collect()
+    }
 
     #[test]
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {

@@ -20,6 +20,7 @@ pub mod replication;
 pub mod restore;
 pub mod status;
 pub mod survey;
+pub mod trust;
 pub mod volumes;
 
 pub use changes::{ChangeKind, ServiceChange, changes, changes_with_order};

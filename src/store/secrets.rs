@@ -10,6 +10,7 @@
 pub mod age;
 mod app_key;
 mod backup_mac;
+pub mod names;
 mod vault;
 
 use std::collections::BTreeMap;

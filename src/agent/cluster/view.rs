@@ -1,19 +1,16 @@
 //! The state that the event loop shares with all features, like the store of kube's reflector.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
-use raptor_model::{AppRecords, Name, NodeId, Role, SchedulingStamp};
+use raptor_model::{AppRecords, Name, NodeId, Role};
 use raptor_planner::nearby_workers::NearbyWorkers;
+use raptor_planner::services::trust::StampHistory;
 use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
-
-/// The number of recent stamps in a [`StampHistory`]. If a member reports an older stamp, the
-/// coordinator syncs the document with that member once.
-const STAMP_HISTORY_LENGTH: usize = 16;
 
 /// An immutable snapshot of the cluster, as this member knows it.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,30 +37,6 @@ impl ClusterView {
     /// Returns the role of this member. It counts as a full member until it has the document.
     pub(crate) fn own_role(&self) -> Role {
         if self.document.workers.contains_key(&self.me) { Role::Worker } else { Role::Full }
-    }
-}
-
-/// The recent stamps of this member's document. A stamp is a hash of the document's
-/// scheduling-related writes, so it identifies one state of the document.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct StampHistory {
-    newest_first: VecDeque<SchedulingStamp>,
-}
-
-impl StampHistory {
-    pub(crate) fn current(&self) -> SchedulingStamp {
-        self.newest_first.front().copied().unwrap_or_default()
-    }
-
-    pub(crate) fn push(&mut self, stamp: SchedulingStamp) {
-        if self.newest_first.front() != Some(&stamp) {
-            self.newest_first.push_front(stamp);
-            self.newest_first.truncate(STAMP_HISTORY_LENGTH);
-        }
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = SchedulingStamp> {
-        self.newest_first.iter().copied()
     }
 }
 

@@ -39,9 +39,6 @@ impl KnownApp {
             moves: self.record.intent.moves.clone(),
             is_member_missing,
             is_quiet: false,
-            awaits_engine: false,
-            outdated_reports: BTreeSet::new(),
-            unconfirmed_reports: BTreeSet::new(),
             takeover: self.record.pending_takeover().map(|takeover| takeover.node),
             stopped: self
                 .record

@@ -7,7 +7,7 @@
 //! and is cancelled with the [`Term`].
 //!
 //! A coordinator may have missed writes. Stamps keep it from acting on an outdated document: see
-//! [`crate::scheduler::stamps`].
+//! [`raptor_planner::services::trust`].
 //!
 //! The coordinator records in the document where tasks and data are, which revision is good, and
 //! which deploy attempt has failed.
@@ -31,16 +31,17 @@ use raptor_planner::services::plan::round::{
     Round, RoundInput, StepDispatch, plan_round, plan_spares,
 };
 use raptor_planner::services::status::{AppReport, AppReports};
+use raptor_planner::services::trust::{ReportTrust, RoundScope, StampHistory};
 use raptor_planner::services::{AppView, ServicePlan, Step};
 use raptor_planner::workers::Grant;
 use raptor_store::secrets::Vault;
 use raptor_sys::clock::{Clock, wall_clock};
 use serde_json::json;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
+use crate::cluster::view::{ClusterView, ViewReader, send_if_changed};
 use crate::hooks::HookQueue;
 use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app_report};
 use crate::scheduler::data_records::reported_data_changes;
@@ -59,7 +60,8 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::replication_records::{
     assess_copies, leftover_check_changes, standby_changes,
 };
-use crate::scheduler::term::{DeployFailure, OrderRequest, RETRY_INTERVAL, Term, read_failure_log};
+use crate::scheduler::term::{DeployFailure, RETRY_INTERVAL, Term, read_failure_log};
+use crate::scheduler::watches::{MemberEvent, OrderRequest};
 use crate::scheduler::{jobs, worker_reports};
 
 /// The longest time between two planning rounds while something is changing.
@@ -137,8 +139,9 @@ impl Controller for Coordinator {
         // A new coordinator must ask even without apps, because the tasks of the last app may still
         // run.
         let is_new = self.scheduler.reports.borrow().is_none();
-        let has_work =
-            is_new || !input.apps.is_empty() || self.term.as_ref().is_some_and(Term::has_tasks);
+        let has_work = is_new
+            || !input.apps.is_empty()
+            || self.term.as_ref().is_some_and(|term| term.watches.has_tasks());
 
         if !is_elected || !has_work {
             self.term = None;
@@ -156,8 +159,9 @@ impl Controller for Coordinator {
             return Ok(Requeue::After(interval));
         }
 
-        let mut term = self.term.take().unwrap_or_else(Term::new);
-        term.set_stamps(&input.stamps);
+        let mut term =
+            self.term.take().unwrap_or_else(|| Term::new(self.clock, Arc::clone(&self.link)));
+        term.watches.set_stamps(&input.stamps);
         let result = self.round(&mut term, &seen, &input.apps).await;
         self.term = Some(term);
         result.map(Requeue::After).context("cannot record the state of the apps")
@@ -165,7 +169,7 @@ impl Controller for Coordinator {
 
     async fn next_event(&mut self) {
         match &mut self.term {
-            Some(term) => term.receive_events(self.clock).await,
+            Some(term) => term.receive_events().await,
             None => std::future::pending().await,
         }
     }
@@ -191,26 +195,13 @@ impl Coordinator {
         records: &AppRecords,
     ) -> Result<Duration, AgentError> {
         let now = self.clock.now();
-        if term.pause_count != seen.pauses.pause_count {
-            term.pause_count = seen.pauses.pause_count;
-            term.request_new_reports(seen, &self.link);
-        }
-        term.watch_members(now, seen, &self.link);
-        term.compare_stamps(now, &self.link);
-        if term.awaits_reports_after_pause(seen)
-            || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
-        {
+        let scope = term.begin_round(now, seen, records);
+        if scope == RoundScope::Nothing {
             self.report_wait(term, seen);
             return Ok(BUSY_INTERVAL);
         }
 
-        let awaited = term.awaited_members(now, seen, records);
-        if awaited.iter().any(|member| !member.is_suspect) {
-            self.report_wait(term, seen);
-            return Ok(BUSY_INTERVAL);
-        }
-
-        let mut reports = term.known_reports(now, seen);
+        let mut reports = term.watches.known_reports(now, seen);
         let grants = Arc::clone(&self.view.document().grants);
         for (node, known) in reports
             .iter_mut()
@@ -220,9 +211,9 @@ impl Coordinator {
             self.check_worker(term, *node, &grant, records, &mut known.report);
         }
         term.update_apps(records, &self.vault, &reports);
-        let (views, members) =
+        let (views, mut members) =
             term.planner_views(now, seen, &reports, &self.scheduler.deploy_arrivals);
-        if !awaited.is_empty() {
+        if scope == RoundScope::Spares {
             self.report_wait(term, seen);
             self.start_spare_replicas(term, seen, &views, &members).await?;
             return Ok(BUSY_INTERVAL);
@@ -235,14 +226,14 @@ impl Coordinator {
             members: &members,
             conditions: term.plan_conditions(self.me, now, seen, &reports),
             reschedule_limit: term.start_rate_limit_input(now, seen),
-            starts_in_flight: term.starts_in_flight(),
+            starts_in_flight: term.watches.starts_in_flight(),
         });
 
         let mut decisions = Decisions::default();
         let is_in_doubt =
             |member: &ClusterMember| member.status == Status::Suspect && !member.is_suspect;
         let is_unsettled = seen.members.values().any(is_in_doubt)
-            || term.members.values().any(|member| member.stamps.holds_up_plans(now));
+            || term.watches.members.values().any(|member| member.tracker.is_catching_up(now));
         let wait = if is_unsettled || is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &plans {
             let record = &term.known[name].record;
@@ -258,6 +249,10 @@ impl Coordinator {
             self.decide(term, view, plan, &reports, &mut decisions);
         }
 
+        // Dry runs and forecasts simulate the members, whose reports are then always current.
+        for member in members.values_mut().filter(|member| member.is_alive) {
+            member.trust = ReportTrust::Current;
+        }
         // The views must come first, because a current report tells `last_plan_input` that they are
         // current too.
         let planned = Arc::new((views, members));
@@ -281,8 +276,7 @@ impl Coordinator {
     }
 
     /// Starts spare replicas of services while full planning still waits for the report of a
-    /// suspected member. The spares are correct whatever that member runs. They cannot wait,
-    /// because the report may never come, for example if the member was the previous coordinator.
+    /// suspected member. See [`RoundScope::Spares`].
     async fn start_spare_replicas(
         &self,
         term: &mut Term,
@@ -315,18 +309,20 @@ impl Coordinator {
         records: &AppRecords,
         report: &mut MemberReport,
     ) {
-        let Some(member) = term.members.get_mut(&node) else { return };
+        let Some(member) = term.watches.members.get_mut(&node) else { return };
         let strays =
             member.tasks.remove_strays_from_report(self.cluster, node, grant, records, report);
 
         // No round waits for this order, because a worker could respond slowly on purpose.
         if !strays.is_empty()
-            && !member.stamps.may_be_ahead()
+            && !member.tracker.may_be_ahead(self.clock.now())
             && member.stray_stop.as_ref().is_none_or(AbortHandle::is_finished)
         {
             let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
-            let request =
-                PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
+            let request = PerformActions {
+                actions,
+                stamps: member.tracker.covered_stamps(&term.watches.stamps),
+            };
             let link = Arc::clone(&self.link);
             let order = async move {
                 drop(timeout(MEMBER_RESPONSE_TIMEOUT, link.order(node, request)).await)
@@ -439,7 +435,7 @@ impl Coordinator {
             reports.insert(app.to_owned(), removed_app_report(app, members));
         }
 
-        let member_problems = term.member_problems(self.clock.now(), seen);
+        let member_problems = term.watches.problems(self.clock.now(), seen);
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term
@@ -450,8 +446,14 @@ impl Coordinator {
             let gateways = members.values().filter_map(gateway_problem);
             let report = term.known[name].report(name, plan, members, wall_clock());
             let record = &term.known[name].record;
-            let (volumes, problems) =
-                assess_copies(name, record, seen, members, &term.silent_since, wall_clock());
+            let (volumes, problems) = assess_copies(
+                name,
+                record,
+                seen,
+                members,
+                &term.watches.silent_since,
+                wall_clock(),
+            );
             self.queue_late_copy_hooks(name, &volumes);
 
             let mut report = AppReport { log, volumes, ..report };
@@ -486,7 +488,7 @@ impl Coordinator {
         let now = self.clock.now();
         let waiting_since = *term.waiting_since.get_or_insert(now);
         let is_outdated = now.since(waiting_since) >= REPORT_AGE_MAX;
-        let wait_problems = term.member_problems(now, seen);
+        let wait_problems = term.watches.problems(now, seen);
 
         self.scheduler.reports.send_if_modified(|reports| {
             let Some(reports) = reports else { return false };
@@ -532,11 +534,13 @@ impl Coordinator {
         }
 
         let request = WriteRequest { note: notes.join("; "), changes };
-        let Some(stamp) = self.link.write_if_current(request, term.stamps.current()).await? else {
+        let Some(stamp) =
+            self.link.write_if_current(request, term.watches.stamps.current()).await?
+        else {
             return Ok(WriteOutcome::Outdated);
         };
         // This write may reach a member before the orders of the same round.
-        term.stamps.push(stamp);
+        term.watches.stamps.push(stamp);
         term.recoveries.record(self.clock.now(), recovered);
 
         for JournalEvent { kind, app, text, error } in events {
@@ -560,16 +564,18 @@ impl Coordinator {
             by_member.entry(node).or_default().push(action);
         }
 
-        let requested_at = Instant::now();
+        let requested_at = self.clock.now();
         let mut deliveries = Vec::new();
         for (node, actions) in by_member {
-            let Some(member) = term.members.get(&node) else { continue };
+            let Some(member) = term.watches.members.get(&node) else { continue };
             if member.has_late_order() {
                 continue;
             }
 
-            let order =
-                PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
+            let order = PerformActions {
+                actions,
+                stamps: member.tracker.covered_stamps(&term.watches.stamps),
+            };
             let may_delay = seen
                 .members
                 .get(&node)
@@ -580,11 +586,11 @@ impl Coordinator {
         for (node, delivery) in join_all(deliveries).await {
             match delivery {
                 OrderDeliveryResult::Confirmed(report) => {
-                    term.note_report(self.clock.now(), node, *report, requested_at);
+                    term.watches.apply(node, MemberEvent::Report { report, requested_at });
                 }
                 OrderDeliveryResult::Failed => {}
                 OrderDeliveryResult::Late(request) => {
-                    term.follow_late_order(node, orders, request, requested_at);
+                    term.watches.follow_late_order(node, orders, request, requested_at);
                 }
             }
         }

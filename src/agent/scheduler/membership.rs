@@ -6,17 +6,15 @@ use std::time::Duration;
 use raptor_model::{Labels, Name, NodeId, Purpose, Role, Status};
 use raptor_planner::host_groups::HostGroups;
 use raptor_planner::machines::fleet::assign::choose_responsible_member;
-use raptor_planner::services::member_report::MemberReport;
+use raptor_planner::services::member_report::{MemberReport, RuntimeProblem};
 use raptor_planner::services::plan::{MemberView, MemberViews};
+use raptor_planner::services::trust::{FIRST_REPORT_TIMEOUT, ReportTrust};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};
 
 /// The subject that is passed to [`choose_responsible_member`], so that all members elect the same
 /// coordinator.
 const ELECTION_KEY: &str = "apps";
-
-/// How long to wait for the first report of a reachable member, unless this member is overloaded.
-pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Elects the coordinator among the reachable full members that can store changes.
 ///
@@ -107,6 +105,9 @@ impl ClusterMember {
             rejects_tasks: self.rejects_tasks,
             is_alive: self.is_reachable() && report.is_some(),
             is_suspect: self.is_suspect,
+            trust: if report.is_some() { ReportTrust::Current } else { ReportTrust::Silent },
+            has_hanging_engine: report
+                .is_some_and(|report| report.docker_problem == Some(RuntimeProblem::Hangs)),
             is_flapping: self.is_flapping,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),

@@ -1,57 +1,41 @@
-//! The state that a coordinator keeps for as long as it is elected: the members' reports, and its
-//! own pending work.
+//! The state that a coordinator keeps for as long as it is elected: its watches of the members, and
+//! its own pending work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use raptor_model::timeouts::MEMBER_RESPONSE_TIMEOUT;
 use raptor_model::{
-    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Purpose, Reason, Revision,
-    SchedulingStamp, Status, Subject, Timestamp,
+    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Purpose, Revision, Status,
 };
-use raptor_planner::problems::unreported_tasks_problem;
-use raptor_planner::services::member_report::{MemberReport, RuntimeProblem, TaskAction};
+use raptor_planner::services::member_report::TaskAction;
 use raptor_planner::services::plan::round::{
     AppConditions, RescheduleLimitInput, ServiceSlot, StepDispatch, TaskStart,
 };
-use raptor_planner::services::plan::{MemberViews, ProgressClocks, members_with_load};
+use raptor_planner::services::plan::{MemberView, MemberViews, ProgressClocks, members_with_load};
+use raptor_planner::services::trust::RoundScope;
 use raptor_planner::services::{AppView, Step};
 use raptor_store::secrets::Vault;
-use raptor_sys::clock::{Clock, wall_clock};
+use raptor_sys::clock::Clock;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-use crate::cluster::view::StampHistory;
-use crate::scheduler::app_status::{KnownReport, KnownReports};
+use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::decisions::{RecoveryRateLimiter, serving_nodes};
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::member_link::MemberLink;
-use crate::scheduler::member_trouble::with_member_name;
-use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membership};
+use crate::scheduler::membership::Membership;
 use crate::scheduler::replication_records::awaits_sync_after_boot;
 use crate::scheduler::spare_images::SpareImages;
-use crate::scheduler::stamps::MemberStamps;
-use crate::scheduler::worker_reports::WorkerTasks;
+use crate::scheduler::watches::{MemberEvent, MemberWatches};
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::Serials;
 
-/// How long a deploy waits for the first report of a member if no other member can run a service.
-const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long the coordinator waits for a member's next report. A member responds sooner even if
-/// nothing has changed.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
-
 /// The delay before a failed request to a member is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The shortest time between two pulls from one member. Without it, a worker could cause constant
-/// pulls by reporting ever new stamps.
-const PULL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the start of a job waits until all full members know of its run.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -66,23 +50,11 @@ const QUIET_TIME: Duration = Duration::from_secs(30);
 
 const EVENT_QUEUE_SIZE: usize = 256;
 
-/// A future that sends orders to a member. It yields the report that confirms them, or `None` after
-/// an error or a timeout.
-pub(crate) type OrderRequest = BoxFuture<'static, Option<Box<MemberReport>>>;
-
 /// The state of an elected coordinator. Dropping it cancels its background work.
 pub(crate) struct Term {
-    began_at: Instant,
     /// When planning began to wait for a member. This is `None` if the last round was able to plan.
     pub(crate) waiting_since: Option<Moment>,
-    pub(crate) members: BTreeMap<NodeId, WatchedMember>,
-    /// The stamps of the document on which the present round is based.
-    pub(crate) stamps: StampHistory,
-    /// When a round last found a write that this coordinator had not made itself.
-    stamp_changed_at: Instant,
-    /// The agent's number of pauses (suspensions) at the time when the coordinator last requested
-    /// new reports from all members.
-    pub(crate) pause_count: u64,
+    pub(crate) watches: MemberWatches,
     /// How long the last round computed before it wrote or ordered anything.
     pub(crate) planning_time: Duration,
     pub(crate) known: KnownApps,
@@ -101,8 +73,6 @@ pub(crate) struct Term {
     /// The tasks that the last round told members to start. Rounds repeat an order until the task
     /// exists, and the value is the time of the first order.
     ordered_starts: BTreeMap<TaskStart, Moment>,
-    /// When each unreachable member was last seen.
-    pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
     pub(crate) futures: JoinSet<()>,
     pub(crate) events: mpsc::Sender<TermEvent>,
     event_queue: mpsc::Receiver<TermEvent>,
@@ -117,54 +87,6 @@ struct PendingJob {
     /// measured in the agent's running time, which excludes pauses, because a paused agent
     /// replicates nothing.
     deadline: Duration,
-}
-
-/// What the coordinator tracks about one reachable member.
-pub(crate) struct WatchedMember {
-    /// The member's last report and the time at which it arrived, or `None` before the first
-    /// report.
-    report: Option<(MemberReport, Moment)>,
-    /// When the last report was requested. The member made the report after this time.
-    report_requested_at: Instant,
-    /// When this coordinator found the member reachable, or last saw its agent restarting.
-    since: Moment,
-    watch: AbortHandle,
-    /// How long planning waits for the first report of `watch`.
-    report_timeout: Duration,
-    /// When `report` was found to be older than a pause of this agent, or `None` if it is not. This
-    /// is measured in the agent's running time, so that a second pause does not use up the wait for
-    /// a new report.
-    stale_since: Option<Duration>,
-    pub(crate) stamps: MemberStamps,
-    /// The latest attempt to get the writes that only this member has.
-    pull: Option<AbortHandle>,
-    /// The tasks that the coordinator accepts from this member. This is only used for workers.
-    pub(crate) tasks: WorkerTasks,
-    /// The last request to stop the tasks that this worker may not run. Unlike a late order, the
-    /// request does not block other orders, because a stray task that never stops would otherwise
-    /// block them for ever.
-    pub(crate) stray_stop: Option<AbortHandle>,
-    /// The task starts in an order that the member has not confirmed yet, or `None` if there is no
-    /// such order. `report` may not show the effects of that order.
-    late_order: Option<Vec<TaskStart>>,
-}
-
-impl WatchedMember {
-    pub(crate) fn has_late_order(&self) -> bool {
-        self.late_order.is_some()
-    }
-
-    /// Raises the timeout for this member's report if the coordinator has become overloaded. A
-    /// timeout that has already expired is not raised.
-    fn adapt_report_timeout(&mut self, now: Moment, seen: &Membership) {
-        let waited = match self.stale_since {
-            Some(since) => seen.pauses.running_time.saturating_sub(since),
-            None => now.since(self.since),
-        };
-        if waited < self.report_timeout {
-            self.report_timeout = self.report_timeout.max(seen.first_report_timeout());
-        }
-    }
 }
 
 /// A failed deploy attempt that is not recorded in the document yet.
@@ -187,32 +109,18 @@ pub(crate) struct SpareImagePlacement {
 
 /// A result that the background work of a term sends to the coordinator.
 pub(crate) enum TermEvent {
-    Report {
-        node: NodeId,
-        report: Box<MemberReport>,
-        requested_at: Instant,
-    },
-    /// An order that continued in the background has succeeded, failed or timed out. This member
-    /// can get new orders.
-    LateOrderFinished(NodeId),
-    /// The coordinator's document now has every write that the member had when it reported this
-    /// stamp.
-    Pulled(NodeId, SchedulingStamp),
+    Member(NodeId, MemberEvent),
     /// The last log lines for the [`DeployFailure`] of the named app, or `None` if the task's
     /// member did not respond.
     FailureLog(String, Option<Vec<String>>),
 }
 
 impl Term {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(clock: Clock, link: Arc<dyn MemberLink>) -> Self {
         let (events, event_queue) = mpsc::channel(EVENT_QUEUE_SIZE);
         Self {
-            began_at: Instant::now(),
             waiting_since: None,
-            members: BTreeMap::new(),
-            stamps: StampHistory::default(),
-            stamp_changed_at: Instant::now(),
-            pause_count: 0,
+            watches: MemberWatches::new(clock, link, events.clone()),
             planning_time: Duration::ZERO,
             known: KnownApps::new(),
             serials: Serials::default(),
@@ -224,58 +132,29 @@ impl Term {
             recoveries: RecoveryRateLimiter::default(),
             pending_jobs: BTreeMap::new(),
             ordered_starts: BTreeMap::new(),
-            silent_since: BTreeMap::new(),
             futures: JoinSet::new(),
             events,
             event_queue,
         }
     }
 
-    /// Stores the document's `stamps` for the next planning round, and notes the time if the
-    /// document has a write that this coordinator did not make.
-    pub(crate) fn set_stamps(&mut self, stamps: &StampHistory) {
-        // The coordinator's own writes do not count, because it has added their stamps already.
-        if stamps.current() != self.stamps.current() {
-            self.stamp_changed_at = Instant::now();
-        }
-        self.stamps.clone_from(stamps);
-    }
-
-    /// Returns the members that have been reachable for less than `limit`, and have not reported
-    /// yet.
-    fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
-        let is_new = move |member: &WatchedMember| {
-            member.report.is_none() && now.since(member.since) < limit
-        };
-        self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
-    }
-
-    /// Returns the members whose first report the coordinator must wait for. Planning without those
-    /// reports would start their tasks twice.
-    pub(crate) fn awaited_members<'a>(
-        &self,
+    /// Brings the knowledge of the members up to date, and returns what this round may plan.
+    pub(crate) fn begin_round(
+        &mut self,
         now: Moment,
-        seen: &'a Membership,
+        seen: &Membership,
         records: &AppRecords,
-    ) -> Vec<&'a ClusterMember> {
-        let mut awaited = Vec::new();
-        for (node, watched) in &self.members {
-            let waited = now.since(watched.since);
-            if watched.report.is_some() || waited >= watched.report_timeout {
-                continue;
-            }
-
-            let Some(member) = seen.members.get(node) else { continue };
-            // A worker could hold up all plans by rejoining again and again, so only a new
-            // coordinator waits for workers. A worker without slots has no tasks.
-            let has_slots =
-                records.values().any(|record| record.observed.worker_slots.contains_key(node));
-            let is_new_term = self.began_at.elapsed() < FIRST_REPORT_TIMEOUT;
-            if member.role.may(Purpose::DelayDecisions) || (has_slots && is_new_term) {
-                awaited.push(member);
-            }
+    ) -> RoundScope {
+        while self.futures.try_join_next().is_some() {}
+        if self.watches.restart_after_pause(now, seen) {
+            // The queue may hold the log for which a failure waits. The next plan finds the failure
+            // again.
+            while self.event_queue.try_recv().is_ok() {}
+            self.failures.clear();
+            // A deploy must not be blamed for the time in which nobody planned its steps.
+            self.progress = ProgressClocks::default();
         }
-        awaited
+        self.watches.advance(now, seen, records)
     }
 
     /// Builds the planner's input: the view of each app, keyed by name, and the views of the
@@ -289,130 +168,36 @@ impl Term {
     ) -> (BTreeMap<String, AppView>, MemberViews) {
         let mut members = MemberViews::new();
         for (node, member) in &seen.members {
-            members
-                .insert(*node, member.planner_view(reports.get(node).map(|known| &known.report)));
+            let view = member.planner_view(reports.get(node).map(|known| &known.report));
+            members.insert(*node, MemberView { trust: self.watches.trust_in(*node), ..view });
         }
-
-        let hangs =
-            |known: &KnownReport| known.report.docker_problem == Some(RuntimeProblem::Hangs);
-        let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
-            || reports.values().any(hangs);
-        let outdated_reports = self.outdated_reports(now, seen);
-        let unconfirmed_reports = self.unconfirmed_reports();
 
         let mut views = BTreeMap::new();
         for (name, app) in &self.known {
             let mut view = app.planner_view(name, reports, is_member_missing(app, seen));
-            view.outdated_reports.clone_from(&outdated_reports);
-            view.unconfirmed_reports.clone_from(&unconfirmed_reports);
             view.ignore_suspects(&members);
             view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
             let is_quiet = self.is_quiet(now, name, seen);
-            views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
+            views.insert(name.clone(), AppView { is_quiet, ..view });
         }
         (views, members)
     }
 
-    /// Returns the members whose reports may not reflect the current document. See
-    /// [`AppView::outdated_reports`]. The stamp of a worker does not count, because a worker could
-    /// lie.
-    fn outdated_reports(&self, now: Moment, seen: &Membership) -> BTreeSet<NodeId> {
-        let mut outdated: BTreeSet<NodeId> =
-            self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
-        for (node, member) in &self.members {
-            let Some((report, _)) = &member.report else { continue };
-            let is_full_member = seen
-                .members
-                .get(node)
-                .is_some_and(|member| member.role.may(Purpose::DelayDecisions));
-            if member.has_late_order() || (is_full_member && report.stamp != self.stamps.current())
-            {
-                outdated.insert(*node);
-            }
-        }
-        outdated
-    }
-
-    /// Returns the members whose last report may predate another member's write. See
-    /// [`AppView::unconfirmed_reports`].
-    ///
-    /// A report is recent enough if it has the current stamp. A member with a full disk never gets
-    /// that stamp, so a report that was requested after the write counts too.
-    fn unconfirmed_reports(&self) -> BTreeSet<NodeId> {
-        let mut unconfirmed = BTreeSet::new();
-        for (node, member) in &self.members {
-            if let Some((report, _)) = &member.report
-                && report.stamp != self.stamps.current()
-                && member.report_requested_at < self.stamp_changed_at
-            {
-                unconfirmed.insert(*node);
-            }
-        }
-        unconfirmed
-    }
-
     /// Returns whether neither the members nor the tasks of `app` have changed for [`QUIET_TIME`].
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
-        let arrivals = self.members.values().map(|member| &member.since);
-        arrivals.chain(self.busy_at.get(app)).all(|at| now.since(*at) >= QUIET_TIME)
+        let changes = self.watches.arrivals().chain(self.busy_at.get(app).copied());
+        changes.max().is_none_or(|at| now.since(at) >= QUIET_TIME)
             && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
-    }
-
-    /// Returns a problem for each reachable member that does not report its tasks, or that ignores
-    /// its orders.
-    pub(crate) fn member_problems(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for (node, member) in &self.members {
-            let Some(ClusterMember { name, .. }) = seen.members.get(node) else { continue };
-            let is_silent = match &member.report {
-                Some((_, at)) => now.since(*at) > WATCH_TIMEOUT,
-                None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
-            };
-
-            if is_silent {
-                problems.push(unreported_tasks_problem(name));
-            } else if member.stamps.stays_ahead(now) {
-                let message = format!(
-                    "{name} ignores the coordinator's orders, because the coordinator cannot fetch its changes"
-                );
-                let effect = "checks the clocks, disks and links of the members";
-                problems.push(Problem::with_command(
-                    Reason::OrdersIgnored,
-                    [Subject::member(name)],
-                    message,
-                    "doctor",
-                    effect,
-                ));
-            }
-        }
-        problems
-    }
-
-    pub(crate) fn has_tasks(&self) -> bool {
-        let mut reports = self.members.values().filter_map(|member| member.report.as_ref());
-        reports.any(|(report, _)| !report.tasks.is_empty())
     }
 
     /// Waits for results of the background work, and applies all that have arrived. This method is
     /// cancel-safe.
-    pub(crate) async fn receive_events(&mut self, clock: Clock) {
+    pub(crate) async fn receive_events(&mut self) {
         let mut batch = Vec::new();
         self.event_queue.recv_many(&mut batch, EVENT_QUEUE_SIZE).await;
         for event in batch {
             match event {
-                TermEvent::Report { node, report, requested_at } => {
-                    self.note_report(clock.now(), node, *report, requested_at);
-                }
-                TermEvent::LateOrderFinished(node) => {
-                    if let Some(member) = self.members.get_mut(&node) {
-                        member.late_order = None;
-                    }
-                }
-                TermEvent::Pulled(node, stamp) => {
-                    if let Some(member) = self.members.get_mut(&node) {
-                        member.stamps.note_pulled(stamp);
-                    }
-                }
+                TermEvent::Member(node, event) => self.watches.apply(node, event),
                 TermEvent::FailureLog(app, Some(lines)) => {
                     if let Some(failure) = self.failures.get_mut(&app) {
                         failure.lines = Some(lines);
@@ -423,168 +208,6 @@ impl Term {
                 TermEvent::FailureLog(app, None) => drop(self.failures.remove(&app)),
             }
         }
-    }
-
-    /// Stores the report of `node`, unless a newer report of the same agent is known.
-    pub(crate) fn note_report(
-        &mut self,
-        now: Moment,
-        node: NodeId,
-        report: MemberReport,
-        requested_at: Instant,
-    ) {
-        // The response to an order may overtake the report from the watch.
-        if let Some(member) = self.members.get_mut(&node)
-            && member.report.as_ref().is_none_or(|(known, _)| {
-                known.instance != report.instance || known.version <= report.version
-            })
-        {
-            member.report = Some((report, now));
-            member.report_requested_at = member.report_requested_at.max(requested_at);
-            member.stale_since = None;
-        }
-    }
-
-    /// Lets the `request` that sends `node` its part of `orders` continue in the background.
-    /// Cancelling the request would keep an honest worker on a slow link from ever getting its
-    /// orders.
-    pub(crate) fn follow_late_order(
-        &mut self,
-        node: NodeId,
-        orders: &[StepDispatch],
-        request: OrderRequest,
-        requested_at: Instant,
-    ) {
-        let Some(member) = self.members.get_mut(&node) else { return };
-        let starts = orders.iter().filter_map(|order| TaskStart::of(&order.app, &order.step));
-        member.late_order = Some(starts.filter(|start| start.node == node).collect());
-
-        let events = self.events.clone();
-        let follow = async move {
-            // Sending cannot fail, because the term owns this future and the queue.
-            if let Some(report) = request.await {
-                let _ = events.send(TermEvent::Report { node, report, requested_at }).await;
-            }
-            let _ = events.send(TermEvent::LateOrderFinished(node)).await;
-        };
-        self.futures.spawn(follow.boxed());
-    }
-
-    /// Restarts the watches of all members after this agent was paused. Another coordinator may
-    /// have acted during the pause, and the earlier reports would not show that.
-    pub(crate) fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
-        while self.event_queue.try_recv().is_ok() {}
-        // The queue may have held the log for which a failure waits. The next plan finds the
-        // failure again.
-        self.failures.clear();
-        // A deploy must not be blamed for the time in which nobody planned its steps.
-        self.progress = ProgressClocks::default();
-
-        for (node, member) in &mut self.members {
-            // The queue may also have held the end of a late order.
-            member.late_order = None;
-            member.watch.abort();
-            member.watch = self
-                .futures
-                .spawn(watch_member(Arc::clone(link), *node, self.events.clone()).boxed());
-            if member.stale_since.is_none() {
-                member.stale_since = Some(seen.pauses.running_time);
-                member.report_timeout = seen.first_report_timeout();
-            }
-        }
-    }
-
-    /// Returns whether a full member has yet to report since a pause of this agent. Suspected
-    /// members count too, because the pause itself makes healthy members look unreachable.
-    pub(crate) fn awaits_reports_after_pause(&self, seen: &Membership) -> bool {
-        self.members.iter().any(|(node, watched)| {
-            watched
-                .stale_since
-                .is_some_and(|since| seen.pauses.running_time < since + watched.report_timeout)
-                && seen
-                    .members
-                    .get(node)
-                    .is_some_and(|member| member.role.may(Purpose::DelayDecisions))
-        })
-    }
-
-    /// Starts watching the reports of each reachable member, and forgets the unreachable members.
-    pub(crate) fn watch_members(
-        &mut self,
-        now: Moment,
-        seen: &Membership,
-        link: &Arc<dyn MemberLink>,
-    ) {
-        while self.futures.try_join_next().is_some() {}
-        let is_gone =
-            |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::is_reachable);
-        for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
-            member.watch.abort();
-        }
-        self.silent_since.retain(|node, _| is_gone(node));
-
-        for (node, member) in &seen.members {
-            if !member.is_reachable() {
-                self.silent_since
-                    .entry(*node)
-                    .or_insert_with(|| wall_clock().before(member.status_for));
-            }
-            if let Some(watched) = self.members.get_mut(node) {
-                // A worker could announce a restart for ever.
-                if member.is_restarting && member.role.may(Purpose::DelayDecisions) {
-                    watched.since = now;
-                }
-                watched.adapt_report_timeout(now, seen);
-            }
-            if member.is_reachable() && !self.members.contains_key(node) {
-                let watch = self
-                    .futures
-                    .spawn(watch_member(Arc::clone(link), *node, self.events.clone()).boxed());
-                self.members.insert(
-                    *node,
-                    WatchedMember {
-                        report: None,
-                        report_requested_at: Instant::now(),
-                        since: now,
-                        watch,
-                        report_timeout: seen.first_report_timeout(),
-                        stale_since: None,
-                        stamps: MemberStamps::default(),
-                        pull: None,
-                        tasks: WorkerTasks::default(),
-                        stray_stop: None,
-                        late_order: None,
-                    },
-                );
-            }
-        }
-    }
-
-    /// Compares each member's stamp with the coordinator's stamps, and pulls the documents that may
-    /// be ahead.
-    pub(crate) fn compare_stamps(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
-        for (node, member) in &mut self.members {
-            let Some((report, _)) = &member.report else { continue };
-            member.stamps.compare(now, report.stamp, &self.stamps);
-
-            if member.stamps.needs_pull(now)
-                && member.pull.as_ref().is_none_or(AbortHandle::is_finished)
-            {
-                let pull =
-                    pull_document(Arc::clone(link), *node, report.stamp, self.events.clone());
-                member.pull = Some(self.futures.spawn(pull.boxed()));
-            }
-        }
-    }
-
-    /// Returns the reachable full members. Only their stamps may delay the coordinator, because a
-    /// worker could lie.
-    pub(crate) fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
-        let full = seen
-            .members
-            .iter()
-            .filter(|(_, member)| member.role.may(Purpose::DelayDecisions) && !member.is_suspect);
-        full.filter_map(|(node, _)| self.members.get(node))
     }
 
     /// Returns the conditions that restrict the plan of each app, such as its leases, keyed by app
@@ -623,12 +246,6 @@ impl Term {
         let order_ages =
             self.ordered_starts.iter().map(|(start, at)| (start.clone(), now.since(*at)));
         RescheduleLimitInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
-    }
-
-    /// Returns the starts that workers have been sent, but have not confirmed yet.
-    pub(crate) fn starts_in_flight(&self) -> Vec<TaskStart> {
-        let late_orders = self.members.values().filter_map(|member| member.late_order.as_ref());
-        late_orders.flatten().cloned().collect()
     }
 
     /// Remembers the starts among the orders of a round, and forgets all other starts.
@@ -675,28 +292,12 @@ impl Term {
             });
             self.pending_jobs.insert(job.clone(), pending);
 
-            let is_replicated = self
-                .full_members(seen)
-                .all(|member| member.stamps.has_writes_until(pending.recorded_at));
+            let is_replicated = self.watches.have_writes_until(seen, pending.recorded_at);
             if (is_replicated && !is_reconnecting) || running_time >= pending.deadline {
                 due.push(order);
             }
         }
         due
-    }
-
-    pub(crate) fn known_reports(&self, now: Moment, seen: &Membership) -> KnownReports {
-        let mut reports = KnownReports::new();
-        for (node, watched) in &self.members {
-            if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
-                let name = member.name.clone();
-                let report = with_member_name(report, &member.name);
-                let may_be_ahead = watched.stamps.may_be_ahead() || watched.has_late_order();
-                reports
-                    .insert(*node, KnownReport { name, report, age: now.since(*at), may_be_ahead });
-            }
-        }
-        reports
     }
 
     /// Updates the parsed apps from `records`, remembers the serial numbers of the reported tasks,
@@ -799,46 +400,6 @@ impl Term {
             );
         }
     }
-}
-
-/// Polls `node` for its reports, and sends each to the term.
-async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, events: mpsc::Sender<TermEvent>) {
-    let mut version = 0;
-    loop {
-        let requested_at = Instant::now();
-        match timeout(WATCH_TIMEOUT, link.next_report(node, version)).await {
-            // Version 0 means that the member does not know its own tasks yet.
-            Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
-            Ok(Ok(report)) => {
-                version = report.version;
-                let report = Box::new(report);
-                if events.send(TermEvent::Report { node, report, requested_at }).await.is_err() {
-                    return;
-                }
-            }
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "a member does not report its tasks");
-                sleep(RETRY_INTERVAL).await;
-            }
-        }
-    }
-}
-
-/// Pulls the document of `node`, which has reported `stamp`. Then sleeps for [`PULL_INTERVAL`],
-/// because no other pull from that member starts until this future has finished.
-async fn pull_document(
-    link: Arc<dyn MemberLink>,
-    node: NodeId,
-    stamp: SchedulingStamp,
-    events: mpsc::Sender<TermEvent>,
-) {
-    match link.pull(node).await {
-        Ok(()) => drop(events.send(TermEvent::Pulled(node, stamp)).await),
-        Err(error) => {
-            tracing::debug!(%error, "the document of a member cannot be pulled");
-        }
-    }
-    sleep(PULL_INTERVAL).await;
 }
 
 /// Reads the last log lines of the failed `task` from `node`, and sends them to the term.

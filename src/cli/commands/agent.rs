@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raptor_agent::daemon::file_jobs::serve_file_work;
-use raptor_agent::daemon::system::SystemHost;
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_pause_guard;

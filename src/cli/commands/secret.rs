@@ -6,11 +6,11 @@ use clap::{Args, Subcommand};
 use raptor_client::connect::agent;
 use raptor_client::error::CommandError;
 use raptor_client::machines::pool::{Pool, spare_hosts};
+use raptor_client::secrets;
 use raptor_client::secrets::recovery::{self, LocalRecoveryKeys, NewKeyPlan, RecoveryKey};
 use raptor_client::secrets::values::{
     self, ReadPlan, Rotation, SecretChanged, SecretRow, SetOptions, SetPlan,
 };
-use raptor_client::{display, secrets};
 use raptor_model::display::format_duration;
 use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{Name, Selector};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_model::display::format_duration;
-use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Status, Timestamp};
+use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Role, Status, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 

@@ -21,11 +21,11 @@ use raptor_model::{
 use raptor_planner::fields;
 use raptor_planner::services::deploy;
 use raptor_store::secrets::AppKey;
+use raptor_store::secrets::names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::apps::reject_newer_app_records;
-use crate::apps::secret_names::{SECRET_ID_SIZE, compose_secret_name, secret_name_with_id};
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::secrets;

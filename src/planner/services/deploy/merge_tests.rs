@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
-use raptor_client::apps::secret_names::compose_secret_name;
 use raptor_model::volume_history::{DataOrigin, PendingDeletion};
 use raptor_model::{AttemptFailure, FieldChange, SecretKey, UnnamedVolume};
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, HiddenCommand, LostUpdate, Records};
 use raptor_store::secrets::AppKey;
+use raptor_store::secrets::names::compose_secret_name;
 use serde_json::json;
 
 use super::*;

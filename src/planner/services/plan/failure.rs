@@ -9,7 +9,7 @@ use crate::services::plan::stand_ins::obstacle_to_leaving;
 use crate::services::plan::view::{
     AppView, JobKind, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
-use crate::services::plan::{Step, jobs, volumes_from};
+use crate::services::plan::{MemberView, Step, jobs, volumes_from};
 
 /// An update fails if a new task restarts this many times before it is ready.
 const RESTARTS_MAX: u32 = 3;
@@ -81,7 +81,9 @@ pub(super) fn find(
             return Some(fail(name, reason, task));
         }
     }
-    if is_held_back || view.awaits_engine {
+    let may_gain_engine =
+        |member: &MemberView| member.trust.is_expected() || member.has_hanging_engine;
+    if is_held_back || members.values().any(may_gain_engine) {
         return None;
     }
 

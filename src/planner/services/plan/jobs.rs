@@ -18,6 +18,7 @@ use crate::services::plan::view::{
     ServiceTarget, TaskState, TaskView,
 };
 use crate::services::plan::{BlockedService, Progress, ServicePlan, Step};
+use crate::services::trust::ReportTrust;
 
 /// How long a job with `restart: on-failure` may keep failing, for example while its database
 /// starts.
@@ -79,7 +80,8 @@ fn next_state(
 ) -> JobState {
     // Another coordinator may have removed the reported task, and then recorded a new run of the
     // same job.
-    if view.unconfirmed_reports.contains(&run.node) {
+    let trust = trust_in_member_of(members, run);
+    if !trust.shows_job_runs() {
         return run.state;
     }
 
@@ -87,8 +89,7 @@ fn next_state(
     // An outdated report may still show the task of the previous run, whose success says nothing
     // about this run.
     let task = task_of(view, service, slot, run).filter(|task| {
-        !view.outdated_reports.contains(&run.node)
-            || target.is_none_or(|target| target.fingerprint == task.fingerprint)
+        trust.proves_absence() || target.is_none_or(|target| target.fingerprint == task.fingerprint)
     });
 
     if view.stopped.contains(service) && run.state != JobState::Succeeded {
@@ -120,7 +121,7 @@ fn next_state(
         Some(task) => (task.state, task.program),
         None if !is_seen => return run.state,
         // Another coordinator may have seen the job begin after this report was made.
-        None if view.outdated_reports.contains(&run.node) => return run.state,
+        None if !trust.proves_absence() => return run.state,
         None if run.state == JobState::Running => return JobState::Unknown,
         None if is_withdrawn(view, service, run) => return JobState::Stopped,
         None => return run.state,
@@ -291,7 +292,7 @@ pub(super) fn plan<'a>(
 
     let earlier = runs_of(view, name).find(|(_, run)| {
         // Both sides of a network partition may run a scheduled job.
-        let may_overlap = kind == JobKind::Scheduled && is_lost(view, job.members, run);
+        let may_overlap = kind == JobKind::Scheduled && is_lost(job.members, run);
         run.state.is_active() && run.trigger != trigger && !may_overlap
     });
     let mut is_done = true;
@@ -357,8 +358,12 @@ fn is_member_reachable(members: &MemberViews, run: &JobRun) -> bool {
 }
 
 /// Returns whether the member of `run` is unreachable, and not just late with its first report.
-fn is_lost(view: &AppView, members: &MemberViews, run: &JobRun) -> bool {
-    !is_member_reachable(members, run) && !view.outdated_reports.contains(&run.node)
+fn is_lost(members: &MemberViews, run: &JobRun) -> bool {
+    !is_member_reachable(members, run) && trust_in_member_of(members, run).proves_absence()
+}
+
+fn trust_in_member_of(members: &MemberViews, run: &JobRun) -> ReportTrust {
+    members.get(&run.node).map_or(ReportTrust::Silent, |member| member.trust)
 }
 
 /// Explains why the job `name` cannot succeed in this attempt, and returns the task that shows it,
@@ -371,7 +376,7 @@ pub(super) fn explain_failure<'a>(
     let trigger = trigger(view, name)?;
     runs_of(view, name).find_map(|(slot, run)| {
         let task = task_of(view, name, slot, run);
-        let is_lost = is_lost(view, members, run);
+        let is_lost = is_lost(members, run);
         let why = match run.state {
             JobState::Pending | JobState::Running if is_lost => format!(
                 "the outcome of its last run is unknown: its member is unreachable and may still be \

@@ -13,6 +13,7 @@ use crate::services::desired::owning_service;
 use crate::services::plan::view::{
     AppView, DrainState, FetchState, HostResource, ServiceTarget, TaskView,
 };
+use crate::services::trust::ReportTrust;
 
 pub use error::PlacementError;
 use error::{DataPlace, ExcludedMembers, FORMER_MEMBER, SuggestedMove};
@@ -40,6 +41,10 @@ pub struct MemberView {
     pub is_alive: bool,
     /// Whether the member has not responded for a moment, and may be dead.
     pub is_suspect: bool,
+    /// How far the member's report of its tasks can be trusted.
+    pub trust: ReportTrust,
+    /// Whether the member's Docker engine hangs, so that it may yet turn out to run containers.
+    pub has_hanging_engine: bool,
     /// Whether the member has repeatedly been unreachable in the last few minutes.
     pub is_flapping: bool,
     /// Whether the member's tasks must move to other members.
@@ -765,6 +770,8 @@ pub(super) mod testing {
             is_stand_in: false,
             is_alive: true,
             is_suspect: false,
+            trust: ReportTrust::Current,
+            has_hanging_engine: false,
             is_flapping: false,
             is_drained: false,
             has_docker: true,

@@ -35,14 +35,6 @@ pub struct AppView {
     /// Whether members were lost a moment ago. No attempt is declared failed then, because their
     /// absence may be why a task does not become ready.
     pub is_member_missing: bool,
-    /// Whether some member has not yet reported if it can run containers.
-    pub awaits_engine: bool,
-    /// The reachable members whose report has not arrived yet, or may lack a task because it is
-    /// older than the document or than an order.
-    pub outdated_reports: BTreeSet<NodeId>,
-    /// The members whose report may predate another member's write, and so may show a task that was
-    /// since removed.
-    pub unconfirmed_reports: BTreeSet<NodeId>,
     /// Whether the members and the app's tasks have been unchanged for a while, so that replicas
     /// may be rebalanced.
     pub is_quiet: bool,

@@ -9,7 +9,6 @@ use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, Generation};
 
 use super::*;
 use crate::services::desired::service_targets;
-use crate::services::plan::HostResource;
 
 const DATA: FoundContents = FoundContents::Data;
 

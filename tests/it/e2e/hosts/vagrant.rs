@@ -177,7 +177,7 @@ fn vagrant_machine_creates_docker_machines_inside_itself() {
     assert_eq!((site.containers(), site.directories()), (String::new(), 0));
 }
 
-/// Runs the commands that `docs/internals/origins.md` shows. Only the provider and the base image
+/// Runs the commands that `docs/guides/modules.md` shows for Consul. Only the provider and the base image
 /// are configured.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -191,9 +191,10 @@ fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
     fs::write(file, json!({"compute_types": config["compute_types"]}).to_string()).unwrap();
 
     let page =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/origins.md"))
-            .unwrap();
-    let lines: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("$ raptor ")).collect();
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/guides/modules.md")).unwrap();
+    let (_, section) = page.split_once("## Run Consul").unwrap();
+    let lines: Vec<&str> =
+        section.lines().filter_map(|line| line.strip_prefix("$ raptor ")).collect();
     let [spawn, members, consul_exec, destroy] = lines[..] else { panic!("{lines:?}") };
 
     site.spawn(&spawn.split(' ').collect::<Vec<_>>());

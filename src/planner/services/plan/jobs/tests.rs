@@ -7,8 +7,10 @@ use rand::{RngExt, SeedableRng};
 use raptor_model::{Attempt, JobTrigger, NodeId, Revision};
 
 use super::*;
+use crate::services::plan::MemberView;
 use crate::services::plan::placement::testing::members;
 use crate::services::plan::tests::{target, task};
+use crate::services::trust::ReportTrust;
 
 /// A simulated app whose service `web` depends on `job`, with a record of what has happened to it.
 struct World {
@@ -376,6 +378,12 @@ fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
     assert!(runs > 600, "only {runs} runs");
 }
 
+fn members_with_trust(node: NodeId, trust: ReportTrust) -> BTreeMap<NodeId, MemberView> {
+    let mut members = members(3);
+    members.get_mut(&node).unwrap().trust = trust;
+    members
+}
+
 #[test]
 fn outdated_report_of_the_previous_run_does_not_finish_the_next_run() {
     let mut world = World::starting_without_docker(ProgramState::NotBegun);
@@ -384,10 +392,10 @@ fn outdated_report_of_the_previous_run_does_not_finish_the_next_run() {
         state: TaskState::Ended { exit_code: 0 },
         ..world.job().unwrap().clone()
     };
-    world.view.outdated_reports.insert(previous_task.node);
+    let members = members_with_trust(previous_task.node, ReportTrust::Behind);
     world.view.tasks = vec![previous_task];
 
-    assert_eq!(changed_runs(&world.view, &members(3)), JobRuns::new());
+    assert_eq!(changed_runs(&world.view, &members), JobRuns::new());
 }
 
 #[test]
@@ -398,10 +406,9 @@ fn ended_task_finishes_a_run_only_once_its_member_has_confirmed_it() {
     let node = task.node;
     world.view.tasks.clone_from(&world.tasks);
 
-    world.view.unconfirmed_reports.insert(node);
-    assert_eq!(changed_runs(&world.view, &members(3)), JobRuns::new());
+    let unconfirmed = members_with_trust(node, ReportTrust::Unconfirmed);
+    assert_eq!(changed_runs(&world.view, &unconfirmed), JobRuns::new());
 
-    world.view.unconfirmed_reports.clear();
     let runs = changed_runs(&world.view, &members(3));
     assert_eq!(runs.values().map(|run| run.state).collect::<Vec<_>>(), [JobState::Succeeded]);
 }
@@ -423,6 +430,6 @@ fn scheduled_run_waits_for_the_first_report_of_the_member_with_the_last_run() {
     view.tasks.retain(|task| task.node != node);
     assert_eq!(crate::services::plan::plan(&view, &members).job_runs.len(), 1);
 
-    view.outdated_reports.insert(node);
+    members.get_mut(&node).unwrap().trust = ReportTrust::Late;
     assert_eq!(crate::services::plan::plan(&view, &members).job_runs.len(), 0);
 }

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use raptor_model::Name;
-use raptor_store::secrets::AppKey;
+
+use crate::secrets::AppKey;
 
 /// The size in bytes of the id of an encrypted value, and of the id at the end of a secret's name.
-pub(super) const SECRET_ID_SIZE: usize = 8;
+pub const SECRET_ID_SIZE: usize = 8;
 
 /// How many of the 63 characters of a secret's name remain for the part before the id.
 const SECRET_STEM_LENGTH_MAX: usize = 46;
 
 /// Returns `STEM-ID`, the name of a secret that a deploy stores. A long `stem` is truncated.
-pub(super) fn secret_name_with_id(stem: &str, id: &str) -> Name {
+pub fn secret_name_with_id(stem: &str, id: &str) -> Name {
     let stem: String = stem.replace('.', "-").chars().take(SECRET_STEM_LENGTH_MAX).collect();
     Name::from_hostname(&format!("{stem}-{id}"))
 }
@@ -22,7 +23,7 @@ pub(super) fn secret_name_with_id(stem: &str, id: &str) -> Name {
 ///
 /// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different
 /// values to one name, and the revision that wins the merge finds its own values.
-pub(super) fn compose_secret_name(
+pub fn compose_secret_name(
     key: &AppKey,
     stem: &str,
     value: &str,

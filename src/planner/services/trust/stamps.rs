@@ -5,25 +5,45 @@
 //! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has
 //! had that stamp itself, or if it has pulled the document of the member that reported the stamp.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raptor_model::{Moment, SchedulingStamp};
 
-use crate::cluster::view::StampHistory;
+/// The number of recent stamps in a [`StampHistory`]. If a member reports an older stamp, the
+/// coordinator syncs the document with that member once.
+const STAMP_HISTORY_LENGTH: usize = 16;
 
-/// How long the coordinator waits for a member's newer writes to be pushed to it, before it pulls
-/// that member's document.
-const PUSH_WAIT_TIME: Duration = Duration::from_millis(200);
-/// How long a member may be ahead of the coordinator before `status` reports a problem.
-const PROBLEM_TIME: Duration = Duration::from_secs(5);
-/// How long all planning waits for the writes of one member. Afterwards planning resumes, and that
-/// member rejects its orders until the coordinator has those writes.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The recent stamps of this member's document. A stamp is a hash of the document's
+/// scheduling-related writes, so it identifies one state of the document.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StampHistory {
+    newest_first: VecDeque<SchedulingStamp>,
+}
+
+impl StampHistory {
+    /// Returns the stamp of the document as it is now.
+    pub fn current(&self) -> SchedulingStamp {
+        self.newest_first.front().copied().unwrap_or_default()
+    }
+
+    /// Records the stamp after a write.
+    pub fn push(&mut self, stamp: SchedulingStamp) {
+        if self.newest_first.front() != Some(&stamp) {
+            self.newest_first.push_front(stamp);
+            self.newest_first.truncate(STAMP_HISTORY_LENGTH);
+        }
+    }
+
+    /// Returns the recent stamps, newest first.
+    pub fn iter(&self) -> impl Iterator<Item = SchedulingStamp> {
+        self.newest_first.iter().copied()
+    }
+}
 
 /// The relation between one member's document and the coordinator's document.
 #[derive(Debug, Default)]
-pub(crate) struct MemberStamps {
+pub(super) struct MemberStamps {
     /// The last stamp of the member that the coordinator's document covers.
     covered: Option<SchedulingStamp>,
     /// The stamp that the member had reported before its document was last pulled.
@@ -38,7 +58,7 @@ pub(crate) struct MemberStamps {
 impl MemberStamps {
     /// Compares the stamp that the member has `reported` with the coordinator's `own` stamps, and
     /// records the result.
-    pub(crate) fn compare(&mut self, now: Moment, reported: SchedulingStamp, own: &StampHistory) {
+    pub(super) fn compare(&mut self, now: Moment, reported: SchedulingStamp, own: &StampHistory) {
         // A pull leaves out writes whose time is far ahead of this member's clock.
         let has_pulled_all =
             self.pulled == Some(reported) && reported.newest_write <= own.current().newest_write;
@@ -58,35 +78,24 @@ impl MemberStamps {
     }
 
     /// Records that the member's document was pulled after the member had reported `stamp`.
-    pub(crate) fn note_pulled(&mut self, stamp: SchedulingStamp) {
+    pub(super) fn note_pulled(&mut self, stamp: SchedulingStamp) {
         self.pulled = Some(stamp);
     }
 
-    pub(crate) fn may_be_ahead(&self) -> bool {
-        self.ahead_since.is_some()
-    }
-
-    pub(crate) fn needs_pull(&self, now: Moment) -> bool {
-        self.ahead_since.is_some_and(|since| now.since(since) >= PUSH_WAIT_TIME)
-    }
-
-    pub(crate) fn stays_ahead(&self, now: Moment) -> bool {
-        self.ahead_since.is_some_and(|since| now.since(since) >= PROBLEM_TIME)
-    }
-
-    pub(crate) fn holds_up_plans(&self, now: Moment) -> bool {
-        self.ahead_since.is_some_and(|since| now.since(since) < CATCH_UP_TIMEOUT)
+    /// Returns for how long the member has reported stamps that are not covered, if it does.
+    pub(super) fn ahead_for(&self, now: Moment) -> Option<Duration> {
+        self.ahead_since.map(|since| now.since(since))
     }
 
     /// Returns whether the member is known to have every write that the coordinator had at
     /// `moment`.
-    pub(crate) fn has_writes_until(&self, moment: Moment) -> bool {
+    pub(super) fn has_writes_until(&self, moment: Moment) -> bool {
         self.in_sync_at >= Some(moment)
     }
 
     /// Returns the stamps that the coordinator's document covers. The member obeys an order only if
     /// its own stamp is among them.
-    pub(crate) fn covered_stamps(&self, own: &StampHistory) -> BTreeSet<SchedulingStamp> {
+    pub(super) fn covered_stamps(&self, own: &StampHistory) -> BTreeSet<SchedulingStamp> {
         own.iter().chain(self.covered).collect()
     }
 }
@@ -108,30 +117,17 @@ mod tests {
             member.compare(Moment::at(Duration::from_secs(number)), stamp(0), &own);
         }
 
-        assert!(!member.may_be_ahead() && member.covered_stamps(&own).contains(&stamp(0)));
+        assert!(member.ahead_since.is_none() && member.covered_stamps(&own).contains(&stamp(0)));
         assert!(member.has_writes_until(Moment::START));
         assert!(!member.has_writes_until(Moment::at(Duration::from_secs(1))));
     }
 
     #[test]
-    fn unknown_stamp_holds_up_plans_for_a_while_and_is_covered_only_by_a_pull() {
-        let own = StampHistory::default();
-        let mut member = MemberStamps::default();
-        member.compare(Moment::START, stamp(1), &own);
-        assert!(member.holds_up_plans(Moment::START) && !member.needs_pull(Moment::START));
-
-        let late = Moment::at(CATCH_UP_TIMEOUT);
-        member.compare(late, stamp(2), &own);
-        assert!(!member.holds_up_plans(late) && member.needs_pull(late));
-        assert!(member.covered_stamps(&own).is_empty());
-
-        member.note_pulled(stamp(2));
-        member.compare(late, stamp(2), &own);
-        assert!(!member.may_be_ahead());
-
+    fn pull_does_not_cover_writes_from_the_future() {
         let from_the_future = SchedulingStamp { hash: 3, newest_write: 1 };
+        let mut member = MemberStamps::default();
         member.note_pulled(from_the_future);
-        member.compare(late, from_the_future, &own);
-        assert!(member.may_be_ahead());
+        member.compare(Moment::START, from_the_future, &StampHistory::default());
+        assert!(member.covered_stamps(&StampHistory::default()).is_empty());
     }
 }
